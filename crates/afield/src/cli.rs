@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 mod coordination;
-pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, Patience};
+pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
 
 /// Run an unmodified program's computing on another machine
 #[derive(Debug, Parser)]

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 
 /// Exit code when afield itself fails.
-pub const OWN: u8 = 125;
+pub const EXIT_INTERNAL: u8 = 125;
 /// Exit code of a command that was found but cannot be executed.
 pub const NOT_EXECUTABLE: u8 = 126;
 /// Exit code of a command that was not found.
@@ -22,10 +22,10 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a failure of afield itself, with exit code 125.
-    pub fn own(message: impl Display) -> Self {
+    pub fn internal(message: impl Display) -> Self {
         Self {
             message: message.to_string(),
-            code: OWN,
+            code: EXIT_INTERNAL,
         }
     }
 }
@@ -34,7 +34,7 @@ macro_rules! own {
     ($($error:ty),* $(,)?) => {
         $(impl From<$error> for Failure {
             fn from(error: $error) -> Self {
-                Self::own(error)
+                Self::internal(error)
             }
         })*
     };
@@ -49,7 +49,7 @@ own!(
 );
 
 /// Formats an I/O error without the `(os error N)` suffix.
-pub fn plain(error: &io::Error) -> String {
+pub fn error_text(error: &io::Error) -> String {
     let text = error.to_string();
     match text.rfind(" (os error") {
         Some(end) => text[..end].to_owned(),

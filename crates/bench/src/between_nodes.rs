@@ -12,8 +12,8 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 use serde::Serialize;
 
-use crate::cluster::{Far, Program};
-use crate::delay::Line;
+use crate::cluster::{Cluster, Program};
+use crate::delay::LinkProfile;
 use crate::figure::median;
 use crate::work::{BATCH, batches};
 use crate::{Failure, afield, baseline, command, own_program, program};
@@ -22,15 +22,15 @@ use crate::{Failure, afield, baseline, command, own_program, program};
 const NODES: [&str; 2] = ["one", "two"];
 
 /// Label and command-line options of each variant: blocking `recv` and epoll.
-const WAYS: [(&str, &[&str]); 2] = [
+const VARIANTS: [(&str, &[&str]); 2] = [
     ("call and answer between two nodes", &[]),
     ("the same with epoll", &["--polls"]),
 ];
 
-/// Number of warm-up calls. The first `BY_HOME` of them are still routed through home and are timed as a
+/// Number of warm-up calls. The first `CALLS_VIA_HOME` of them are still routed through home and are timed as a
 /// baseline.
-const FIRST: usize = 50;
-const BY_HOME: usize = 4;
+const WARM_UP_CALLS: usize = 50;
+const CALLS_VIA_HOME: usize = 4;
 
 /// One result row: the call latency and its baselines, in nanoseconds.
 #[derive(Debug, Serialize)]
@@ -43,14 +43,14 @@ struct Figure {
 }
 
 /// Runs the node-to-node call benchmark and prints the results.
-pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
-    let mut far = Far::alone(line)?;
+pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure> {
+    let mut far = Cluster::without_nodes(line)?;
     for node in NODES {
         far.add(node, None)?;
     }
-    let mut samples: [[Vec<f64>; 3]; WAYS.len()] = Default::default();
+    let mut samples: [[Vec<f64>; 3]; VARIANTS.len()] = Default::default();
     for run in 0..runs {
-        for ((_, options), samples) in WAYS.iter().zip(&mut samples) {
+        for ((_, options), samples) in VARIANTS.iter().zip(&mut samples) {
             let mailbox = format!("bench{run}{}", options.concat());
             let mut open = command(&[&[own_program()?], &program(["mail", "open", &mailbox])[..]].concat());
             far.enter(&mut open);
@@ -66,14 +66,16 @@ pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
             let (_server, _) = start(NODES[1], "serve")?;
             let (_caller, said) = start(NODES[0], "call")?;
             let mut found = said.split(' ').map(str::parse::<f64>);
-            samples[0].push(baseline::ping_pong(false).map_err(Failure::own)?);
+            samples[0].push(baseline::ping_pong(false).map_err(Failure::workload_command)?);
             for sample in &mut samples[1..] {
                 let value = found.next().and_then(Result::ok);
-                sample.push(value.ok_or_else(|| Failure::own(format!("the caller printed {said:?}")))?);
+                sample.push(
+                    value.ok_or_else(|| Failure::workload_command(format!("the caller printed {said:?}")))?,
+                );
             }
         }
     }
-    let figures = WAYS.iter().zip(samples).map(|((what, _), samples)| {
+    let figures = VARIANTS.iter().zip(samples).map(|((what, _), samples)| {
         let [ping_pong_ns, by_home_ns, afield_ns] = samples.map(median);
         Figure {
             what,
@@ -86,8 +88,8 @@ pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
     let figures: Vec<_> = figures.collect();
     let mut output = io::stdout();
     if as_json {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
-        return writeln!(output, "{text}").map_err(Failure::own);
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        return writeln!(output, "{text}").map_err(Failure::workload_command);
     }
     for figure in figures {
         writeln!(
@@ -100,7 +102,7 @@ pub fn bench(line: Line, runs: u32, as_json: bool) -> Result<(), Failure> {
             figure.ping_pong_ns / 1000.0,
             figure.by_home_ns / 1000.0
         )
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     }
     Ok(())
 }
@@ -161,13 +163,13 @@ pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
         }
         return Ok(());
     }
-    let mut times = Vec::with_capacity(FIRST);
-    for _ in 0..FIRST {
+    let mut times = Vec::with_capacity(WARM_UP_CALLS);
+    for _ in 0..WARM_UP_CALLS {
         let start = Instant::now();
         call(&connection)?;
         times.push(start.elapsed().as_nanos() as f64);
     }
-    times.truncate(BY_HOME);
+    times.truncate(CALLS_VIA_HOME);
     let later = batches(BATCH, || call(&connection))?;
     writeln!(io::stdout(), "{} {later}", median(times))
 }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use afield_proto::runtime::RuntimeDir;
 
-use crate::delay::Line;
+use crate::delay::LinkProfile;
 use crate::spread::Limit;
 use crate::{Failure, command, own_program, program};
 
@@ -31,22 +31,22 @@ impl Program {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(Failure::own)?;
+            .map_err(Failure::workload_command)?;
         let mut program = Self(child);
         let mut line = String::new();
         if let Some(output) = program.0.stdout.take() {
             BufReader::new(output)
                 .read_line(&mut line)
-                .map_err(Failure::own)?;
+                .map_err(Failure::workload_command)?;
         }
         match line.trim_end() {
-            "" => Err(Failure::own(format!("{command:?} did not start"))),
+            "" => Err(Failure::workload_command(format!("{command:?} did not start"))),
             line => Ok((program, line.to_owned())),
         }
     }
 
     /// Starts a delaying relay to `target` and returns it with its listening address.
-    pub fn relay(target: &str, line: Line) -> Result<(Self, String), Failure> {
+    pub fn relay(target: &str, line: LinkProfile) -> Result<(Self, String), Failure> {
         let mut command = Command::new(own_program()?);
         let microseconds = line.delay.as_micros().to_string();
         command.args(["bench-delay", "127.0.0.1:0", target, &microseconds]);
@@ -63,29 +63,29 @@ impl Drop for Program {
 }
 
 /// A temporary benchmark cluster. Dropping it kills its nodes and relays and removes their directory.
-pub struct Far {
+pub struct Cluster {
     /// The simulated link between home and each node.
-    pub line: Line,
-    place: PathBuf,
+    pub line: LinkProfile,
+    directory: PathBuf,
     /// The relay and the daemon of each node, in drop order.
     nodes: Vec<[Program; 2]>,
 }
 
-impl Far {
+impl Cluster {
     /// Creates a home with one node.
-    pub fn new(line: Line) -> Result<Self, Failure> {
-        let mut far = Self::alone(line)?;
+    pub fn new(line: LinkProfile) -> Result<Self, Failure> {
+        let mut far = Self::without_nodes(line)?;
         far.add(NAME, None)?;
         Ok(far)
     }
 
     /// Creates a home without nodes.
-    pub fn alone(line: Line) -> Result<Self, Failure> {
+    pub fn without_nodes(line: LinkProfile) -> Result<Self, Failure> {
         let place = std::env::temp_dir().join(format!("afield-bench-far-{}", std::process::id()));
-        fs::create_dir_all(place.join("home")).map_err(Failure::own)?;
+        fs::create_dir_all(place.join("home")).map_err(Failure::workload_command)?;
         Ok(Self {
             line,
-            place,
+            directory: place,
             nodes: Vec::new(),
         })
     }
@@ -93,43 +93,43 @@ impl Far {
     /// Starts another node. With a `limit`, the node gets a share of this machine's CPU and its guests run at
     /// normal priority instead of yielding to other processes.
     pub fn add(&mut self, name: &str, limit: Option<&Limit>) -> Result<(), Failure> {
-        let place = &self.place;
-        fs::create_dir_all(place.join(name)).map_err(Failure::own)?;
-        let key = |side| said(side_command(place, side, &["key", "--fingerprint"])?);
+        let place = &self.directory;
+        fs::create_dir_all(place.join(name)).map_err(Failure::workload_command)?;
+        let key = |side| output_of(side_command(place, side, &["key", "--fingerprint"])?);
         let (home_key, node_key) = (key("home")?, key(name)?);
         let mut admit = side_command(place, name, &["trust", "admit", &home_key])?;
         if limit.is_some() {
             admit.args(["--options", "priority=normal"]);
         }
-        said(admit)?;
+        output_of(admit)?;
         let mut words = program(["node", "--listen", "127.0.0.1:0"]);
         words.insert(0, own_program()?);
-        let mut daemon = command(&limit.map_or(words.clone(), |limit| limit.around(&words)));
+        let mut daemon = command(&limit.map_or(words.clone(), |limit| limit.wrap_command(&words)));
         enter(place, name, &mut daemon);
         let (node, said_first) = Program::start(daemon)?;
         let address = said_first.strip_prefix("listening on ").unwrap_or(&said_first);
         let (relay, relayed) = Program::relay(address, self.line)?;
         self.nodes.push([relay, node]);
         let trust = side_command(place, "home", &["trust", "add", name, &relayed, &node_key])?;
-        said(trust).map(drop)
+        output_of(trust).map(drop)
     }
 
     /// Sets the environment of `command` so that it uses this cluster's home.
     pub fn enter(&self, command: &mut Command) {
-        enter(&self.place, "home", command);
+        enter(&self.directory, "home", command);
     }
 
     /// Returns the runtime directory of the cluster's home agent.
     pub fn runtime(&self) -> RuntimeDir {
-        RuntimeDir::at(self.place.join("home/run"))
+        RuntimeDir::at(self.directory.join("home/run"))
     }
 
     /// Removes the node's content cache and, if `asked` is set, the file access history that home uses for
     /// prefetching.
-    pub fn forget(&self, asked: bool) -> io::Result<()> {
-        let kept = fs::remove_dir_all(self.place.join(NAME).join("kept"));
+    pub fn clear_caches(&self, asked: bool) -> io::Result<()> {
+        let kept = fs::remove_dir_all(self.directory.join(NAME).join("kept"));
         let noted = match asked {
-            true => fs::remove_file(self.place.join("home/asked")),
+            true => fs::remove_file(self.directory.join("home/asked")),
             false => Ok(()),
         };
         for removed in [kept, noted] {
@@ -142,12 +142,12 @@ impl Far {
     }
 }
 
-impl Drop for Far {
+impl Drop for Cluster {
     fn drop(&mut self) {
         // If this fails, the idle agent eventually exits by itself.
-        let _ = side_command(&self.place, "home", &["agent", "stop", "--force"]).and_then(said);
+        let _ = side_command(&self.directory, "home", &["agent", "stop", "--force"]).and_then(output_of);
         self.nodes.clear();
-        let _ = fs::remove_dir_all(&self.place);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -171,21 +171,24 @@ fn side_command(place: &Path, side: &str, words: &[&str]) -> Result<Command, Fai
 }
 
 /// Runs `command` and returns its trimmed standard output.
-fn said(mut command: Command) -> Result<String, Failure> {
+fn output_of(mut command: Command) -> Result<String, Failure> {
     let output = command
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
-        false => Err(Failure::own(format!("{command:?} ended with {}", output.status))),
+        false => Err(Failure::workload_command(format!(
+            "{command:?} ended with {}",
+            output.status
+        ))),
     }
 }
 
 /// Returns the nanoseconds needed to send `bytes` over the simulated link and receive an acknowledgement. If
 /// `into` is given, this includes writing the data to that file and syncing it.
-pub fn copy(bytes: u64, line: Line, mut into: Option<File>) -> io::Result<f64> {
+pub fn copy(bytes: u64, line: LinkProfile, mut into: Option<File>) -> io::Result<f64> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let target = listener.local_addr()?.to_string();
     let (_relay, address) = Program::relay(&target, line).map_err(io::Error::other)?;

@@ -11,10 +11,10 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::sockets::depend;
+use crate::sockets::die_with_parent;
 
 /// Maximum bytes in flight in one direction. At a delay of 20 ms, this only limits rates above 3 GB/s.
-const HELD_BYTES_MAX: usize = 64 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// Read size in bytes. A rate-limited relay uses the smaller `BLOCK_BYTES_PACED` for finer pacing.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -30,34 +30,34 @@ const STACK_BYTES: usize = 64 << 10;
 
 /// Parameters of a simulated network link between two machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Line {
+pub struct LinkProfile {
     /// One-way delay.
     pub delay: Duration,
     /// Optional bandwidth limit per direction, in bytes per second.
     pub rate: Option<NonZeroU64>,
 }
 
-impl Line {
+impl LinkProfile {
     /// Returns the time needed to transmit `bytes` at the link's rate.
-    fn takes(&self, bytes: usize) -> Duration {
+    fn transmit_time(&self, bytes: usize) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| {
             Duration::from_nanos((bytes as u128 * 1_000_000_000 / u128::from(rate.get())) as u64)
         })
     }
 
     /// Returns the maximum number of bytes in flight.
-    fn most(&self) -> usize {
-        self.rate.map_or(HELD_BYTES_MAX, |rate| {
+    fn in_flight_max(&self) -> usize {
+        self.rate.map_or(IN_FLIGHT_BYTES_MAX, |rate| {
             let time = 2 * self.delay + QUEUE;
-            ((time.as_secs_f64() * rate.get() as f64) as usize).clamp(BLOCK_BYTES, HELD_BYTES_MAX)
+            ((time.as_secs_f64() * rate.get() as f64) as usize).clamp(BLOCK_BYTES, IN_FLIGHT_BYTES_MAX)
         })
     }
 }
 
 /// Queue of the data in flight in one direction.
 #[derive(Default)]
-struct Way {
-    line: Line,
+struct DelayQueue {
+    line: LinkProfile,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -68,12 +68,12 @@ struct State {
     blocks: VecDeque<(Instant, Vec<u8>)>,
     bytes: usize,
     /// The time at which transmission of the last queued block completes.
-    free: Option<Instant>,
+    busy_until: Option<Instant>,
     /// Whether a write to the receiver has failed, so that the queue is no longer drained.
     broken: bool,
 }
 
-impl Way {
+impl DelayQueue {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -86,11 +86,12 @@ impl Way {
     fn put(&self, block: Vec<u8>) -> bool {
         let come = Instant::now();
         let mut state = self.lock();
-        while state.bytes > 0 && state.bytes + block.len() > self.line.most() && !state.broken {
+        while state.bytes > 0 && state.bytes + block.len() > self.line.in_flight_max() && !state.broken {
             state = self.wait(state);
         }
-        let gone = state.free.map_or(come, |free| free.max(come)) + self.line.takes(block.len());
-        state.free = Some(gone);
+        let gone =
+            state.busy_until.map_or(come, |free| free.max(come)) + self.line.transmit_time(block.len());
+        state.busy_until = Some(gone);
         let due = gone + self.line.delay;
         state.bytes += block.len();
         state.blocks.push_back((due, block));
@@ -112,15 +113,15 @@ impl Way {
 }
 
 /// Prints the listening address, then relays connections to `target` with a delay in each direction.
-pub fn relay_with_delay(listen: SocketAddr, target: SocketAddr, line: Line) -> io::Result<()> {
-    depend()?;
+pub fn relay_with_delay(listen: SocketAddr, target: SocketAddr, line: LinkProfile) -> io::Result<()> {
+    die_with_parent()?;
     let listener = TcpListener::bind(listen)?;
     writeln!(io::stdout(), "{}", listener.local_addr()?)?;
     relay(&listener, target, line)
 }
 
 /// Relays every connection to `target`, each over its own simulated link, until the process exits.
-fn relay(listener: &TcpListener, target: SocketAddr, line: Line) -> io::Result<()> {
+fn relay(listener: &TcpListener, target: SocketAddr, line: LinkProfile) -> io::Result<()> {
     // The default timer slack adds 50 µs to every sleep. New threads inherit this setting.
     rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1))?;
     let count = Arc::new(());
@@ -140,7 +141,7 @@ fn relay(listener: &TcpListener, target: SocketAddr, line: Line) -> io::Result<(
     }
 }
 
-fn connection(near: &TcpStream, target: SocketAddr, line: Line) -> io::Result<()> {
+fn connection(near: &TcpStream, target: SocketAddr, line: LinkProfile) -> io::Result<()> {
     // Simulate the round trip of the TCP handshake.
     std::thread::sleep(2 * line.delay);
     let far = &TcpStream::connect(target)?;
@@ -149,9 +150,9 @@ fn connection(near: &TcpStream, target: SocketAddr, line: Line) -> io::Result<()
     }
     std::thread::scope(|scope| {
         for (from, to) in [(near, far), (far, near)] {
-            let way = Arc::new(Way {
+            let way = Arc::new(DelayQueue {
                 line,
-                ..Way::default()
+                ..DelayQueue::default()
             });
             let feed = Arc::clone(&way);
             let builder = || std::thread::Builder::new().stack_size(STACK_BYTES);
@@ -162,7 +163,7 @@ fn connection(near: &TcpStream, target: SocketAddr, line: Line) -> io::Result<()
     })
 }
 
-fn read(mut from: &TcpStream, way: &Way) {
+fn read(mut from: &TcpStream, way: &DelayQueue) {
     let size = match way.line.rate {
         Some(_) => BLOCK_BYTES_PACED,
         None => BLOCK_BYTES,
@@ -181,7 +182,7 @@ fn read(mut from: &TcpStream, way: &Way) {
     }
 }
 
-fn write(mut to: &TcpStream, from: &TcpStream, way: &Way) {
+fn write(mut to: &TcpStream, from: &TcpStream, way: &DelayQueue) {
     loop {
         let (due, block) = way.take();
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -204,13 +205,13 @@ mod tests {
     use super::*;
 
     const DELAY: Duration = Duration::from_millis(40);
-    const LINE: Line = Line {
+    const LINE: LinkProfile = LinkProfile {
         delay: DELAY,
         rate: None,
     };
 
     /// Connects through a new relay to a server that handles one connection with `serve`.
-    fn through(line: Line, serve: impl FnOnce(TcpStream) + Send + 'static) -> TcpStream {
+    fn through(line: LinkProfile, serve: impl FnOnce(TcpStream) + Send + 'static) -> TcpStream {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = server.local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -240,7 +241,7 @@ mod tests {
     #[test]
     fn no_more_goes_on_than_the_rate_says() {
         const COUNT: usize = 1 << 20;
-        let line = Line {
+        let line = LinkProfile {
             delay: Duration::ZERO,
             rate: NonZeroU64::new(10 << 20),
         };

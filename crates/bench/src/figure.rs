@@ -35,7 +35,7 @@ impl Unit {
 
 /// A baseline that afield is compared with.
 #[derive(Debug, Serialize)]
-struct Floor {
+struct Baseline {
     what: &'static str,
     /// Median of the baseline's measurements.
     value: f64,
@@ -52,7 +52,7 @@ pub struct Figure {
     unit: Unit,
     /// Median of the measurements under afield.
     afield: f64,
-    floors: Vec<Floor>,
+    floors: Vec<Baseline>,
 }
 
 impl Figure {
@@ -72,7 +72,7 @@ impl Figure {
                         .zip(column(index))
                         .map(|(away, floor)| away / floor)
                         .collect();
-                    Floor {
+                    Baseline {
                         what,
                         value: median(column(index).collect()),
                         ratio_range: (
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn ratios_are_of_pairs() {
         let runs = [vec![10.0, 20.0, 5.0], vec![40.0, 80.0, 20.0], vec![2.0, 8.0, 2.0]];
-        let figure = Figure::new(Name::Requests, Name::Requests.floors(), &runs);
+        let figure = Figure::new(Name::Requests, Name::Requests.baselines(), &runs);
         assert_eq!(figure.afield, 5.0);
         let ratios: Vec<_> = figure
             .floors

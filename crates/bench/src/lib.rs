@@ -34,8 +34,8 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 pub use between_nodes::exchange;
-use cluster::Far;
-pub use delay::{Line, relay_with_delay};
+use cluster::Cluster;
+pub use delay::{LinkProfile, relay_with_delay};
 use figure::{Figure, Unit};
 use files::Files;
 pub use migration::hold;
@@ -56,7 +56,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    fn own(message: impl std::fmt::Display) -> Self {
+    fn workload_command(message: impl std::fmt::Display) -> Self {
         Self::Other(message.to_string())
     }
 }
@@ -219,7 +219,7 @@ impl Name {
     }
 
     /// Returns the names of the benchmark's baselines, in measurement order.
-    fn floors(self) -> &'static [&'static str] {
+    fn baselines(self) -> &'static [&'static str] {
         match self {
             Self::Null => &["ping-pong over the transport"],
             Self::Start => &["fork and exec"],
@@ -311,35 +311,35 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             || matches!(name, Name::Move | Name::Spread | Name::Messages)
     });
     if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
-        return Err(Failure::own(
+        return Err(Failure::workload_command(
             "--delay applies only to the socket, message and file benchmarks, and starts its own nodes",
         ));
     }
     if names.contains(&Name::Spread) {
         if names.len() > 1 || options.on.is_some() {
-            return Err(Failure::own(
+            return Err(Failure::workload_command(
                 "`spread` starts its own nodes and must be run alone",
             ));
         }
-        let line = Line {
+        let line = LinkProfile {
             delay: Duration::from_millis(options.delay.unwrap_or(1).into()),
             rate: None,
         };
-        sys::note_ends();
+        sys::catch_termination_signals();
         return spread::bench(line, options);
     }
-    let line = options.delay.map(|delay| Line {
+    let line = options.delay.map(|delay| LinkProfile {
         delay: Duration::from_millis(delay.into()),
         rate: options
             .rate
             .and_then(|rate| NonZeroU64::new(u64::from(rate) * 125_000)),
     });
     // Catch termination signals so that temporary files and processes are always cleaned up.
-    sys::note_ends();
+    sys::catch_termination_signals();
     if let (Some(line), [Name::Messages]) = (line, &names[..]) {
         return between_nodes::bench(line, options.runs, options.json);
     }
-    let far = line.map(Far::new).transpose()?;
+    let far = line.map(Cluster::new).transpose()?;
     let on = match &far {
         Some(_) => cluster::NAME,
         None => options.on.as_deref().unwrap_or("embedded"),
@@ -359,11 +359,11 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             continue;
         }
         if name == Name::Move {
-            let near = Line {
+            let near = LinkProfile {
                 delay: Duration::ZERO,
                 rate: None,
             };
-            let own = far.is_none().then(|| Far::new(near)).transpose()?;
+            let own = far.is_none().then(|| Cluster::new(near)).transpose()?;
             if let Some(far) = far.as_ref().or(own.as_ref()) {
                 migration::bench(far, options.runs, options.json)?;
             }
@@ -382,34 +382,34 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
         };
         if !options.json {
             if figures.is_empty() {
-                Figure::write_head(&mut output).map_err(Failure::own)?;
+                Figure::write_head(&mut output).map_err(Failure::workload_command)?;
             }
-            figure.write(&mut output).map_err(Failure::own)?;
+            figure.write(&mut output).map_err(Failure::workload_command)?;
         }
         figures.push(figure);
     }
     if options.json && !figures.is_empty() {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
-        writeln!(output, "{text}").map_err(Failure::own)?;
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        writeln!(output, "{text}").map_err(Failure::workload_command)?;
     }
     Ok(())
 }
 
-fn measure(name: Name, on: &str, far: Option<&Far>, runs: u32) -> Result<Figure, Failure> {
+fn measure(name: Name, on: &str, far: Option<&Cluster>, runs: u32) -> Result<Figure, Failure> {
     let project = (name == Name::Make)
         .then(|| Project::new(12, 60))
         .transpose()
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     let values = repeat(runs, || run(name, on, far, project.as_ref()))?;
-    Ok(Figure::new(name, name.floors(), &values))
+    Ok(Figure::new(name, name.baselines(), &values))
 }
 
 /// Calls `measure` `runs` times, stopping with an error on a termination signal.
 fn repeat(runs: u32, measure: impl Fn() -> Result<Vec<f64>, Failure>) -> Result<Vec<Vec<f64>>, Failure> {
     let once = |_| {
         let values = measure();
-        match sys::is_told_to_end() {
-            true => Err(Failure::own("stopped by a signal")),
+        match sys::termination_requested() {
+            true => Err(Failure::workload_command("stopped by a signal")),
             false => values,
         }
     };
@@ -417,13 +417,19 @@ fn repeat(runs: u32, measure: impl Fn() -> Result<Vec<f64>, Failure>) -> Result<
 }
 
 /// Performs one run of a benchmark: first the baselines, then afield.
-fn run(name: Name, on: &str, far: Option<&Far>, project: Option<&Project>) -> Result<Vec<f64>, Failure> {
+fn run(name: Name, on: &str, far: Option<&Cluster>, project: Option<&Project>) -> Result<Vec<f64>, Failure> {
     if name.is_link() {
-        use link::Way;
-        let ways = [Way::Raw, Way::Sealed, Way::Plain, Way::Secure].into_iter();
-        let ways = ways.filter(|way| *way != Way::Sealed || name == Name::LinkBulk);
+        use link::Transport;
+        let ways = [
+            Transport::Raw,
+            Transport::Sealed,
+            Transport::Plain,
+            Transport::Secure,
+        ]
+        .into_iter();
+        let ways = ways.filter(|way| *way != Transport::Sealed || name == Name::LinkBulk);
         let values: io::Result<_> = ways.map(|way| link::measure(name, way)).collect();
-        return values.map_err(Failure::own);
+        return values.map_err(Failure::workload_command);
     }
     if name.has_sockets() {
         let sides = [Side::Relay, Side::Native, Side::Afield].into_iter();
@@ -438,17 +444,19 @@ fn run(name: Name, on: &str, far: Option<&Far>, project: Option<&Project>) -> Re
             None => program(["true"]),
         };
         let timed = |words: &[OsString]| {
-            project.map_or(Ok(()), Project::clean).map_err(Failure::own)?;
+            project
+                .map_or(Ok(()), Project::clean)
+                .map_err(Failure::workload_command)?;
             time(words)
         };
         return Ok(vec![timed(&words)?, timed(&afield(on, &words)?)?]);
     }
-    let command = own(name)?;
+    let command = workload_command(name)?;
     let away = afield(on, &command)?;
     Ok(match name {
         Name::Stop => vec![stop::measure(&command)?, stop::measure(&away)?],
         Name::Null => vec![
-            baseline::ping_pong(on == "embedded").map_err(Failure::own)?,
+            baseline::ping_pong(on == "embedded").map_err(Failure::workload_command)?,
             report_of(&away)?,
         ],
         _ => vec![report_of(&command)?, report_of(&away)?],
@@ -456,14 +464,16 @@ fn run(name: Name, on: &str, far: Option<&Far>, project: Option<&Project>) -> Re
 }
 
 fn own_program() -> Result<OsString, Failure> {
-    Ok(std::env::current_exe().map_err(Failure::own)?.into_os_string())
+    Ok(std::env::current_exe()
+        .map_err(Failure::workload_command)?
+        .into_os_string())
 }
 
 fn program<const N: usize>(words: [&str; N]) -> Vec<OsString> {
     words.iter().map(Into::into).collect()
 }
 
-fn own(work: Name) -> Result<Vec<OsString>, Failure> {
+fn workload_command(work: Name) -> Result<Vec<OsString>, Failure> {
     Ok(vec![own_program()?, "bench-work".into(), work.text().into()])
 }
 
@@ -483,11 +493,13 @@ fn command(words: &[OsString]) -> Command {
 }
 
 fn run_once(words: &[OsString]) -> Result<(), Failure> {
-    let status = command(words).status().map_err(Failure::own)?;
+    let status = command(words).status().map_err(Failure::workload_command)?;
     if status.success() {
         Ok(())
     } else {
-        Err(Failure::own(format!("{words:?} ended with {status}")))
+        Err(Failure::workload_command(format!(
+            "{words:?} ended with {status}"
+        )))
     }
 }
 
@@ -504,11 +516,14 @@ fn report_of(words: &[OsString]) -> Result<f64, Failure> {
 }
 
 fn report_of_command(mut command: Command) -> Result<f64, Failure> {
-    let output = command.stderr(Stdio::inherit()).output().map_err(Failure::own)?;
+    let output = command
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(Failure::workload_command)?;
     let text = String::from_utf8_lossy(&output.stdout);
     match text.trim().parse() {
         Ok(ns) if output.status.success() => Ok(ns),
-        _ => Err(Failure::own(format!(
+        _ => Err(Failure::workload_command(format!(
             "{command:?} ended with {} and printed {text:?}",
             output.status
         ))),

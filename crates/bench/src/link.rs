@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_link::byte_stream::{ByteStream, Plain};
-use afield_link::carrier::{Carrier, Dial, Redial};
+use afield_link::byte_stream::{ByteStream, PlainStream};
+use afield_link::carrier::{Carrier, Dial, RedialError};
 use afield_link::frame::Kind;
 use afield_link::preamble::SessionId;
 use afield_link::resume::{Class, Limits};
@@ -34,13 +34,13 @@ const CALLS: usize = 1000;
 const ROUNDS: usize = 50;
 
 /// Number of disconnections in the resume benchmark.
-const CUTS: usize = 15;
+const DISCONNECTS: usize = 15;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The transport being measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Transport {
     /// Plain TCP, each message written and read whole.
     Raw,
     /// TCP with only encryption added. Used for bulk transfer only.
@@ -52,31 +52,31 @@ pub enum Way {
 }
 
 /// Runs the link benchmark `name` over the transport `way`.
-pub fn measure(name: Name, way: Way) -> io::Result<f64> {
+pub fn measure(name: Name, way: Transport) -> io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let echo = fork_child(move || {
         // The measuring process notices if the echo server exits.
         let _ = match way {
-            Way::Raw => raw_echo(&listener),
-            Way::Sealed => sealed_echo(&listener),
-            _ => carried_echo(&listener, way),
+            Transport::Raw => raw_echo(&listener),
+            Transport::Sealed => sealed_echo(&listener),
+            _ => link_echo(&listener, way),
         };
     })?;
-    let echo = Killed(Some(echo));
+    let echo = KillOnDrop(Some(echo));
     let figure = match way {
-        Way::Raw => raw(name, address),
-        Way::Sealed => sealed(address),
-        _ => carried(name, address, way),
+        Transport::Raw => raw(name, address),
+        Transport::Sealed => sealed(address),
+        _ => over_link(name, address, way),
     };
     drop(echo);
     figure
 }
 
 /// A child process that is killed and reaped on drop.
-struct Killed(Option<Child>);
+struct KillOnDrop(Option<Child>);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(child) = self.0.take() {
             child.kill_and_reap();
@@ -137,7 +137,7 @@ fn raw(name: Name, address: SocketAddr) -> io::Result<f64> {
         // The minimum cost of reconnecting: a TCP connect plus one round trip.
         _ => {
             let mut times = Vec::new();
-            for _ in 0..CUTS {
+            for _ in 0..DISCONNECTS {
                 let start = Instant::now();
                 let mut socket = open(0)?;
                 socket.write_all(&message)?;
@@ -168,9 +168,9 @@ fn sealed(address: SocketAddr) -> io::Result<f64> {
     )
 }
 
-fn stream_of(socket: TcpStream, way: Way, serves: bool) -> io::Result<Arc<dyn ByteStream>> {
-    if way == Way::Plain {
-        return Ok(Arc::new(Plain::new(socket)?));
+fn stream_of(socket: TcpStream, way: Transport, serves: bool) -> io::Result<Arc<dyn ByteStream>> {
+    if way == Transport::Plain {
+        return Ok(Arc::new(PlainStream::new(socket)?));
     }
     let identity = Identity::ephemeral().ok_or_else(|| io::Error::other("cannot generate a key"))?;
     let deadline = Instant::now() + TIMEOUT;
@@ -181,14 +181,14 @@ fn stream_of(socket: TcpStream, way: Way, serves: bool) -> io::Result<Arc<dyn By
     Ok(Arc::new(SecureStream::new(secured)?))
 }
 
-fn carried_echo(listener: &TcpListener, way: Way) -> io::Result<()> {
+fn link_echo(listener: &TcpListener, way: Transport) -> io::Result<()> {
     // Use the same allocator settings as a node's sessions.
     afield_link::sys::keep_freed_memory();
     let stream = stream_of(listener.accept()?.0, way, true)?;
     let session = SessionId([1; 16]);
     let node = Carrier::begin_on_node(stream, Limits::default(), session, Instant::now() + TIMEOUT)
         .map_err(io::Error::other)?;
-    node.keep()?;
+    node.start_maintenance()?;
     let offered = node.clone();
     let listener = listener.try_clone()?;
     std::thread::spawn(move || {
@@ -207,7 +207,7 @@ fn carried_echo(listener: &TcpListener, way: Way) -> io::Result<()> {
     Ok(())
 }
 
-fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
+fn over_link(name: Name, address: SocketAddr, way: Transport) -> io::Result<f64> {
     // The current connection, saved so that the benchmark can break it.
     let last = Arc::new(std::sync::Mutex::new(None));
     let note = Arc::clone(&last);
@@ -219,10 +219,10 @@ fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
         stream_of(socket, way, false)
     };
     let stream = open()?;
-    let dial: Dial = Box::new(move |_, _| open().map_err(|error| Redial::Later(error.to_string())));
+    let dial: Dial = Box::new(move |_, _| open().map_err(|error| RedialError::Temporary(error.to_string())));
     let home = Carrier::begin_at_home(stream, Limits::default(), dial, Instant::now() + TIMEOUT)
         .map_err(io::Error::other)?;
-    home.keep()?;
+    home.start_maintenance()?;
     let send = |id: u64, bytes: &[u8]| {
         home.write_frame(Class::Ordered, Kind::Call, id, &[bytes])
             .map_err(io::Error::other)
@@ -248,7 +248,7 @@ fn carried(name: Name, address: SocketAddr, way: Way) -> io::Result<f64> {
         }
         _ => {
             let mut times = Vec::new();
-            for _ in 0..CUTS {
+            for _ in 0..DISCONNECTS {
                 send(0, &message)?;
                 take()?;
                 let socket = last.lock().ok().and_then(|mut last| last.take());

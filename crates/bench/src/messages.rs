@@ -22,7 +22,7 @@ use crate::{Configuration, Failure};
 const OPERATIONS: u32 = 500;
 
 /// Number of messages sent in one pipelined batch.
-const AT_ONCE: u32 = 50;
+const PIPELINE_DEPTH: u32 = 50;
 
 /// The payload of every benchmark message.
 static BODY: [u8; 64] = [b'x'; 64];
@@ -41,10 +41,10 @@ struct Figure {
 
 /// Runs the message and lock benchmarks and prints the results.
 pub fn bench(configuration: &dyn Configuration, runs: u32, as_json: bool) -> Result<(), Failure> {
-    let directory = Directory::new().map_err(Failure::own)?;
+    let directory = Directory::new().map_err(Failure::workload_command)?;
     let floor = directory.0.join("ping");
-    serve_ping_pong(&floor).map_err(Failure::own)?;
-    let redis = Redis::start(&directory.0).map_err(Failure::own)?;
+    serve_ping_pong(&floor).map_err(Failure::workload_command)?;
+    let redis = Redis::start(&directory.0).map_err(Failure::workload_command)?;
     let mut bench = Bench::new(&configuration.runtime()?, &floor, redis.as_ref())?;
     let mut samples: [[Vec<f64>; 3]; 4] = Default::default();
     for _ in 0..runs {
@@ -72,15 +72,15 @@ pub fn bench(configuration: &dyn Configuration, runs: u32, as_json: bool) -> Res
         .collect();
     let mut output = io::stdout();
     if as_json {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
-        return writeln!(output, "{text}").map_err(Failure::own);
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        return writeln!(output, "{text}").map_err(Failure::workload_command);
     }
     writeln!(
         output,
         "{:<22} {:>11} {:>11} {:>11} {:>12} {:>8}",
         "", "ping-pong", "redis", "afield", "by ping-pong", "by redis"
     )
-    .map_err(Failure::own)?;
+    .map_err(Failure::workload_command)?;
     for figure in figures {
         let time = |ns: f64| format!("{:.1} us", ns / 1000.0);
         let redis = figure.redis_ns;
@@ -95,7 +95,7 @@ pub fn bench(configuration: &dyn Configuration, runs: u32, as_json: bool) -> Res
             figure.afield_ns / figure.ping_pong_ns,
             by_redis
         )
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     }
     Ok(())
 }
@@ -212,7 +212,7 @@ impl RedisClient {
 }
 
 /// Number of lines in a `BRPOP` reply, which is an array of two strings.
-const POPPED: u32 = 5;
+const BRPOP_REPLY_LINES: u32 = 5;
 
 struct Bench {
     floor: OwnedFd,
@@ -225,9 +225,11 @@ struct Bench {
 
 impl Bench {
     fn new(runtime: &RuntimeDir, floor: &Path, redis: Option<&Redis>) -> Result<Self, Failure> {
-        let ping = seqpacket().map_err(Failure::own)?;
-        let address = SocketAddrUnix::new(floor).map_err(|errno| Failure::own(io::Error::from(errno)))?;
-        rustix::net::connect(&ping, &address).map_err(|errno| Failure::own(io::Error::from(errno)))?;
+        let ping = seqpacket().map_err(Failure::workload_command)?;
+        let address =
+            SocketAddrUnix::new(floor).map_err(|errno| Failure::workload_command(io::Error::from(errno)))?;
+        rustix::net::connect(&ping, &address)
+            .map_err(|errno| Failure::workload_command(io::Error::from(errno)))?;
         let connect = || Hub::connect_in(runtime.path());
         let own = format!("bench-{}", std::process::id());
         let mut server = connect()?.mailbox(&format!("{own}-calls"));
@@ -238,11 +240,13 @@ impl Bench {
             }
         });
         let body = String::from_utf8_lossy(&BODY).into_owned();
-        let connect_redis = |redis: &Redis| redis.connect().map_err(Failure::own);
+        let connect_redis = |redis: &Redis| redis.connect().map_err(Failure::workload_command);
         if let Some(mut server) = redis.map(connect_redis).transpose()? {
             let answer = format!("LPUSH answers {body}\r\n");
             std::thread::spawn(move || {
-                while server.ask("BRPOP calls 0\r\n", POPPED).is_ok() && server.ask(&answer, 1).is_ok() {}
+                while server.ask("BRPOP calls 0\r\n", BRPOP_REPLY_LINES).is_ok()
+                    && server.ask(&answer, 1).is_ok()
+                {}
             });
         }
         Ok(Self {
@@ -260,9 +264,9 @@ impl Bench {
     fn run(&mut self, row: usize, kind: usize) -> Result<Option<f64>, Failure> {
         let start = Instant::now();
         match kind {
-            0 => self.ping_pong(row).map_err(Failure::own)?,
+            0 => self.ping_pong(row).map_err(Failure::workload_command)?,
             1 if self.redis.is_none() => return Ok(None),
-            1 => self.ask_redis(row).map_err(Failure::own)?,
+            1 => self.ask_redis(row).map_err(Failure::workload_command)?,
             _ => self.ask_afield(row)?,
         }
         let elapsed = start.elapsed().as_nanos() as f64 / f64::from(OPERATIONS);
@@ -272,7 +276,7 @@ impl Bench {
                 .redis
                 .as_mut()
                 .map_or(Ok(()), |redis| redis.ask("DEL kept\r\n", 1))
-                .map_err(Failure::own)?,
+                .map_err(Failure::workload_command)?,
             2 if row == 1 || row == 2 => while self.sender.receive(Some(Duration::ZERO))?.is_some() {},
             _ => {}
         }
@@ -281,7 +285,7 @@ impl Bench {
 
     fn ping_pong(&mut self, row: usize) -> io::Result<()> {
         let mut buffer = [0; 256];
-        let at_once = if row == 2 { AT_ONCE } else { 1 };
+        let at_once = if row == 2 { PIPELINE_DEPTH } else { 1 };
         // Locking and unlocking take two requests.
         let trips = if row == 3 {
             2 * OPERATIONS
@@ -308,12 +312,12 @@ impl Bench {
         match row {
             0 => (0..OPERATIONS).try_for_each(|_| {
                 redis.ask(&format!("LPUSH calls {body}\r\n"), 1)?;
-                redis.ask("BRPOP answers 0\r\n", POPPED)
+                redis.ask("BRPOP answers 0\r\n", BRPOP_REPLY_LINES)
             }),
             1 => (0..OPERATIONS).try_for_each(|_| redis.ask(&push, 1)),
             2 => {
-                let pushes = push.repeat(AT_ONCE as usize);
-                (0..OPERATIONS / AT_ONCE).try_for_each(|_| redis.ask(&pushes, AT_ONCE))
+                let pushes = push.repeat(PIPELINE_DEPTH as usize);
+                (0..OPERATIONS / PIPELINE_DEPTH).try_for_each(|_| redis.ask(&pushes, PIPELINE_DEPTH))
             }
             _ => (0..OPERATIONS).try_for_each(|_| {
                 redis.ask("SET lock me NX PX 10000\r\n", 1)?;
@@ -335,8 +339,8 @@ impl Bench {
                 }
             }
             2 => {
-                for _ in 0..OPERATIONS / AT_ONCE {
-                    self.sender.send_all((0..AT_ONCE).map(|_| &BODY[..]))?;
+                for _ in 0..OPERATIONS / PIPELINE_DEPTH {
+                    self.sender.send_all((0..PIPELINE_DEPTH).map(|_| &BODY[..]))?;
                 }
             }
             _ => {

@@ -11,7 +11,7 @@ use afield_proto::client;
 use afield_proto::place::Place;
 use serde::Serialize;
 
-use crate::cluster::{self, Far};
+use crate::cluster::{self, Cluster};
 use crate::{Failure, afield, command, own_program};
 
 /// Memory sizes of the moved processes, in MiB.
@@ -56,29 +56,34 @@ pub fn hold(mebibytes: u32, writes: bool) -> io::Result<()> {
 }
 
 /// The process to be moved, killed on drop.
-struct Held(Child);
+struct MovedProcess(Child);
 
-impl Held {
-    fn start(far: &Far, mebibytes: u32, writes: bool) -> Result<Self, Failure> {
+impl MovedProcess {
+    fn start(far: &Cluster, mebibytes: u32, writes: bool) -> Result<Self, Failure> {
         let mut words = vec![own_program()?, "bench-hold".into(), mebibytes.to_string().into()];
         words.extend(writes.then(|| "--writes".into()));
         let mut command = command(&afield(cluster::NAME, &words)?);
         far.enter(&mut command);
-        let mut held = Self(command.stdout(Stdio::piped()).spawn().map_err(Failure::own)?);
+        let mut held = Self(
+            command
+                .stdout(Stdio::piped())
+                .spawn()
+                .map_err(Failure::workload_command)?,
+        );
         let mut line = String::new();
         if let Some(output) = held.0.stdout.take() {
             BufReader::new(output)
                 .read_line(&mut line)
-                .map_err(Failure::own)?;
+                .map_err(Failure::workload_command)?;
         }
         match line.is_empty() {
-            true => Err(Failure::own("the process to be moved did not start")),
+            true => Err(Failure::workload_command("the process to be moved did not start")),
             false => Ok(held),
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for MovedProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -86,14 +91,16 @@ impl Drop for Held {
 }
 
 /// Runs the move benchmark and prints the results.
-pub fn bench(far: &Far, runs: u32, json: bool) -> Result<(), Failure> {
+pub fn bench(far: &Cluster, runs: u32, json: bool) -> Result<(), Failure> {
     let mut output = io::stdout();
     if !json {
         let head = format!(
             "{:>8} {:<8} {:>9} {:>9} {:>9} {:>10}\n",
             "memory", "", "pause", "total", "copy", "total/copy"
         );
-        output.write_all(head.as_bytes()).map_err(Failure::own)?;
+        output
+            .write_all(head.as_bytes())
+            .map_err(Failure::workload_command)?;
     }
     let mut figures = Vec::new();
     for mebibytes in SIZES {
@@ -111,27 +118,28 @@ pub fn bench(far: &Far, runs: u32, json: bool) -> Result<(), Failure> {
                     ms(figure.copy_ns),
                     figure.total_ns as f64 / figure.copy_ns.max(1) as f64
                 )
-                .map_err(Failure::own)?;
+                .map_err(Failure::workload_command)?;
             }
             figures.push(figure);
         }
     }
     if json {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
-        writeln!(output, "{text}").map_err(Failure::own)?;
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        writeln!(output, "{text}").map_err(Failure::workload_command)?;
     }
     Ok(())
 }
 
-fn measure(far: &Far, (mebibytes, writes): (u32, bool), runs: u32) -> Result<Figure, Failure> {
+fn measure(far: &Cluster, (mebibytes, writes): (u32, bool), runs: u32) -> Result<Figure, Failure> {
     let [mut pauses, mut totals, mut copies] = [const { Vec::new() }; 3];
     for _ in 0..runs {
-        let held = Held::start(far, mebibytes, writes)?;
-        let copied = cluster::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::own)?;
+        let held = MovedProcess::start(far, mebibytes, writes)?;
+        let copied =
+            cluster::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::workload_command)?;
         let begun = Instant::now();
         let target = (Some(Place::Embedded), "embedded");
-        let moved =
-            client::move_to(&far.runtime(), held.0.id(), target, false, |_| ()).map_err(Failure::own)?;
+        let moved = client::move_to(&far.runtime(), held.0.id(), target, false, |_| ())
+            .map_err(Failure::workload_command)?;
         totals.push(begun.elapsed().as_nanos() as u64);
         pauses.push(moved.pause.as_nanos() as u64);
         copies.push(copied as u64);

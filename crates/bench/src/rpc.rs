@@ -21,17 +21,17 @@ struct Line {
 /// Measures null RPCs to the node `on` and prints the latency of each stage.
 pub fn bench(configuration: &dyn Configuration, on: &str, runs: u32, json: bool) -> Result<(), Failure> {
     let Some((place, runtime)) = configuration.node(on)? else {
-        return Err(Failure::own(
+        return Err(Failure::workload_command(
             "this benchmark needs a node: use `--on embedded` or name another",
         ));
     };
     let calls = runs.saturating_mul(CALLS_PER_RUN);
-    let measured = client::measure(&runtime, place, on, calls).map_err(Failure::own)?;
+    let measured = client::measure(&runtime, place, on, calls).map_err(Failure::workload_command)?;
     let lines = lines(&measured);
     let mut output = io::stdout();
     if json {
-        let text = serde_json::to_string_pretty(&lines).map_err(Failure::own)?;
-        return writeln!(output, "{text}").map_err(Failure::own);
+        let text = serde_json::to_string_pretty(&lines).map_err(Failure::workload_command)?;
+        return writeln!(output, "{text}").map_err(Failure::workload_command);
     }
     let whole = lines.last().map_or(1, |line| line.median_ns.max(1));
     let sum: u64 = lines.iter().rev().skip(1).map(|line| line.median_ns).sum();
@@ -40,7 +40,7 @@ pub fn bench(configuration: &dyn Configuration, on: &str, runs: u32, json: bool)
         "{:<6} {:<34} {:>10} {:>6}",
         "side", "stage", "median", "share"
     )
-    .map_err(Failure::own)?;
+    .map_err(Failure::workload_command)?;
     for Line {
         side,
         stage,
@@ -53,14 +53,14 @@ pub fn bench(configuration: &dyn Configuration, on: &str, runs: u32, json: bool)
             median_ns as f64 / 1000.0,
             median_ns as f64 * 100.0 / whole as f64
         )
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     }
     if sum > whole {
         writeln!(
             output,
             "The stages add up to more than the total because sending overlaps with the peer's work."
         )
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
         line("home", "number and envelope", |it| it.envelope),
         line("home", "encrypt", |it| it.encrypt),
         line("home", "send", |it| it.send),
-        line("way", "to the node, and wake its reader", ways),
+        line("way", "to the node, and wake its reader", transit_time),
         line("node", "receive and decrypt", |it| it.served.decrypt),
         line("node", "dispatch", |it| it.served.dispatch),
         line("node", "hand over to the executing thread", |it| it.served.begin),
@@ -90,7 +90,7 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
         line("node", "envelope", |it| it.served.envelope),
         line("node", "encrypt", |it| it.served.encrypt),
         line("node", "send", |it| it.served.send),
-        line("way", "to home, and wake its reader", ways),
+        line("way", "to home, and wake its reader", transit_time),
         line("home", "receive and decrypt", |it| it.decrypt),
         line("home", "dispatch", |it| it.dispatch),
         line("home", "wake the caller, unmarshal", |it| it.wake),
@@ -100,7 +100,7 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
 
 /// Estimates the one-way transit time as half of the time not covered by any measured stage. The node's last
 /// stage, returning from the send system call, may overlap with the transit.
-fn ways(it: &Measured) -> u64 {
+fn transit_time(it: &Measured) -> u64 {
     let home = it.stub + it.envelope + it.encrypt + it.send + it.decrypt + it.dispatch + it.wake;
     it.whole.saturating_sub(home + it.served.total()) / 2
 }

@@ -45,7 +45,7 @@ pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
     let mut child = super::command(words)
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     let result = (|| {
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (Some(pid), Some(output)) = (pid, child.stdout.take()) else {
@@ -72,5 +72,5 @@ pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
         let _ = child.kill();
     }
     let _ = child.wait();
-    result.map_err(|error: io::Error| Failure::own(format!("{words:?}: {error}")))
+    result.map_err(|error: io::Error| Failure::workload_command(format!("{words:?}: {error}")))
 }

@@ -66,16 +66,16 @@ pub fn futex_wake(word: &AtomicU32) {
 
 /// Calls times(2), which a guest always forwards to home because it reports the CPU time of the process and
 /// its children.
-pub fn ask_times() {
+pub fn call_times() {
     // SAFETY: the kernel writes nothing if the buffer is null.
     unsafe { libc::times(std::ptr::null_mut()) };
 }
 
 /// Makes the first delivery of each of `SIGINT`, `SIGTERM` and `SIGHUP` set a flag instead of terminating the
 /// process. Spawned programs are unaffected.
-pub fn note_ends() {
+pub fn catch_termination_signals() {
     extern "C" fn note(signal: i32) {
-        TOLD_TO_END.store(true, Ordering::Relaxed);
+        TERMINATION_REQUESTED.store(true, Ordering::Relaxed);
         // SAFETY: `signal` is async-signal-safe, and `SIG_DFL` installs no handler.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
@@ -89,9 +89,9 @@ pub fn note_ends() {
     }
 }
 
-/// Returns whether a termination signal has been caught since `note_ends` was called.
-pub fn is_told_to_end() -> bool {
-    TOLD_TO_END.load(Ordering::Relaxed)
+/// Returns whether a termination signal has been caught since `catch_termination_signals` was called.
+pub fn termination_requested() -> bool {
+    TERMINATION_REQUESTED.load(Ordering::Relaxed)
 }
 
-static TOLD_TO_END: AtomicBool = AtomicBool::new(false);
+static TERMINATION_REQUESTED: AtomicBool = AtomicBool::new(false);

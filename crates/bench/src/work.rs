@@ -21,7 +21,7 @@ pub const BATCHES: usize = 15;
 pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     let ns = match work {
         Name::Null => batches(BATCH, || {
-            sys::ask_times();
+            sys::call_times();
             Ok(())
         }),
         Name::Cpu => batches(1, || {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_coordination::agreement::{Action, Agreement, Terms};
+use afield_coordination::agreement::{Action, Agreement, LockRequest};
 use afield_coordination::protocol::LineWriter;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
@@ -37,17 +37,17 @@ impl AgreedLock {
     pub fn take(hubs: Vec<Result<Hub, Error>>, name: &str, options: &LockOptions) -> Result<Self, Error> {
         Self::take_on(
             hubs,
-            Terms {
+            LockRequest {
                 name: name.to_owned(),
                 shared: options.shared,
                 until: options.wait,
                 notify: false,
-                more_numbers: 0,
+                extra_tokens: 0,
             },
         )
     }
 
-    pub(crate) fn take_on(hubs: Vec<Result<Hub, Error>>, terms: Terms) -> Result<Self, Error> {
+    pub(crate) fn take_on(hubs: Vec<Result<Hub, Error>>, terms: LockRequest) -> Result<Self, Error> {
         let reached = |hub: &Result<Hub, Error>| hub.as_ref().map(drop).map_err(ToString::to_string);
         let reached: Vec<_> = hubs.iter().map(reached).collect();
         let mut lock = Self {
@@ -131,7 +131,8 @@ impl AgreedLock {
             match self.hubs[authority].as_mut().map(Hub::receive) {
                 Some(Ok(Reply { line, body })) => {
                     let line = crate::Line::new(&line);
-                    self.agreement.heard(self.begun.elapsed(), authority, line, &body);
+                    self.agreement
+                        .handle_message(self.begun.elapsed(), authority, line, &body);
                 }
                 Some(Err(error)) => self.end(authority, &error),
                 None => {}
@@ -143,7 +144,7 @@ impl AgreedLock {
     fn end(&mut self, authority: usize, error: &Error) {
         self.hubs[authority] = None;
         self.agreement
-            .ended(self.begun.elapsed(), authority, &error.to_string());
+            .handle_disconnect(self.begun.elapsed(), authority, &error.to_string());
     }
 }
 

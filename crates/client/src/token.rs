@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use afield_coordination::agreement::Terms;
+use afield_coordination::agreement::LockRequest;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 
@@ -223,12 +223,12 @@ impl Keeper<'_> {
     fn next_number(&mut self, connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>) -> Result<u64, Error> {
         if self.held.is_none() || self.numbers.is_empty() {
             self.held = None;
-            let terms = Terms {
+            let terms = LockRequest {
                 name: self.name.to_owned(),
                 shared: false,
                 until: None,
                 notify: true,
-                more_numbers: NUMBERS - 1,
+                extra_tokens: NUMBERS - 1,
             };
             let held = AgreedLock::take_on(connect(), terms)?;
             self.numbers = held.token() + 1 - NUMBERS..held.token() + 1;

@@ -15,9 +15,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::case::Stdin;
 use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, is_listening};
-use crate::process::{MARKER, Pace, Process, Watch, list};
+use crate::process::{Backoff, MARKER, Process, Watch, list};
 use crate::run::{Outcome, Running};
-use crate::sys::Surroundings;
+use crate::sys::ChildSetup;
 use crate::terminal::Terminal;
 use crate::tree::Tree;
 use crate::{Mode, Place, product, programs, tools};
@@ -29,7 +29,7 @@ const LINK_GRACE: &str = "2";
 /// Uid of the unprivileged test user, which needs no entry in `/etc/passwd`.
 const USER: u32 = 64123;
 /// Timeout for the agent or a node to start or stop.
-const DAEMON_BOUND: Duration = Duration::from_secs(10);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A command to run in an [`Arena`].
 #[derive(Clone, Debug)]
@@ -179,7 +179,7 @@ impl Arena {
     }
 
     /// Makes home and the node trust each other's keys.
-    pub fn introduce(&self, address: &str) {
+    pub fn exchange_keys(&self, address: &str) {
         let (home, node) = (
             self.fingerprint(self.afield(&[])),
             self.fingerprint(self.afield_at_node(&[])),
@@ -237,9 +237,9 @@ impl Arena {
 
     /// Takes the network between home and the node down or up, in TCP modes. While it is down, packets are
     /// dropped silently.
-    pub fn set_cable(&self, carries: bool) {
+    pub fn set_network_up(&self, carries: bool) {
         if let Some(network) = &self.network {
-            network.set_cable(carries);
+            network.set_network_up(carries);
         }
     }
 
@@ -257,7 +257,7 @@ impl Arena {
             .chain(faults.iter().copied())
             .map(Into::into)
             .collect();
-        self.go_through(&job);
+        self.start_proxy(&job);
     }
 
     /// Inserts a proxy between home and the running node that adds `delay` in each direction.
@@ -270,15 +270,15 @@ impl Arena {
         let microseconds = delay.as_micros().to_string();
         let mut job = self.afield(&["bench-delay", &addresses[0], &addresses[1], &microseconds]);
         job.timeout = Duration::from_secs(3600);
-        self.go_through(&job);
+        self.start_proxy(&job);
     }
 
     /// Starts a proxy through which home reaches the node from now on.
-    fn go_through(&mut self, job: &Job) {
+    fn start_proxy(&mut self, job: &Job) {
         let relay = self.start(job);
         self.watch.forget_session(relay.pid());
         assert!(
-            is_listening(relay.pid(), RELAY_PORT, DAEMON_BOUND),
+            is_listening(relay.pid(), RELAY_PORT, DAEMON_TIMEOUT),
             "the relay does not listen"
         );
         self.relay = Some(relay);
@@ -340,15 +340,15 @@ impl Arena {
     }
 
     /// Returns the user and namespaces with which home's processes start in this mode.
-    fn at_home(&self) -> Surroundings {
-        Surroundings {
+    fn at_home(&self) -> ChildSetup {
+        ChildSetup {
             user: self.mode.user.then_some(USER),
             namespaces: self
                 .network
                 .as_ref()
                 .map(|network| network.home.clone())
                 .unwrap_or_default(),
-            ..Surroundings::default()
+            ..ChildSetup::default()
         }
     }
 
@@ -413,7 +413,7 @@ impl Arena {
     pub fn open_terminal(&self, job: &Job, folder: &Path, size: (u16, u16)) -> Terminal {
         let mut command = self.command(job);
         command.current_dir(folder);
-        let surroundings = Surroundings {
+        let surroundings = ChildSetup {
             terminal: true,
             ..self.at_home()
         };
@@ -515,7 +515,7 @@ impl Arena {
                 .expect_exit(0);
             let mut job = with_its_own(self.afield(&["node", "--listen", &address]));
             job.timeout = Duration::from_secs(3600);
-            let surroundings = Surroundings {
+            let surroundings = ChildSetup {
                 namespaces: namespaces.clone(),
                 ..self.at_home()
             };
@@ -528,7 +528,7 @@ impl Arena {
             );
             self.watch.forget_session(node.pid());
             assert!(
-                is_listening(node.pid(), port, DAEMON_BOUND),
+                is_listening(node.pid(), port, DAEMON_TIMEOUT),
                 "{name} does not listen"
             );
             self.more_nodes.push(node);
@@ -550,14 +550,14 @@ impl Arena {
     }
 
     fn start_node_in(&mut self, namespaces: Vec<(i32, Arc<OwnedFd>)>, address: &str) {
-        self.introduce(address);
+        self.exchange_keys(address);
         let mut job = self.afield_at_node(&["node", "--listen", address]);
         job.environment.extend(
             self.masked_features
                 .map(|(_, on_node)| ("AFIELD_CPU_WITHOUT".into(), on_node.into())),
         );
         job.timeout = Duration::from_secs(3600);
-        let surroundings = Surroundings {
+        let surroundings = ChildSetup {
             namespaces,
             ..self.at_home()
         };
@@ -570,7 +570,7 @@ impl Arena {
         );
         // The daemon is not a job; its environment marker is enough to find it.
         self.watch.forget_session(node.pid());
-        if !node.says("listening on ", Instant::now() + DAEMON_BOUND) {
+        if !node.prints_before("listening on ", Instant::now() + DAEMON_TIMEOUT) {
             let is_alive = node.is_alive();
             let hint = self.watch.describe();
             self.watch.kill_all();
@@ -617,7 +617,7 @@ impl Arena {
         }
         let session = node.pid();
         let is_its = |process: &Process| process.is_below(session);
-        let left = self.watch.until_none(DAEMON_BOUND, is_its);
+        let left = self.watch.until_none(DAEMON_TIMEOUT, is_its);
         let mut report = Vec::new();
         if !left.is_empty() {
             report.push(format!(
@@ -626,7 +626,7 @@ impl Arena {
             ));
             left.iter().for_each(Process::kill);
         }
-        report.extend(node.wait().trouble);
+        report.extend(node.wait().problems);
         report
     }
 
@@ -653,7 +653,7 @@ impl Arena {
         if self.mode.place != Place::Native {
             let nodes = self.node_pids();
             let relay = self.relay.as_ref().map(Running::pid);
-            let left = self.watch.until_none(DAEMON_BOUND, |process| {
+            let left = self.watch.until_none(DAEMON_TIMEOUT, |process| {
                 nodes.iter().all(|node| !process.is_below(*node)) && relay != Some(process.pid)
             });
             if !left.is_empty() {
@@ -662,12 +662,12 @@ impl Arena {
         }
         self.stop_relay();
         report.extend(self.stop_node());
-        let left = self.watch.until_none(DAEMON_BOUND, |_| true);
+        let left = self.watch.until_none(DAEMON_TIMEOUT, |_| true);
         if !left.is_empty() {
             report.push(format!("left at the end:\n{}", list(&left)));
             self.watch.kill_all();
         }
-        report.extend(self.dirt());
+        report.extend(self.leftovers());
         // A stall of several seconds does not fail a job, so check the log for one.
         let log = fs::read_to_string(self.runtime().join("agent.log")).unwrap_or_default();
         let held_up = log
@@ -680,8 +680,8 @@ impl Arena {
     /// Waits for the children of killed jobs to exit by themselves. The agent refuses to stop while any
     /// remain.
     pub fn wait_for_orphans(&self) {
-        let until = Instant::now() + DAEMON_BOUND;
-        let mut pace = Pace::new();
+        let until = Instant::now() + DAEMON_TIMEOUT;
+        let mut pace = Backoff::new();
         while Instant::now() < until {
             let listed = self.run(&self.afield(&["ps", "--json"]));
             if listed.stdout.trim_ascii() == b"[]" {
@@ -692,7 +692,7 @@ impl Arena {
     }
 
     /// Lists mounts, sockets and temporary files that should not exist once everything has stopped.
-    pub fn dirt(&self) -> Vec<String> {
+    pub fn leftovers(&self) -> Vec<String> {
         let mut report = Vec::new();
         let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted");
         let base = self.base.to_str().unwrap();

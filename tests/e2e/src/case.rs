@@ -234,7 +234,7 @@ pub fn check_with(
     report.extend(look(&arena));
     let left = arena.finish();
     // A run that hung was killed and could not clean up.
-    if first.ended != Ended::Never && second.ended != Ended::Never {
+    if first.ended != Ended::TimedOut && second.ended != Ended::TimedOut {
         report.extend(left);
     }
     if !report.is_empty() {

@@ -14,8 +14,8 @@ const LINES_MAX: usize = 1000;
 /// Lists all differences between two runs of a case.
 pub(crate) fn differences(case: &Case, first: &Outcome, second: &Outcome) -> Vec<String> {
     let mut report = Vec::new();
-    report.extend(first.trouble.iter().map(|text| format!("- {text}")));
-    report.extend(second.trouble.iter().map(|text| format!("+ {text}")));
+    report.extend(first.problems.iter().map(|text| format!("- {text}")));
+    report.extend(second.problems.iter().map(|text| format!("+ {text}")));
     if first.ended != second.ended {
         report.push(format!("end:\n- {}\n+ {}", first.ended, second.ended));
     }

@@ -48,7 +48,7 @@ mod tree;
 pub use arena::{Arena, Job};
 pub use case::{Case, Stdin, check, check_with};
 pub use network::free_address;
-pub use process::{Pace, Process, Watch};
+pub use process::{Backoff, Process, Watch};
 pub use random::Random;
 pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::process::Pace;
-use crate::sys::{Surroundings, prepare};
+use crate::process::Backoff;
+use crate::sys::{ChildSetup, prepare};
 use crate::tools;
 
 /// The node's address on the veth link.
@@ -36,7 +36,7 @@ struct Holder {
 
 impl Holder {
     /// Starts a `cat` that blocks on a pipe, in new namespaces.
-    fn new(surroundings: &Surroundings) -> Self {
+    fn new(surroundings: &ChildSetup) -> Self {
         let mut command = Command::new("cat");
         command
             .env("PATH", tools::PATH)
@@ -71,18 +71,18 @@ impl Network {
         } else {
             libc::CLONE_NEWUSER | libc::CLONE_NEWNET
         };
-        let home_holder = Holder::new(&Surroundings {
+        let home_holder = Holder::new(&ChildSetup {
             unshare,
-            ..Surroundings::default()
+            ..ChildSetup::default()
         });
         let mut users = Vec::new();
         if !is_root {
             users.push((libc::CLONE_NEWUSER, home_holder.namespace("user")));
         }
-        let node_holder = Holder::new(&Surroundings {
+        let node_holder = Holder::new(&ChildSetup {
             namespaces: users.clone(),
             unshare: libc::CLONE_NEWNET,
-            ..Surroundings::default()
+            ..ChildSetup::default()
         });
         let join = |holder: &Holder| {
             let mut namespaces = users.clone();
@@ -112,7 +112,7 @@ impl Network {
 
     /// Sets the node's veth device up or down. While it is down, packets are silently lost in both
     /// directions.
-    pub fn set_cable(&self, carries: bool) {
+    pub fn set_network_up(&self, carries: bool) {
         let state = if carries { "up" } else { "down" };
         configure(&self.node, &format!("link set cable {state}\n"));
         if carries {
@@ -127,9 +127,9 @@ fn configure(namespaces: &[(i32, Arc<OwnedFd>)], batch: &str) {
     command.args(["-batch", "-"]).stdin(Stdio::piped());
     prepare(
         &mut command,
-        &Surroundings {
+        &ChildSetup {
             namespaces: namespaces.to_vec(),
-            ..Surroundings::default()
+            ..ChildSetup::default()
         },
     );
     let mut child = command.spawn().expect("ip runs");
@@ -149,7 +149,7 @@ fn configure(namespaces: &[(i32, Arc<OwnedFd>)], batch: &str) {
 pub(crate) fn is_listening(pid: i32, port: u16, bound: Duration) -> bool {
     let deadline = Instant::now() + bound;
     let wanted = format!(":{port:04X}");
-    let mut pace = Pace::new();
+    let mut pace = Backoff::new();
     while Instant::now() < deadline {
         let sockets = ["tcp", "tcp6"].map(|name| fs::read_to_string(format!("/proc/{pid}/net/{name}")));
         let found = sockets

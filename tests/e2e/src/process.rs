@@ -14,21 +14,21 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 pub(crate) const MARKER: &str = "AFIELD_E2E";
 
 /// Basic polling interval.
-pub(crate) const STEP: Duration = Duration::from_millis(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Exponential backoff for expensive polls, so that a long wait does not take CPU time from the processes
 /// under test.
 #[derive(Debug)]
-pub struct Pace(Duration);
+pub struct Backoff(Duration);
 
 /// Maximum backoff interval.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-impl Pace {
+impl Backoff {
     /// Starts at the shortest interval.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        Self(STEP)
+        Self(POLL_INTERVAL)
     }
 
     /// Sleeps, then lengthens the interval.
@@ -134,11 +134,11 @@ impl Process {
 
     /// Returns whether this process is a guest on a node.
     pub fn is_guest(&self) -> bool {
-        self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_looker()
+        self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_revalidator()
     }
 
     /// Returns whether this is a sandbox's revalidation helper.
-    pub fn is_looker(&self) -> bool {
+    pub fn is_revalidator(&self) -> bool {
         self.inner_pid.is_some() && self.comm == "afield-looker"
     }
 
@@ -153,7 +153,7 @@ impl Process {
     }
 
     /// Returns whether any thread of the process is blocked reading a terminal.
-    pub fn awaits_keys(&self) -> bool {
+    pub fn is_reading_terminal(&self) -> bool {
         self.has_thread_in(|call, file| {
             let link = fs::read_link(format!("/proc/{}/fd/{file}", self.pid)).unwrap_or_default();
             call == libc::SYS_read && (link.starts_with("/dev/pts") || link == Path::new("/dev/tty"))
@@ -161,7 +161,7 @@ impl Process {
     }
 
     /// Returns whether any thread of the process is blocked in `select` or `poll`.
-    pub fn awaits_readiness(&self) -> bool {
+    pub fn is_polling(&self) -> bool {
         let calls = [
             libc::SYS_select,
             libc::SYS_pselect6,
@@ -353,7 +353,7 @@ impl Watch {
     /// Waits until no process of this test satisfies `condition`. Returns those that still do after `bound`.
     pub fn until_none(&self, bound: Duration, condition: impl Fn(&Process) -> bool) -> Vec<Process> {
         let deadline = Instant::now() + bound;
-        let mut pace = Pace::new();
+        let mut pace = Backoff::new();
         loop {
             let left: Vec<_> = self.all().into_iter().filter(&condition).collect();
             if left.is_empty() || Instant::now() > deadline {
@@ -366,7 +366,7 @@ impl Watch {
     /// Waits until some process of this test satisfies `condition`.
     pub fn until_some(&self, bound: Duration, condition: impl Fn(&Process) -> bool) -> Option<Process> {
         let deadline = Instant::now() + bound;
-        let mut pace = Pace::new();
+        let mut pace = Backoff::new();
         loop {
             if let Some(process) = self.all().into_iter().find(&condition) {
                 return Some(process);
@@ -401,7 +401,7 @@ impl Watch {
                 return;
             }
             left.iter().for_each(Process::kill);
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -12,8 +12,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
 
 use crate::case::Stdin;
-use crate::process::{Process, STEP, Watch};
-use crate::sys::{Surroundings, prepare};
+use crate::process::{POLL_INTERVAL, Process, Watch};
+use crate::sys::{ChildSetup, prepare};
 use crate::tree::Tree;
 
 /// How a process ended.
@@ -25,7 +25,7 @@ pub enum Ended {
         core: bool,
     },
     /// The process did not exit before its timeout.
-    Never,
+    TimedOut,
 }
 
 impl From<ExitStatus> for Ended {
@@ -36,7 +36,7 @@ impl From<ExitStatus> for Ended {
                 number,
                 core: status.core_dumped(),
             },
-            (None, None) => Self::Never,
+            (None, None) => Self::TimedOut,
         }
     }
 }
@@ -47,7 +47,7 @@ impl fmt::Display for Ended {
             Self::Exit(code) => write!(formatter, "exit status {code}"),
             Self::Signal { number, core: false } => write!(formatter, "signal {number}"),
             Self::Signal { number, core: true } => write!(formatter, "signal {number} with core flag"),
-            Self::Never => formatter.write_str("no end within its time"),
+            Self::TimedOut => formatter.write_str("no end within its time"),
         }
     }
 }
@@ -62,7 +62,7 @@ pub struct Outcome {
     pub window: (SystemTime, SystemTime),
     pub tree: Tree,
     /// Problems that fail any test: a hang, output held open, or leftover processes.
-    pub trouble: Vec<String>,
+    pub problems: Vec<String>,
 }
 
 impl Outcome {
@@ -90,9 +90,9 @@ impl Outcome {
 
     #[track_caller]
     fn expect(&self, ended: Ended) {
-        let trouble = self.trouble.join("\n");
+        let trouble = self.problems.join("\n");
         assert!(
-            self.ended == ended && self.trouble.is_empty(),
+            self.ended == ended && self.problems.is_empty(),
             "expected {ended}: {}\n{trouble}\nstdout: {}\nstderr: {}",
             self.ended,
             self.output(),
@@ -123,7 +123,7 @@ impl Collector {
     /// Waits for EOF until `deadline`. Returns the output so far and whether EOF was reached.
     fn finish(self, deadline: Instant) -> (Vec<u8>, bool) {
         while !self.thread.is_finished() && Instant::now() < deadline {
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let is_complete = self.thread.is_finished();
         (self.bytes.lock().unwrap().clone(), is_complete)
@@ -147,7 +147,7 @@ impl Running {
     pub(crate) fn start(
         mut command: Command,
         stdin: &Stdin,
-        surroundings: &Surroundings,
+        surroundings: &ChildSetup,
         watch: &Watch,
         timeout: Duration,
     ) -> Self {
@@ -197,7 +197,7 @@ impl Running {
     }
 
     /// Whether the job writes `text` before the deadline.
-    pub(crate) fn says(&self, text: &str, deadline: Instant) -> bool {
+    pub(crate) fn prints_before(&self, text: &str, deadline: Instant) -> bool {
         loop {
             // Check for EOF before reading, since the text may be the job's last output.
             let is_over = Instant::now() > deadline || self.stdout.thread.is_finished();
@@ -207,7 +207,7 @@ impl Running {
             if is_over {
                 return false;
             }
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -215,7 +215,7 @@ impl Running {
     #[track_caller]
     pub fn until_output(&mut self, text: &str) {
         assert!(
-            self.says(text, self.deadline),
+            self.prints_before(text, self.deadline),
             "no {text:?} from the job:\n{}",
             self.watch.describe()
         );
@@ -240,7 +240,7 @@ impl Running {
             ));
             self.watch.kill_all();
             let _ = self.child.wait();
-            Ended::Never
+            Ended::TimedOut
         };
         let deadline = Instant::now() + GRACE;
         let (stdout, is_complete) = self.stdout.finish(deadline);
@@ -268,7 +268,7 @@ impl Running {
             ended,
             window,
             tree: Tree::default(),
-            trouble,
+            problems: trouble,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// The user, namespaces and terminal with which a child starts.
 #[derive(Clone, Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct ChildSetup {
     /// Become this user (and the group of the same number), without supplementary groups.
     pub user: Option<u32>,
     /// Enter these namespaces: `(clone flag, descriptor)`.
@@ -23,7 +23,7 @@ const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
 
 /// Makes a command start in its own session, with nothing inherited but descriptors 0 to 2, default signals,
 /// umask 022 and no core dumps.
-pub(crate) fn prepare(command: &mut Command, surroundings: &Surroundings) {
+pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
     let surroundings = surroundings.clone();
     let enter = move || {
         check(i64::from(calls::setsid()))?;

@@ -17,9 +17,9 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcgetattr, tcgetpgrp, tcsetwinsize};
 
 use crate::arena::{Arena, Job};
-use crate::process::{Pace, Process, STEP, Watch};
+use crate::process::{Backoff, POLL_INTERVAL, Process, Watch};
 use crate::run::Ended;
-use crate::sys::{Surroundings, prepare};
+use crate::sys::{ChildSetup, prepare};
 use crate::{Mode, Place, mask, programs, tools};
 
 /// Timeout for a screen to reach the expected state.
@@ -38,7 +38,7 @@ pub struct Terminal {
 
 /// A snapshot of a terminal's visible state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Look {
+pub struct Snapshot {
     /// Text, attributes and cursor.
     formatted: Vec<u8>,
     /// Size, cursor, and the modes of the screen.
@@ -50,7 +50,7 @@ pub struct Look {
 impl Terminal {
     pub(crate) fn start(
         mut command: Command,
-        surroundings: &Surroundings,
+        surroundings: &ChildSetup,
         watch: &Watch,
         (rows, columns): (u16, u16),
     ) -> Self {
@@ -76,7 +76,11 @@ impl Terminal {
         // `command` also holds terminal descriptors, which would prevent a hangup.
         drop((command, slave));
         watch.add_session(child.id() as i32);
-        let screen = Arc::new(Mutex::new(vt100::Parser::new(some(rows), some(columns), 0)));
+        let screen = Arc::new(Mutex::new(vt100::Parser::new(
+            non_zero(rows),
+            non_zero(columns),
+            0,
+        )));
         let master = fs::File::from(master);
         let from = master.try_clone().expect("descriptors are left");
         let to = Arc::clone(&screen);
@@ -104,7 +108,9 @@ impl Terminal {
     }
 
     pub fn resize(&self, rows: u16, columns: u16) {
-        self.parser().screen_mut().set_size(some(rows), some(columns));
+        self.parser()
+            .screen_mut()
+            .set_size(non_zero(rows), non_zero(columns));
         tcsetwinsize(&self.master, size(rows, columns)).expect("it is a terminal");
     }
 
@@ -128,9 +134,9 @@ impl Terminal {
 
     /// Waits until a process in the terminal's session is blocked reading from it.
     #[track_caller]
-    pub fn until_awaited(&self) {
+    pub fn until_reading(&self) {
         let session = self.pid();
-        let awaits = |process: &Process| process.session == session && process.awaits_keys();
+        let awaits = |process: &Process| process.session == session && process.is_reading_terminal();
         let found = self.watch.until_some(BOUND, awaits);
         assert!(
             found.is_some(),
@@ -140,7 +146,7 @@ impl Terminal {
     }
 
     /// Takes a snapshot of the terminal.
-    pub fn look(&self) -> Look {
+    pub fn snapshot(&self) -> Snapshot {
         let parser = self.parser();
         let screen = parser.screen();
         let (rows, columns) = screen.size();
@@ -154,7 +160,7 @@ impl Terminal {
             screen.bracketed_paste(),
             screen.mouse_protocol_mode(),
         );
-        Look {
+        Snapshot {
             formatted: screen.contents_formatted().into_bytes(),
             summary,
             modes: self.modes(),
@@ -191,7 +197,7 @@ impl Terminal {
                 self.watch.kill_all();
                 panic!("waiting for {text:?}: the screen is\n{}\n{hint}", self.text());
             }
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -213,7 +219,7 @@ impl Terminal {
     }
 }
 
-fn some(count: u16) -> NonZero<u16> {
+fn non_zero(count: u16) -> NonZero<u16> {
     NonZero::new(count).expect("a terminal has rows and columns")
 }
 
@@ -259,9 +265,9 @@ fn wait_for(mut child: Child, watch: &Watch) -> (Ended, Vec<String>) {
             trouble.push(format!("does not end:\n{}", watch.describe()));
             watch.kill_all();
             let _ = child.wait();
-            break Ended::Never;
+            break Ended::TimedOut;
         }
-        std::thread::sleep(STEP);
+        std::thread::sleep(POLL_INTERVAL);
     };
     let session = child.id() as i32;
     let left = watch.until_none(BOUND, |process| process.session == session);
@@ -429,9 +435,9 @@ impl Pair {
 
     /// Waits until a process is blocked reading from each terminal.
     #[track_caller]
-    pub fn until_awaited(&self) {
-        self.native.until_awaited();
-        self.afield.until_awaited();
+    pub fn until_reading(&self) {
+        self.native.until_reading();
+        self.afield.until_reading();
     }
 
     /// Waits until both instances of `program` are blocked in `select` or `poll`.
@@ -439,11 +445,11 @@ impl Pair {
     pub fn until_ready(&self, program: &str) {
         let runs = |process: &Process| process.comm == program && !process.is_afield();
         let deadline = Instant::now() + BOUND;
-        let mut pace = Pace::new();
+        let mut pace = Backoff::new();
         loop {
             let mut all = self.arena.watch().all();
             all.retain(runs);
-            if all.len() == 2 && all.iter().all(Process::awaits_readiness) {
+            if all.len() == 2 && all.iter().all(Process::is_polling) {
                 return;
             }
             if Instant::now() > deadline {
@@ -455,8 +461,8 @@ impl Pair {
     }
 
     /// Returns normalized snapshots of both terminals.
-    fn looks(&self) -> [Look; 2] {
-        let mut looks = [self.native.look(), self.afield.look()];
+    fn snapshots(&self) -> [Snapshot; 2] {
+        let mut looks = [self.native.snapshot(), self.afield.snapshot()];
         let [native, afield] = &self.folders;
         let names = [native, afield].map(|folder| folder.to_str().unwrap().as_bytes());
         looks[1].formatted = mask::replace(&looks[1].formatted, names[1], names[0]);
@@ -491,9 +497,9 @@ impl Pair {
     #[track_caller]
     pub fn until_that(&self, what: &str, holds: impl Fn(&Terminal) -> bool) {
         let deadline = Instant::now() + BOUND;
-        let mut pace = Pace::new();
+        let mut pace = Backoff::new();
         loop {
-            let [native, afield] = self.looks();
+            let [native, afield] = self.snapshots();
             if native == afield && holds(&self.native) && holds(&self.afield) {
                 return;
             }
@@ -507,7 +513,7 @@ impl Pair {
         }
     }
 
-    fn report(&self, native: &Look, afield: &Look) -> String {
+    fn report(&self, native: &Snapshot, afield: &Snapshot) -> String {
         let mut report = String::new();
         for (name, terminal, look) in [("natively", &self.native, native), ("then", &self.afield, afield)] {
             report += &format!(

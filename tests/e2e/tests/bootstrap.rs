@@ -37,7 +37,7 @@ macro_rules! by_ssh {
 by_ssh! {
     copied in copied_once;
     together in several_at_once;
-    unable in what_cannot_be_is_said;
+    bootstrap_errors in what_cannot_be_is_said;
     asked in questions_on_a_terminal;
     cut in connection_cut;
     killed in node_killed;
@@ -105,7 +105,7 @@ impl Site {
             }
         };
         job.timeout = Duration::from_secs(600);
-        job.environment = wrapped(&arena, mode.user);
+        job.environment = nss_wrapper_environment(&arena, mode.user);
         let server = arena.start(&job);
         let until = Instant::now() + Duration::from_secs(20);
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
@@ -125,7 +125,7 @@ impl Site {
         words.extend(command);
         let mut job = self.arena.afield(&words);
         let user = self.url.contains("afield@");
-        job.environment = wrapped(&self.arena, user);
+        job.environment = nss_wrapper_environment(&self.arena, user);
         let path = format!("{}:/usr/bin:/bin:/usr/sbin:/sbin", self.arena.work().display());
         job.environment.push(("PATH".into(), path.into()));
         job
@@ -156,7 +156,7 @@ impl Site {
 }
 
 /// Returns the nss_wrapper environment that gives the unprivileged user a passwd entry.
-fn wrapped(arena: &Arena, user: bool) -> Vec<(std::ffi::OsString, std::ffi::OsString)> {
+fn nss_wrapper_environment(arena: &Arena, user: bool) -> Vec<(std::ffi::OsString, std::ffi::OsString)> {
     if !user {
         return Vec::new();
     }
@@ -299,7 +299,7 @@ fn together(site: &Site) {
     assert_eq!(copies(site).len(), 1);
 }
 
-fn unable(site: &Site) {
+fn bootstrap_errors(site: &Site) {
     let refused = |words: &[&str]| {
         let outcome = site.run("true");
         outcome.expect_exit(125);
@@ -516,7 +516,7 @@ macro_rules! poor_machines {
         $(#[$attribute])?
         fn $who() {
             let mode = afield_e2e::Mode { place: afield_e2e::Place::Embedded, user: $user };
-            super::poor(stringify!($name), mode, $setup, &$words);
+            super::check_deficient_machine(stringify!($name), mode, $setup, &$words);
         }
     };
 }
@@ -543,7 +543,7 @@ fn no_user_namespaces_there() {
         user,
     };
     let setup = "echo 0 > /proc/sys/user/max_user_namespaces";
-    poor(
+    check_deficient_machine(
         "no_user_namespaces_there",
         mode,
         setup,
@@ -551,7 +551,7 @@ fn no_user_namespaces_there() {
     );
 }
 
-fn poor(name: &str, mode: Mode, setup: &str, words: &[&str]) {
+fn check_deficient_machine(name: &str, mode: Mode, setup: &str, words: &[&str]) {
     let Some(site) = Site::open_in(name, mode, Some(setup)) else {
         return;
     };

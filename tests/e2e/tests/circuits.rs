@@ -70,7 +70,7 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
 }
 
 /// Command that counts how often a mailbox switched to direct delivery.
-const TIMES: &str = "$AFIELD log | grep -c 'bypass home'";
+const COUNT_DIRECT: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
 fn programs_on_one_node_exchange_messages_without_home() {
@@ -82,7 +82,7 @@ fn programs_on_one_node_exchange_messages_without_home() {
     assert_eq!(at_home, "last: b''\nserver: 137\nall 40\nall 80\nlast\n");
     let afield = prints(&arena, &[count, ("ON1", "$NODE1"), ("ON2", "$NODE1")], EXCHANGES);
     assert_eq!(afield, at_home);
-    assert_ne!(prints(&arena, &[], &format!("{TIMES}; true")), "0\n");
+    assert_ne!(prints(&arena, &[], &format!("{COUNT_DIRECT}; true")), "0\n");
     arena.expect_clean();
 }
 
@@ -110,7 +110,7 @@ fn programs_on_two_nodes_exchange_messages_without_home() {
     let expected = "last: b''\nserver: 137\nall 40\nall 80\nlast\nseen 80\n";
     assert_eq!(printed, expected);
     assert_eq!(prints(&arena, &[], ORDER), "80\n");
-    assert_ne!(prints(&arena, &[], &format!("{TIMES}; true")), "0\n");
+    assert_ne!(prints(&arena, &[], &format!("{COUNT_DIRECT}; true")), "0\n");
     arena.expect_clean();
 }
 
@@ -123,8 +123,8 @@ fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
 }
 
 /// Returns how often a mailbox has switched to direct delivery.
-fn times(arena: &Arena) -> u32 {
-    let printed = prints(arena, &[], &format!("{TIMES}; true"));
+fn direct_count(arena: &Arena) -> u32 {
+    let printed = prints(arena, &[], &format!("{COUNT_DIRECT}; true"));
     printed.trim().parse().expect("a number")
 }
 
@@ -180,12 +180,12 @@ fn a_read_of_a_direct_connection_ends_as_one_by_way_of_home() {
         let script = format!("export WAITING={waiting} LIMIT=0.05; {READS}");
         let expected = "nothing\n15 b'0 an'\nb'0 and '\nb'1 and some more'\n";
         assert_eq!(prints(&arena, &[("ON1", ""), ("ON2", "")], &script), expected);
-        let before = times(&arena);
+        let before = direct_count(&arena);
         let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];
         // On a busy machine, a run may finish before delivery becomes direct.
         let is_direct = (0..10).any(|_| {
             assert_eq!(prints(&arena, &places, &script), expected, "{waiting}");
-            times(&arena) > before
+            direct_count(&arena) > before
         });
         assert!(is_direct, "{waiting}: messages pass home");
     }
@@ -210,7 +210,7 @@ fn programs_in_go_exchange_messages_without_home() {
     assert_eq!(at_home, "all 200\n");
     let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];
     assert_eq!(prints(&arena, &places, script), at_home);
-    assert_ne!(times(&arena), 0);
+    assert_ne!(direct_count(&arena), 0);
     arena.expect_clean();
 }
 
@@ -230,7 +230,7 @@ fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
         use="python3 circuits.py $($AFIELD mail open moved)"
         $NODE1 $use echo 0 & server=$!
         WAITING=asyncio $AFIELD run --stay --on node2 -- $use ask 0 & caller=$!
-        await() {{ until [ "$({TIMES})" -ge $1 ]; do sleep 0.05; done; }}
+        await() {{ until [ "$({COUNT_DIRECT})" -ge $1 ]; do sleep 0.05; done; }}
         go() {{ $AFIELD move $1 $2 > moved 2>&1 || cat moved; }}
         await 1; go $caller node3; await 2; go $server node2; await 3; go $caller node2
         await 4; go $server node3; await 5; go $caller node3; await 6; go $server node2; await 7

@@ -93,9 +93,9 @@ fn a_cut_off_holder_loses_its_lock() {
     let hold = "exec $RUN $AFIELD lock --lease 3 x -- sh -c 'echo held; while :; do sleep 0.1; done'";
     let mut holder = arena.start(&script(&arena, hold));
     holder.until_output("held\n");
-    arena.set_cable(false);
+    arena.set_network_up(false);
     assert_eq!(prints(&arena, "$AFIELD lock x -- echo mine"), "mine\n");
-    arena.set_cable(true);
+    arena.set_network_up(true);
     let outcome = holder.wait();
     outcome.expect_exit(125);
     let message = outcome.message();
@@ -152,9 +152,9 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
     let afield = ["$AFIELD run --on node2 --", "$AFIELD run --on node3 --"].map(count);
     let waiting = "until [ $($AFIELD locks | grep -c waits) = 2 ]; do sleep 0.01; done";
     prints(&arena, waiting);
-    arena.set_cable(false);
+    arena.set_network_up(false);
     count("").wait().expect_exit(0);
-    arena.set_cable(true);
+    arena.set_network_up(true);
     for each in afield {
         each.wait().expect_exit(0);
     }

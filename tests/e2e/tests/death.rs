@@ -8,9 +8,9 @@ use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, need, rounds};
 
 modes! {
     kills in kills_at_random;
-    as_they_begin in guest_killed_as_it_begins;
-    newcomers in jobs_in_a_dying_world;
-    words in session_killed_under_children;
+    kill_during_startup in guest_killed_as_it_begins;
+    start_during_teardown in jobs_in_a_dying_world;
+    node_loss_message in session_killed_under_children;
     stops in agent_stopped_after_a_job;
     starts in job_killed_while_it_starts;
     changes in session_killed_while_files_change;
@@ -26,7 +26,7 @@ enum Part {
     Guest,
     Init,
     /// The sandbox's revalidation helper.
-    Looker,
+    Revalidator,
     Agent,
     Node,
     Session,
@@ -38,7 +38,7 @@ const PARTS: [Part; 8] = [
     Part::Deputy,
     Part::Guest,
     Part::Init,
-    Part::Looker,
+    Part::Revalidator,
     Part::Agent,
     Part::Node,
     Part::Session,
@@ -49,8 +49,8 @@ impl Part {
     fn of(process: &Process, job: i32) -> Option<Self> {
         if process.is_init() {
             Some(Self::Init)
-        } else if process.is_looker() {
-            Some(Self::Looker)
+        } else if process.is_revalidator() {
+            Some(Self::Revalidator)
         } else if process.is_guest() {
             Some(Self::Guest)
         } else if !process.is_afield() {
@@ -86,7 +86,7 @@ fn kill_part(arena: &Arena, part: Part, job: i32) {
 }
 
 /// A job that starts while the sandbox is dying gets a new sandbox.
-fn newcomers(mode: Mode) {
+fn start_during_teardown(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     for round in 0..rounds(4, 20) {
@@ -99,7 +99,7 @@ fn newcomers(mode: Mode) {
 }
 
 /// A deputy reports the loss of the node even if it learns of its children's exits first.
-fn words(mode: Mode) {
+fn node_loss_message(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     for round in 0..rounds(4, 20) {
@@ -193,7 +193,7 @@ fn starts(mode: Mode) {
 }
 
 /// A guest that is killed during setup or `execve` still ends its job with a status.
-fn as_they_begin(mode: Mode) {
+fn kill_during_startup(mode: Mode) {
     let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -222,9 +222,9 @@ fn as_they_begin(mode: Mode) {
             outcome.message()
         );
         assert!(
-            outcome.trouble.is_empty(),
+            outcome.problems.is_empty(),
             "{what}\n{}",
-            outcome.trouble.join("\n")
+            outcome.problems.join("\n")
         );
         let was_guest = match outcome.ended {
             Ended::Signal { number: 9, .. } => true,
@@ -288,10 +288,10 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
 
     let outcome = job.wait();
     assert!(
-        outcome.trouble.is_empty(),
+        outcome.problems.is_empty(),
         "{what}\n{}\n{}",
         outcome.message(),
-        outcome.trouble.join("\n")
+        outcome.problems.join("\n")
     );
     let is_done = outcome.ended == Ended::Exit(0);
     let killed = Ended::Signal {
@@ -309,7 +309,7 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
         Some(Part::Deputy | Part::Guest) if is_root => outcome.ended == killed,
         // For example a compiler, in which case make fails.
         Some(Part::Deputy | Part::Guest) => matches!(outcome.ended, Ended::Exit(_)),
-        Some(Part::Init | Part::Looker) => outcome.ended == killed || outcome.ended == Ended::Exit(125),
+        Some(Part::Init | Part::Revalidator) => outcome.ended == killed || outcome.ended == Ended::Exit(125),
         Some(Part::Agent | Part::Node | Part::Session) => {
             outcome.ended == Ended::Exit(125) && outcome.message().contains("afield: ")
         }
@@ -328,7 +328,7 @@ fn one_kill(mode: Mode, random: &mut Random, round: usize) -> Option<Part> {
             Ended::Exit(9),
             "{what}, and then: {}\n{}",
             again.message(),
-            again.trouble.join("\n")
+            again.problems.join("\n")
         );
     }
     // Children of a killed make finish by themselves, as they do natively.

@@ -106,7 +106,7 @@ fn unreachable_node_over_the_cable() {
     }
     let mut arena = Arena::new(mode);
     let address = arena.node_address();
-    arena.introduce(&address);
+    arena.exchange_keys(&address);
     refused(&arena, &["run", "--on", &address, "true"], &[&address]);
     arena.start_node();
     arena
@@ -143,12 +143,12 @@ fn peer_of_another_version() {
     peer_with_key(&identity.fingerprint().to_string(), move |mut socket| {
         let deadline = Instant::now() + Duration::from_secs(20);
         socket.read_exact(&mut [0; PREAMBLE_BYTES]).unwrap();
-        Answer::Go.write(&mut socket).unwrap();
+        Answer::Accepted.write(&mut socket).unwrap();
         let secured = secure::accept(socket, &identity, deadline).unwrap();
         let stream = Arc::new(SecureStream::new(secured).unwrap());
         let carrier =
             Carrier::begin_on_node(stream, Limits::default(), SessionId([7; 16]), deadline).unwrap();
-        carrier.keep().unwrap();
+        carrier.start_maintenance().unwrap();
         let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
         let welcome = Welcome {
             kernel: String::new(),
@@ -159,7 +159,7 @@ fn peer_of_another_version() {
             refusal: None,
             name: "future".into(),
             cpus: 1,
-            keeps_contents: false,
+            caches_contents: false,
             file_systems: 1,
             interfaces: vec![],
         };
@@ -181,11 +181,11 @@ fn agent_that_ends_meanwhile() {
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut socket = listener.accept().unwrap().0;
     socket.read_exact(&mut [0; PREAMBLE_BYTES]).unwrap();
-    Answer::Go.write(&mut socket).unwrap();
+    Answer::Accepted.write(&mut socket).unwrap();
     let secured = secure::accept(socket, &identity, deadline).unwrap();
     let stream = Arc::new(SecureStream::new(secured).unwrap());
     let carrier = Carrier::begin_on_node(stream, Limits::default(), SessionId([7; 16]), deadline).unwrap();
-    carrier.keep().unwrap();
+    carrier.start_maintenance().unwrap();
     let (mut reader, _writer) = stream::split(Socket::Carried(carrier)).unwrap();
     reader.set_timeout(Some(Duration::from_secs(20))).unwrap();
     assert_eq!(reader.read_frame().unwrap().kind, Kind::Hello);

@@ -93,9 +93,9 @@ fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
         Fault::TargetKilled => kill(nodes[0]),
         Fault::SourceKilled => kill(nodes[1]),
         Fault::CableCut => {
-            arena.set_cable(false);
+            arena.set_network_up(false);
             std::thread::sleep(Duration::from_millis(500));
-            arena.set_cable(true);
+            arena.set_network_up(true);
         }
         Fault::MemoryRefused => {}
     }

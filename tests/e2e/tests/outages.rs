@@ -44,11 +44,11 @@ fn tcp_user() {
     editor.until("text");
     for seconds in [1, 20, 90] {
         editor.keys(&format!("obefore {seconds}\x1b"));
-        arena.set_cable(false);
+        arena.set_network_up(false);
         // The user keeps typing during the outage.
         editor.keys(&format!("oduring {seconds}\x1b"));
         std::thread::sleep(Duration::from_secs(seconds));
-        arena.set_cable(true);
+        arena.set_network_up(true);
         editor.keys(&format!(":redraw! | echo \"after\" {seconds} * 7\r"));
         editor.until(&format!("after {}", seconds * 7));
     }
@@ -76,17 +76,17 @@ fn a_job_begins_without_contact() {
     arena.start_node();
     let mut other = arena.start(&arena.afield_script("echo up; exec sleep 1000"));
     other.until_output("up");
-    arena.set_cable(false);
+    arena.set_network_up(false);
     until_lost(&arena);
     let terminal = arena.open_terminal(&arena.afield_script("exit 3"), &arena.work(), (24, 80));
     terminal.until("no contact for");
-    arena.set_cable(true);
+    arena.set_network_up(true);
     assert_eq!(terminal.wait().0, Ended::Exit(3));
     let pid = rustix::process::Pid::from_raw(other.pid()).expect("a child's");
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it has not been waited for");
     other.wait().expect_signal(15);
 
-    arena.set_cable(false);
+    arena.set_network_up(false);
     until_lost(&arena);
     let outcome = arena.run(&arena.afield_script("exit 3"));
     outcome.expect_exit(125);
@@ -95,7 +95,7 @@ fn a_job_begins_without_contact() {
         "{}",
         outcome.message()
     );
-    arena.set_cable(true);
+    arena.set_network_up(true);
     arena.run(&arena.afield_script("exit 4")).expect_exit(4);
     arena.expect_clean();
 }

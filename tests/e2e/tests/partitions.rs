@@ -69,7 +69,7 @@ fn heals(mode: Mode) {
         (guests[0].ticks(), guests[1].ticks(), bytes)
     };
 
-    arena.set_cable(false);
+    arena.set_network_up(false);
     let until = Instant::now() + NOTICED_MAX;
     let mut before = done();
     loop {
@@ -84,7 +84,7 @@ fn heals(mode: Mode) {
     std::thread::sleep(SECOND);
     assert_eq!(done(), before, "guests keep running after they were frozen");
 
-    arena.set_cable(true);
+    arena.set_network_up(true);
     let until = Instant::now() + NOTICED_MAX;
     loop {
         let now = done();
@@ -163,7 +163,7 @@ fn lasts(mode: Mode) {
         })
     };
 
-    arena.set_cable(false);
+    arena.set_network_up(false);
     let began = Instant::now();
     let said = waiters.map(|mut waiter| {
         waiter.until_output("got");
@@ -185,7 +185,7 @@ fn lasts(mode: Mode) {
     });
     assert!(left.is_empty(), "left on the node: {left:?}");
 
-    arena.set_cable(true);
+    arena.set_network_up(true);
     arena.run(&arena.afield_script("exit 7")).expect_exit(7);
     let [first, second] = sizes();
     for said in said {

@@ -54,7 +54,7 @@ const PROGRAMS: &[(&[&str], u64, u64)] = &[
 /// Runs a program in a new session. Returns its cache misses plus revalidations, and the `afield explain`
 /// report.
 #[track_caller]
-fn asks(arena: &Arena, program: &[&str]) -> (u64, Value) {
+fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = arena.prefix();
@@ -86,7 +86,7 @@ fn cold(arena: &mut Arena) {
     let mut report = Vec::new();
     for (program, first_max, later_max) in PROGRAMS {
         for most in [first_max, later_max] {
-            let (count, explained) = asks(arena, program);
+            let (count, explained) = count_misses(arena, program);
             if count > *most {
                 report.push(format!("{program:?}: {count} of {most}\n{:#}", explained["all"]));
             }
@@ -101,7 +101,7 @@ fn huge(arena: &mut Arena) {
     arena.prepare("truncate -s 5G big; printf end >> big");
     std::thread::sleep(QUIET);
     for _ in 0..3 {
-        asks(arena, &["sh", "-c", "[ \"$(tail -c 3 big)\" = end ]"]);
+        count_misses(arena, &["sh", "-c", "[ \"$(tail -c 3 big)\" = end ]"]);
     }
 }
 
@@ -128,7 +128,7 @@ fn small_writes(arena: &mut Arena) {
 
 /// Sets up a script that inspects files on request. It uses only builtins, so that the shell itself makes
 /// every lookup.
-const LOOK: &str = r#"
+const INSPECT: &str = r#"
 cp "$(readlink -f "$(command -v bash)")" shell; mkdir d d/e; for i in written replaced removed kept; do echo $i > $i; done
 echo g > d/g; echo h > d/h; ln -s kept link; chmod +x kept; echo program > rights; chmod +x rights; mkfifo to
 cat > look <<'END'
@@ -143,7 +143,7 @@ END
 /// Prefetched data is discarded once home has changed the files and notified the guest through a pipe.
 fn changed(arena: &mut Arena) {
     arena.start_node();
-    arena.prepare(LOOK);
+    arena.prepare(INSPECT);
     let before = "written written\nreplaced replaced\nremoved removed\nkept kept\nno made\nlink kept\nd/g g\nd/h h\n\
         no d/n\nno d/e/n\nexecutable\nd/e d/g d/h\nlooked\n";
     let after = "written more\nreplaced other\nno removed\nkept kept\nmade made\nlink g\nd/g g\nno d/h\nd/n h\nd/e/n n\nd/e d/g d/n\nlooked\n";

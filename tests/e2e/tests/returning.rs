@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Job, Mode, Pace, Stdin, far_modes, need};
+use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, far_modes, need};
 use serde_json::Value;
 
 far_modes! {
@@ -93,7 +93,7 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
             .as_str()
             .is_some_and(|command| command.contains("awk"))
     };
-    let mut pace = Pace::new();
+    let mut pace = Backoff::new();
     let explained = loop {
         let processes = json(&arena, &["ps", "--json"]);
         let processes = processes.as_array().expect("a list");
@@ -240,7 +240,7 @@ read line; echo "read $line"; exit 7"#;
     );
     let until = |arena: &Arena, is_so: &dyn Fn() -> bool| {
         let deadline = Instant::now() + BOUND;
-        let mut pace = Pace::new();
+        let mut pace = Backoff::new();
         while !is_so() {
             let log = || arena.run(&arena.afield(&["log"])).output();
             assert!(Instant::now() < deadline, "{}", log());

@@ -13,8 +13,8 @@ modes! {
     warm in programs_that_run_again_ask_little;
     served in requests_to_a_server_ask_nobody;
     listed in who_lists_a_directory_asks_about_a_few_files;
-    begun in a_job_waits_for_nothing_but_its_start;
-    through in who_reads_a_large_file_asks_for_little_of_it;
+    warm_start in a_job_waits_for_nothing_but_its_start;
+    sequential_read in who_reads_a_large_file_asks_for_little_of_it;
 }
 
 // The embedded node gets no prefetch, and each of its reads and writes goes home.
@@ -275,7 +275,7 @@ const WALKED_MAX: u64 = 160;
 fn walked(mode: Mode) {
     // Run the walks sequentially: home tracks one at a time.
     let script = "find tree -name f > found; wc -l < found > count; tar cf some.tar tree; tar tf some.tar > found; wc -l < found >> count";
-    waited(mode, WALKED, script, |explained| {
+    with_trip_report(mode, WALKED, script, |explained| {
         let asked = ["miss", "revalidation"].map(|cause| of(explained, cause));
         assert!(asked.iter().sum::<u64>() < WALKED_MAX, "{explained:#}");
     });
@@ -329,8 +329,8 @@ const READS_OF_LARGE: u64 = 150;
 
 /// A sequentially read large file is fetched in large chunks, or not at all: the embedded node gets its
 /// descriptor.
-fn through(mode: Mode) {
-    waited(mode, LARGE, "cat large > /dev/null", |explained| {
+fn sequential_read(mode: Mode) {
+    with_trip_report(mode, LARGE, "cat large > /dev/null", |explained| {
         let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();
         assert!(reads.is_some_and(|reads| reads < READS_OF_LARGE), "{explained:#}");
     });
@@ -338,7 +338,7 @@ fn through(mode: Mode) {
 
 /// Runs `script` after `setup` and passes its `afield explain` report to `look` while the shell is still
 /// alive.
-fn waited(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Value)) {
+fn with_trip_report(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Value)) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -364,7 +364,7 @@ const LISTED_MAX: u64 = 60;
 
 /// Listing a directory needs few round trips for its files' attributes, ACLs, birth times and link targets.
 fn listed(mode: Mode) {
-    waited(
+    with_trip_report(
         mode,
         LISTED,
         "ls -la many > /dev/null; stat many/* > /dev/null",
@@ -384,7 +384,7 @@ const JOBS: usize = 6;
 
 /// A warm job needs one frame from home, the start request. Everything else is sent by the node without
 /// waiting.
-fn begun(mode: Mode) {
+fn warm_start(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");

@@ -28,7 +28,7 @@ const CABLE_IS_UP: &str =
     "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
 
 /// Builds a case with a server and a client, each run at home or with `$AF`, and prints both outputs.
-fn meeting(server: &str, caller: &str, kind: &str) -> Case {
+fn client_server_case(server: &str, caller: &str, kind: &str) -> Case {
     Case::home(&format!(
         "{server} $BIN/meeting serve {kind} place > served 2>&1 & {caller} $BIN/meeting call {kind} place > called 2>&1; echo $?; wait $!; echo $?; cat served called; ls"
     ))
@@ -36,7 +36,7 @@ fn meeting(server: &str, caller: &str, kind: &str) -> Case {
 }
 
 /// Builds a case in which one process passes an open file to another, each run at home or with `$AF`.
-fn handing(giver: &str, taker: &str, kind: &str) -> Case {
+fn descriptor_passing_case(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("handing", (giver, taker), kind)
 }
 
@@ -48,7 +48,7 @@ fn handing_by(program: &'static str, (giver, taker): (&str, &str), kind: &str) -
 }
 
 /// Builds a case in which two processes share memory.
-fn common(giver: &str, taker: &str, kind: &str) -> Case {
+fn shared_memory_case(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("common", (giver, taker), kind)
 }
 
@@ -162,7 +162,7 @@ fn handing_home(program: &'static str, kind: &str) -> Case {
     handing_by(program, ("$AF", ""), kind)
 }
 
-fn entrusting(kind: &str) -> Case {
+fn promotion_case(kind: &str) -> Case {
     handing_home("entrusting", kind)
 }
 
@@ -187,30 +187,30 @@ cases! {
 }
 
 user_cases! {
-    pipe_entrusted_to_be_read: entrusting("reading");
-    pipe_entrusted_to_be_written: entrusting("writing");
-    pipe_entrusted_and_broken: entrusting("broken");
-    pipe_entrusted_while_awaited: entrusting("awaited");
-    pipe_entrusted_while_written: entrusting("full");
-    pipe_entrusted_while_others_write: entrusting("streaming");
-    pipe_entrusted_while_others_fork: entrusting("busy");
-    pipe_entrusted_with_its_flags: entrusting("flags");
-    pipe_entrusted_by_a_family: entrusting("family");
-    pipe_entrusted_and_watched: entrusting("watched");
-    counters_entrusted: entrusting("counters");
-    memory_entrusted: entrusting("memory");
-    timers_entrusted: entrusting("timers");
-    watches_entrusted: entrusting("watches");
-    child_entrusted: entrusting("child");
+    pipe_entrusted_to_be_read: promotion_case("reading");
+    pipe_entrusted_to_be_written: promotion_case("writing");
+    pipe_entrusted_and_broken: promotion_case("broken");
+    pipe_entrusted_while_awaited: promotion_case("awaited");
+    pipe_entrusted_while_written: promotion_case("full");
+    pipe_entrusted_while_others_write: promotion_case("streaming");
+    pipe_entrusted_while_others_fork: promotion_case("busy");
+    pipe_entrusted_with_its_flags: promotion_case("flags");
+    pipe_entrusted_by_a_family: promotion_case("family");
+    pipe_entrusted_and_watched: promotion_case("watched");
+    counters_entrusted: promotion_case("counters");
+    memory_entrusted: promotion_case("memory");
+    timers_entrusted: promotion_case("timers");
+    watches_entrusted: promotion_case("watches");
+    child_entrusted: promotion_case("child");
     /// A descriptor that cannot be passed (unlike natively) stays intact, and the reason is reported.
     refused_to_be_entrusted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
-    common_memory_of_home: common("", "$AF", "plain");
-    common_memory_of_guests: common("$AF", "$AF", "plain");
-    common_memory_of_a_guest: common("$AF", "", "plain");
-    common_memory_of_home_without_descriptors: common("", "$AF", "closed");
-    common_memory_without_descriptors: common("$AF", "", "closed");
-    common_memory_of_a_family: common("$AF", "", "family");
-    common_memory_of_a_family_at_home: common("", "$AF", "family");
+    common_memory_of_home: shared_memory_case("", "$AF", "plain");
+    common_memory_of_guests: shared_memory_case("$AF", "$AF", "plain");
+    common_memory_of_a_guest: shared_memory_case("$AF", "", "plain");
+    common_memory_of_home_without_descriptors: shared_memory_case("", "$AF", "closed");
+    common_memory_without_descriptors: shared_memory_case("$AF", "", "closed");
+    common_memory_of_a_family: shared_memory_case("$AF", "", "family");
+    common_memory_of_a_family_at_home: shared_memory_case("", "$AF", "family");
     common_memory_refused: refusing("common", "'maps it without a descriptor'");
     python_pipe_entrusted: python_handing(PYTHON);
     pair_entrusted: pairing("stream");
@@ -226,34 +226,34 @@ user_cases! {
     pair_entrusted_for_descriptors: pairing("passing");
     pair_refused_to_be_entrusted: refusing("pairing", "'credentials' 'out-of-band data' 'does not expose all queued messages' 'its peer is closed' 'in-flight descriptors'");
     python_pair_entrusted: python_handing(PYTHON_PAIR);
-    offsets_handed_on: handing("$AF", "$AF", "offsets");
-    offsets_handed_home: handing("$AF", "", "offsets");
-    offsets_handed_from_home: handing("", "$AF", "offsets");
-    flags_handed_on: handing("$AF", "$AF", "flags");
-    placed_handed_on: handing("$AF", "$AF", "placed");
-    placed_handed_home: handing("$AF", "", "placed");
-    placed_handed_from_home: handing("", "$AF", "placed");
-    written_handed_on: handing("$AF", "$AF", "written");
-    written_handed_home: handing("$AF", "", "written");
-    written_handed_from_home: handing("", "$AF", "written");
+    offsets_handed_on: descriptor_passing_case("$AF", "$AF", "offsets");
+    offsets_handed_home: descriptor_passing_case("$AF", "", "offsets");
+    offsets_handed_from_home: descriptor_passing_case("", "$AF", "offsets");
+    flags_handed_on: descriptor_passing_case("$AF", "$AF", "flags");
+    placed_handed_on: descriptor_passing_case("$AF", "$AF", "placed");
+    placed_handed_home: descriptor_passing_case("$AF", "", "placed");
+    placed_handed_from_home: descriptor_passing_case("", "$AF", "placed");
+    written_handed_on: descriptor_passing_case("$AF", "$AF", "written");
+    written_handed_home: descriptor_passing_case("$AF", "", "written");
+    written_handed_from_home: descriptor_passing_case("", "$AF", "written");
     output_handed_home: Case::home("$AF sh -c '{ echo first; $BIN/handing give output place; echo last; } > given' & $BIN/handing take output place; wait $!; cat given").with_program("handing");
-    mapped_handed_on: handing("$AF", "$AF", "mapped");
-    mapped_handed_home: handing("$AF", "", "mapped");
-    mapped_handed_from_home: handing("", "$AF", "mapped");
-    changed_handed_on: handing("$AF", "$AF", "changed");
-    beside_directories_handed_home: handing("$AF", "", "beside");
-    directories_handed_on: handing("$AF", "$AF", "directories");
-    directories_handed_home: handing("$AF", "", "directories");
-    directories_handed_from_home: handing("", "$AF", "directories");
+    mapped_handed_on: descriptor_passing_case("$AF", "$AF", "mapped");
+    mapped_handed_home: descriptor_passing_case("$AF", "", "mapped");
+    mapped_handed_from_home: descriptor_passing_case("", "$AF", "mapped");
+    changed_handed_on: descriptor_passing_case("$AF", "$AF", "changed");
+    beside_directories_handed_home: descriptor_passing_case("$AF", "", "beside");
+    directories_handed_on: descriptor_passing_case("$AF", "$AF", "directories");
+    directories_handed_home: descriptor_passing_case("$AF", "", "directories");
+    directories_handed_from_home: descriptor_passing_case("", "$AF", "directories");
 }
 
 cases! {
-    server_at_home: meeting("", "$AF", "plain");
-    caller_at_home: meeting("$AF", "", "plain");
-    both_afield: meeting("$AF", "$AF", "plain");
-    tcp_server_at_home: meeting("", "$AF", "tcp");
-    tcp_caller_at_home: meeting("$AF", "", "tcp");
-    tcp_both_afield: meeting("$AF", "$AF", "tcp");
+    server_at_home: client_server_case("", "$AF", "plain");
+    caller_at_home: client_server_case("$AF", "", "plain");
+    both_afield: client_server_case("$AF", "$AF", "plain");
+    tcp_server_at_home: client_server_case("", "$AF", "tcp");
+    tcp_caller_at_home: client_server_case("$AF", "", "tcp");
+    tcp_both_afield: client_server_case("$AF", "$AF", "tcp");
     /// With both ends in one job, each peer's pid also exists on the node.
     both_in_one_job: Case::guest("$BIN/meeting serve plain place > served & $BIN/meeting call plain place > called; echo $?; wait $!; echo $?; cat served called").with_program("meeting");
     /// The guest inherits a TCP connection from home as descriptor 3.
@@ -262,7 +262,7 @@ cases! {
 
 /// Builds a case in which two programs, at home or on the node, perform seeded random socket operations and
 /// check each other's effects.
-fn flowing(peer: &str, guest: &str, seed: u32, steps: u32) -> Case {
+fn random_stream_case(peer: &str, guest: &str, seed: u32, steps: u32) -> Case {
     Case::home(&format!(
         "{peer} python3 flowing.py peer place & {guest} python3 flowing.py guest place {seed} {steps}; wait; rm place"
     ))
@@ -312,7 +312,7 @@ for family in (socket.AF_INET, socket.AF_UNIX):
 
 /// Builds a case in which a home process sends a guest a signal or datagram and then stream data, to check
 /// their order.
-fn heeding(kind: &str) -> Case {
+fn ordering_case(kind: &str) -> Case {
     Case::home(&format!(
         "mkfifo place; $AF $BIN/heeding serve place {kind} > served & $BIN/heeding call place {kind}; wait; cat served; rm place"
     ))
@@ -320,18 +320,18 @@ fn heeding(kind: &str) -> Case {
 }
 
 cases! {
-    signals_before_bytes: heeding("reads");
-    signals_before_bytes_polled: heeding("polls");
-    readiness_before_bytes: heeding("datagrams").seconds(600);
+    signals_before_bytes: ordering_case("reads");
+    signals_before_bytes_polled: ordering_case("polls");
+    readiness_before_bytes: ordering_case("datagrams").seconds(600);
     all_of_much: Case::guest("python3 script.py; rm all").setup(&format!("cat > script.py <<'END'\n{ALL}\nEND\n")).tools(&["python3"]);
     local_streams: Case::home("python3 local.py peer place > served & $AF python3 local.py guest place; wait; cat served; rm place passed")
         .setup(&format!("cat > local.py <<'END'\n{LOCAL_STREAMS}\nEND\n")).tools(&["python3"]);
     taking_turns: Case::home("mkfifo go done; python3 turns.py peer $((8 * SCALE)) & while ! [ -s port ]; do sleep 0.01; done; $AF python3 turns.py guest $((8 * SCALE)) $(cat port); wait; rm go done port")
         .setup(&format!("cat > turns.py <<'END'\n{TAKING_TURNS}\nEND\n")).tools(&["python3"]).seconds(120);
     both_ways: Case::guest("python3 script.py").setup(&format!("cat > script.py <<'END'\n{BOTH_WAYS}\nEND\n")).tools(&["python3"]).seconds(240);
-    flowing_from_home: flowing("", "$AF", 1, rounds(400, 1500));
-    flowing_to_home: flowing("$AF", "", 4, rounds(400, 1500));
-    flowing_between_jobs: flowing("$AF", "$AF", 5, rounds(400, 1500));
+    flowing_from_home: random_stream_case("", "$AF", 1, rounds(400, 1500));
+    flowing_to_home: random_stream_case("$AF", "", 4, rounds(400, 1500));
+    flowing_between_jobs: random_stream_case("$AF", "$AF", 5, rounds(400, 1500));
 }
 
 cases! {
@@ -350,8 +350,8 @@ cases! {
 }
 
 long_cases! {
-    flowing_from_home_2: flowing("", "$AF", 2, 1500);
-    flowing_from_home_3: flowing("", "$AF", 3, 1500);
+    flowing_from_home_2: random_stream_case("", "$AF", 2, 1500);
+    flowing_from_home_3: random_stream_case("", "$AF", 3, 1500);
     flowing_in_one_job: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
 }
 

@@ -348,10 +348,10 @@ fn a_silent_node_is_given_up() {
     job.timeout = BUILD_BOUND;
     let mut job = arena.start(&job);
     job.until_output("up");
-    arena.set_cable(false);
+    arena.set_network_up(false);
     job.until_output("ended");
     // The node learns that the programs were abandoned only once the link resumes.
-    arena.set_cable(true);
+    arena.set_network_up(true);
     let left = arena.watch().until_none(BOUND, |process| process.is_guest());
     assert!(left.is_empty(), "{} guests are left", left.len());
     // Run this only now: a job started without contact replaces the session, whose guests then remain for the

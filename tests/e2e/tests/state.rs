@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
-use afield_e2e::{Arena, Ended, Job, Mode, Pace, Place, Running, rounds, skip};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Place, Running, rounds, skip};
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
 /// How a probe ends when `OPTIONAL` fails.
@@ -181,7 +181,7 @@ fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
         .collect();
     Trial {
         moved,
-        output: observed + &outcome.message() + &outcome.trouble.join("\n"),
+        output: observed + &outcome.message() + &outcome.problems.join("\n"),
         ended: outcome.ended,
     }
 }
@@ -189,7 +189,7 @@ fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
 /// Waits for a probe's request: the process to move, and the one to signal afterwards.
 fn await_request(running: &Running) -> Option<(String, Pid)> {
     let deadline = Instant::now() + PROBE_TIME_MAX;
-    let mut pace = Pace::new();
+    let mut pace = Backoff::new();
     while running.is_alive() && Instant::now() < deadline {
         let output = running.output_so_far();
         let output = String::from_utf8_lossy(&output);

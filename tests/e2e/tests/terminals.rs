@@ -325,12 +325,12 @@ fn less(mode: Mode) {
     pair.keys("g");
     pair.until("\n22\n23\n:");
     // less misses a signal that arrives just before it blocks.
-    pair.until_awaited();
+    pair.until_reading();
     pair.resize(10, 40);
     pair.until("8\n9\n:");
     pair.keys("50p");
     pair.until("164\n");
-    pair.until_awaited();
+    pair.until_reading();
     pair.keys("\x1a");
     pair.until("Stopped ");
     pair.until_row("$");
@@ -608,7 +608,7 @@ fn shell(arena: &Arena) -> Terminal {
 }
 
 /// Waits for the job to fail, and checks that the terminal modes match those saved in the file `before`.
-fn until_given_back(terminal: &Terminal) {
+fn until_modes_restored(terminal: &Terminal) {
     terminal.until("afield: ");
     terminal.keys("echo status $?; stty -a > after; cmp before after && echo same $((2))\r");
     terminal.until("status 125");
@@ -641,7 +641,7 @@ fn node_killed(mode: Mode) {
             init.and_then(|init| Process::read(init.parent))
         };
         victim.expect("it runs").kill();
-        until_given_back(&terminal);
+        until_modes_restored(&terminal);
         // The next job works normally.
         terminal.keys("clear; $AF stty size\r");
         terminal.until("24 80");
@@ -673,7 +673,7 @@ fn moved_before(mode: Mode) {
     let init = arena.watch().all().into_iter().find(Process::is_init);
     let session = init.and_then(|init| Process::read(init.parent));
     session.expect("it runs").kill();
-    until_given_back(&terminal);
+    until_modes_restored(&terminal);
     terminal.keys("exit\r");
     let (ended, trouble) = terminal.wait();
     assert_eq!(ended, Ended::Exit(0));

@@ -23,7 +23,7 @@ user_cases! {
     /// Creates names, existing or not, that the node has not looked up before.
     making: Case::home("mkdir -p d x/x x/x/x loop up y/y z ro many; ln -s . loop/loop; ln -s .. up/up; ln -s d l; ln -s x/x far; echo f > file; echo y > y/y/y; ln -s file soft; touch $(seq -f many/%g 2000); for d in . d ro many; do (cd $d; echo o > old0; mkdir old1; ln -s nosuch old2; echo o > old3; mkfifo old4); done; chmod 555 ro; $AF \"$BIN\"/making '' ./ d/ l/ d/../ far/ \"$PWD/d//\" many/ ro/; chmod 755 ro; rm -r many; find . | LC_ALL=C sort").with_program("making").seconds(60);
     /// Attributes that a guest sets on a file it is writing are visible to itself and at home.
-    said_of_files: Case::home_bash(SAID).tools(&["python3"]).seconds(60);
+    said_of_files: Case::home_bash(SET_ATTRIBUTES).tools(&["python3"]).seconds(60);
     /// A guest's writes are complete when its exit is observed, however it exits.
     ended: Case::home("for end in 'exit 3' 'kill -9 $$' 'kill -TERM $$' 'exec true'; do $AF sh -c \"for i in 1 2 3 4 5 6 7 8; do head -c 300000 /dev/zero; done >> f; seq 1 2000 >> g; exec 3>>h; echo last >&3; $end\"; echo $?; stat -c %s f g h; done; md5sum f g h");
 }
@@ -38,7 +38,7 @@ cases! {
 
 /// A guest sets modes, times and owners on new files while writing them, and both it and home check the
 /// results. (Reads at home do not invalidate a guest's cached atime.)
-const SAID: &str = r#"
+const SET_ATTRIBUTES: &str = r#"
 mkfifo to from; cat > guest.py <<'END'
 import os, sys
 own, group = os.geteuid(), os.getegid()
@@ -114,7 +114,7 @@ exec 4>&-; wait $!; echo $?; rm to from guest.py
 
 /// Builds a case in which a guest writes to a mapped file and notifies home through `way`; home then reads
 /// the file immediately.
-fn told_of_a_store(way: &str, hears: &str) -> Case {
+fn mapped_write_case(way: &str, hears: &str) -> Case {
     let script = format!(
         "head -c 8200 /dev/zero > mapped; : > log; mkfifo to; got=0; trap 'got=1' USR1; \
          $AF \"$BIN\"/storing {way} $$ < to > out & exec 4>to; \
@@ -126,15 +126,15 @@ fn told_of_a_store(way: &str, hears: &str) -> Case {
 
 user_cases! {
     mapped: Case::program("mapped");
-    store_told_by_output: told_of_a_store("output", "until [ -e out ] && [ $(wc -l < out) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_told_by_output: mapped_write_case("output", "until [ -e out ] && [ $(wc -l < out) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
 }
 
 cases! {
-    store_told_by_file: told_of_a_store("file", "until [ $(grep -c told log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    store_told_by_name: told_of_a_store("name", "until [ -L flag ]; do :; done; rm flag");
-    store_told_by_signal: told_of_a_store("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
-    store_told_by_msync: told_of_a_store("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    store_told_by_munmap: told_of_a_store("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_told_by_file: mapped_write_case("file", "until [ $(grep -c told log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_told_by_name: mapped_write_case("name", "until [ -L flag ]; do :; done; rm flag");
+    store_told_by_signal: mapped_write_case("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
+    store_told_by_msync: mapped_write_case("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_told_by_munmap: mapped_write_case("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
     /// Dirties more mapped data than fits in the write-behind window.
     much_is_stored: Case::home_bash("mkfifo to from; $AF \"$BIN\"/storing_much < to > from & exec 4>to 5<from; for n in $(seq $((SCALE > 1 ? 3 : 1))); do echo $n >&4; read x <&5; md5sum < much; done; exec 4>&-; wait $!; echo $?; md5sum < much; rm to from").with_program("storing_much");
     /// SQLite in WAL mode, which uses a mapped index file and locks.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use afield_fuzz::{Random, run};
 use afield_link::control::{
-    DescriptorChange, GuestUse, HOME_INTERFACE, Held, Home, HomeClient, Load, MailSocket, NODE_INTERFACE,
-    Node, NodeClient, Statistics, dispatch_home, dispatch_node,
+    DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, MailSocket,
+    NODE_INTERFACE, Node, NodeClient, Statistics, dispatch_home, dispatch_node,
 };
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MailConnection, MovedGuest};
@@ -104,7 +104,7 @@ fn envelopes() -> Vec<Vec<u8>> {
             operation: 0,
             arguments: &arguments,
         },
-        Envelope::Notice {
+        Envelope::Notification {
             binding: 0,
             number: 4,
             operation: 2,
@@ -118,13 +118,13 @@ fn envelopes() -> Vec<Vec<u8>> {
         Envelope::Reply {
             binding: 0,
             number: 1,
-            outcome: Err(Refusal::Stranger),
+            outcome: Err(Refusal::UnknownBinding),
         },
         Envelope::Cancel {
             binding: 0,
             number: 1,
         },
-        Envelope::Alive { binding: 1, floor: 2 },
+        Envelope::Keepalive { binding: 1, floor: 2 },
     ]
     .iter()
     .map(Envelope::encode)
@@ -136,7 +136,7 @@ fn envelopes() -> Vec<Vec<u8>> {
 fn call_cores() {
     let settings = Settings {
         calls_max: 50,
-        remembered_bytes_max: 1000,
+        reply_cache_bytes_max: 1000,
         bindings_max: 5,
         ..Settings::datagram()
     };
@@ -168,16 +168,16 @@ fn call_cores() {
         assert!(client.open_calls() <= 50);
         assert!(server.bindings() <= 5 && server.executing() <= 250);
         assert!(
-            server.remembered_bytes() <= 5 * (1000 + 50 * 64),
+            server.reply_cache_bytes() <= 5 * (1000 + 50 * 64),
             "{}",
-            server.remembered_bytes()
+            server.reply_cache_bytes()
         );
     });
 }
 
-struct Nowhere;
+struct NullConnection;
 
-impl Connection for Nowhere {
+impl Connection for NullConnection {
     fn send(&self, _: &[u8]) -> Result<(), CallError> {
         Ok(())
     }
@@ -185,11 +185,11 @@ impl Connection for Nowhere {
 
 /// Stub `Node` and `Home` implementations that only inspect their arguments.
 #[derive(Default)]
-struct Asked {
+struct StubPeer {
     starts: RefCell<Vec<Answer<Result<(), SpawnError>>>>,
 }
 
-impl Node for Asked {
+impl Node for StubPeer {
     type Fault = ();
 
     fn start(&self, spawn: Spawn, answer: Answer<Result<(), SpawnError>>) -> Result<(), ()> {
@@ -269,7 +269,7 @@ impl Node for Asked {
         Ok(())
     }
 
-    fn uses(&self, answer: Answer<Vec<GuestUse>>) -> Result<(), ()> {
+    fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), ()> {
         answer.send(&Vec::new()).map_err(|_| ())
     }
 
@@ -378,7 +378,7 @@ impl Node for Asked {
     }
 }
 
-impl Home for Asked {
+impl Home for StubPeer {
     type Fault = ();
 
     fn fork(&self, _: u32, _: u32, _: bool, _: bool, answer: Answer<Result<u32, i32>>) -> Result<(), ()> {
@@ -519,15 +519,15 @@ fn control_calls() {
         mapped: Vec::new(),
         sharers: vec![6],
         locked: vec![5],
-        of_children: (false, 0),
+        sigchld_disposition: (false, 0),
         death_signal: false,
         mailboxes: vec![MailConnection {
             handle: 1,
-            place: "box/call".to_owned(),
+            endpoint: "box/call".to_owned(),
             written: 2,
             read: 1,
-            waits: true,
-            limit: Some(Duration::from_secs(1)),
+            is_blocking: true,
+            receive_timeout: Some(Duration::from_secs(1)),
         }],
         image: vec![1, 0, 3, 0, 0, 0],
     };
@@ -542,15 +542,23 @@ fn control_calls() {
     home.exit(5, 256, Usage::default()).unwrap();
     home.reap(4, 5).unwrap();
     home.stop(5, 19).unwrap();
-    let held = [Held::File(9), Held::Object(8), Held::Device(3), Held::Nothing];
-    let changes = held.map(|now| DescriptorChange { number: 300, now });
+    let held = [
+        DescriptorTarget::File(9),
+        DescriptorTarget::Object(8),
+        DescriptorTarget::Device(3),
+        DescriptorTarget::Nothing,
+    ];
+    let changes = held.map(|now| DescriptorChange {
+        number: 300,
+        target: now,
+    });
     home.descriptors(5, changes.to_vec()).unwrap();
     let mut good: Vec<Vec<u8>> = sent.try_iter().collect();
     good.extend(envelopes());
     drop((started, arrived, forked));
 
-    let asked = Asked::default();
-    let fresh = || Endpoint::new(Nowhere, &imports, &imports, &offers).unwrap();
+    let asked = StubPeer::default();
+    let fresh = || Endpoint::new(NullConnection, &imports, &imports, &offers).unwrap();
     let mut endpoint = fresh();
     let (mut executed, mut ended) = (0u64, 0u64);
     run(&good, |_: &mut Random, bytes| {

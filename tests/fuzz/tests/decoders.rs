@@ -4,14 +4,14 @@ use afield_abi::fuse::Attributes;
 use afield_daemon::admission;
 use afield_daemon::journal::Entry;
 use afield_fuzz::run;
-use afield_link::contents::{self, Contents, Told, hash};
+use afield_link::contents::{self, ContentInfo, Contents, hash};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
 use afield_link::frame::{self, HEADER_BYTES, Kind, PAYLOAD_BYTES_MAX};
 use afield_link::invalidation::{self, Change};
-use afield_link::post_op::{self, AFTER_MAX, After, NAMES, PLAIN};
-use afield_link::prefetch::{self, Item, Question};
+use afield_link::post_op::{self, ENTRIES_WATCHED, NO_CAPABILITIES, PostOpAttributes, RECORDS_MAX};
+use afield_link::prefetch::{self, Item, PrefetchedRequest};
 use afield_link::secure::Fingerprint;
-use afield_link::streams::{self, EVENT, MORE, UNKNOWN, WHOLE, WINDOW_BYTES};
+use afield_link::streams::{self, EVENT, FULL_STATE, MORE, UNKNOWN, WINDOW_BYTES};
 use afield_link::wire::{self, Buffer, CallHeader, HandleHeader, Hello, MountPoint, Welcome};
 use afield_link::{message, preamble, promotion};
 use zerocopy::IntoBytes;
@@ -68,7 +68,7 @@ fn first_words() {
         refusal: Some("no".into()),
         name: "node".into(),
         cpus: 4,
-        keeps_contents: false,
+        caches_contents: false,
         file_systems: 2,
         interfaces: vec![NODE_INTERFACE.offer()],
     };
@@ -103,13 +103,24 @@ fn preambles() {
 fn contents_of_files() {
     let said = |size, path, told| {
         let mut reply = Vec::new();
-        contents::append(&mut reply, &Contents { size, path, told });
+        contents::append(
+            &mut reply,
+            &Contents {
+                size,
+                path,
+                info: told,
+            },
+        );
         reply
     };
     let good = [
-        said(9, &b""[..], Told::Whole(b"contents!")),
-        said(70_000, b"/usr/lib/x", Told::Hashes(&[hash(b"a"), hash(b"b")])),
-        said(70_000, b"", Told::Nothing),
+        said(9, &b""[..], ContentInfo::Inline(b"contents!")),
+        said(
+            70_000,
+            b"/usr/lib/x",
+            ContentInfo::Hashes(&[hash(b"a"), hash(b"b")]),
+        ),
+        said(70_000, b"", ContentInfo::Nothing),
     ];
     run(&good, |_, bytes| {
         if let Ok(contents) = contents::decode(bytes) {
@@ -123,55 +134,55 @@ fn contents_of_files() {
 
 #[test]
 fn early_answers() {
-    let name = |name| Question::Name { directory: 1, name };
-    let open = Question::Open {
-        node: 3,
+    let name = |name| PrefetchedRequest::Name { directory: 1, name };
+    let open = PrefetchedRequest::Open {
+        inode: 3,
         executes: true,
         directory: false,
     };
     let items = [
         Item::Answer {
-            question: name(b"usr"),
+            request: name(b"usr"),
             result: Ok(&[7; 128]),
         },
         Item::Answer {
-            question: name(b"none"),
+            request: name(b"none"),
             result: Err(2),
         },
         Item::Answer {
-            question: Question::Link { node: 2 },
+            request: PrefetchedRequest::Link { inode: 2 },
             result: Ok(b"target"),
         },
         Item::Answer {
-            question: Question::Status { node: 2 },
+            request: PrefetchedRequest::Status { inode: 2 },
             result: Ok(&[2; 64]),
         },
         Item::Answer {
-            question: Question::Attributes { node: 2 },
+            request: PrefetchedRequest::Attributes { inode: 2 },
             result: Ok(&[3; 104]),
         },
         Item::Answer {
-            question: open,
+            request: open,
             result: Ok(&[1; 16]),
         },
         Item::Answer {
-            question: Question::Access { node: 4, mask: 5 },
+            request: PrefetchedRequest::Access { inode: 4, mask: 5 },
             result: Ok(b""),
         },
         Item::Answer {
-            question: Question::Extended {
-                node: 5,
+            request: PrefetchedRequest::Xattr {
+                inode: 5,
                 name: b"security.x",
             },
             result: Err(61),
         },
-        Item::Pieces {
-            node: 3,
+        Item::Chunks {
+            inode: 3,
             first: 0,
             end: 7,
         },
         Item::Listing {
-            node: 6,
+            inode: 6,
             full: true,
             entries: &[0; 200],
         },
@@ -212,22 +223,22 @@ fn what_is_in_pipes() {
 
 #[test]
 fn what_changes_have_left() {
-    let one = |node, flags| After {
-        node,
+    let one = |node, flags| PostOpAttributes {
+        inode: node,
         flags,
-        ..After::default()
+        ..PostOpAttributes::default()
     };
     let lists = [
         vec![],
-        vec![one(1, NAMES)],
-        vec![one(1, NAMES), one(9, PLAIN)],
-        vec![one(1, 0), one(2, NAMES), one(3, 0)],
+        vec![one(1, ENTRIES_WATCHED)],
+        vec![one(1, ENTRIES_WATCHED), one(9, NO_CAPABILITIES)],
+        vec![one(1, 0), one(2, ENTRIES_WATCHED), one(3, 0)],
     ];
-    let said = |list: &[After]| list.iter().flat_map(|after| after.as_bytes().to_vec()).collect();
+    let said = |list: &[PostOpAttributes]| list.iter().flat_map(|after| after.as_bytes().to_vec()).collect();
     let good: Vec<Vec<u8>> = lists.iter().map(|list| said(list)).collect();
     run(&good, |_, bytes| {
         if let Ok(list) = post_op::decode(bytes) {
-            assert!(list.len() <= AFTER_MAX);
+            assert!(list.len() <= RECORDS_MAX);
             assert_eq!(said(&list), bytes);
         }
     });
@@ -251,8 +262,12 @@ fn news_of_streams() {
         payload
     };
     let good = [
-        said(&[(1, WHOLE, b"abc")]),
-        said(&[(1, WHOLE | MORE, b""), (2, UNKNOWN, b""), (1, EVENT, b"defg")]),
+        said(&[(1, FULL_STATE, b"abc")]),
+        said(&[
+            (1, FULL_STATE | MORE, b""),
+            (2, UNKNOWN, b""),
+            (1, EVENT, b"defg"),
+        ]),
     ];
     run(&good, |_, bytes| {
         if let Ok(records) = streams::decode(bytes) {
@@ -319,11 +334,11 @@ fn messages_of_sockets() {
             let (messages, objects) = message::decode_outgoing(&again).unwrap();
             assert_eq!(message::encode_outgoing(&messages, &objects), again);
         }
-        if let Ok(wanted) = message::decode_wanted(bytes) {
-            let again = message::encode_wanted(&wanted);
-            assert!(message::decode_wanted(&again).is_ok());
+        if let Ok(wanted) = message::decode_receive_request(bytes) {
+            let again = message::encode_receive_request(&wanted);
+            assert!(message::decode_receive_request(&again).is_ok());
         }
-        let _ = message::promise_of(bytes);
+        let _ = message::placeholder_id(bytes);
     });
 }
 
@@ -352,19 +367,24 @@ fn changes() {
             directory: 1,
             name: b"name",
         },
-        Change::Attributes { node: 2 },
-        Change::Contents { node: 3 },
+        Change::Attributes { inode: 2 },
+        Change::Contents { inode: 3 },
         Change::Everything,
     ] {
         invalidation::append(&mut good, change).unwrap();
     }
-    let now = invalidation::Now {
-        node: 3,
+    let now = invalidation::FreshAttributes {
+        inode: 3,
         attributes: Attributes::default(),
     };
-    invalidation::append_now(&mut good, &now).unwrap();
+    invalidation::append_fresh_attributes(&mut good, &now).unwrap();
     run(&[good], |_, bytes| {
-        let Ok(invalidation::News { changes, now, .. }) = invalidation::decode(bytes) else {
+        let Ok(invalidation::Invalidations {
+            changes,
+            fresh_attributes: now,
+            ..
+        }) = invalidation::decode(bytes)
+        else {
             return;
         };
         let mut again = Vec::new();
@@ -372,9 +392,9 @@ fn changes() {
             invalidation::append(&mut again, change).unwrap();
         }
         for now in &now {
-            invalidation::append_now(&mut again, now).unwrap();
+            invalidation::append_fresh_attributes(&mut again, now).unwrap();
         }
-        assert_eq!(invalidation::decode(&again).unwrap().now, now);
+        assert_eq!(invalidation::decode(&again).unwrap().fresh_attributes, now);
     });
 }
 

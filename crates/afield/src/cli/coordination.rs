@@ -94,7 +94,7 @@ pub struct Locks {
 
 /// Timeout options.
 #[derive(Debug, Default, Args)]
-pub struct Patience {
+pub struct WaitOptions {
     /// Fail rather than wait
     #[arg(short, long, conflicts_with = "wait")]
     pub no_wait: bool,
@@ -118,7 +118,7 @@ pub enum MailCommand {
     /// Send a message
     Send {
         #[command(flatten)]
-        patience: Patience,
+        patience: WaitOptions,
         /// Deliver only to a waiting receiver; do not queue
         #[arg(long)]
         direct: bool,
@@ -136,7 +136,7 @@ pub enum MailCommand {
     /// Send a message and print the reply
     Call {
         #[command(flatten)]
-        patience: Patience,
+        patience: WaitOptions,
         /// Deliver only to a waiting receiver; do not queue
         #[arg(long)]
         direct: bool,
@@ -153,7 +153,7 @@ pub enum MailCommand {
     )]
     Receive {
         #[command(flatten)]
-        patience: Patience,
+        patience: WaitOptions,
         /// Keep receiving messages
         #[arg(short, long)]
         follow: bool,
@@ -212,7 +212,7 @@ pub enum NameCommand {
     #[command(after_help = "If several services share a name, lookups rotate among them.")]
     Find {
         #[command(flatten)]
-        patience: Patience,
+        patience: WaitOptions,
         /// Version filter: 2 matches 2.x
         #[arg(long, value_name = "VERSION", requires = "key")]
         version: Option<String>,

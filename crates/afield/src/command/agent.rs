@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_agent::Options as AgentOptions;
 use afield_agent::migration::vacate::KnownNodes;
-use afield_export::files::prefetch::Generosity;
+use afield_export::files::prefetch::PrefetchBudget;
 use afield_proto::client::{self, Stopped};
 use afield_proto::place::Place;
 use serde_json::json;
@@ -33,14 +33,14 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
         idle: Duration::from_secs(settings.idle_seconds_max.value),
         grace: Duration::from_secs(settings.grace_seconds.value),
         caches: settings.cache.value,
-        generosity: Generosity {
+        prefetch_policy: PrefetchBudget {
             answers_max: usize::try_from(settings.ahead_answers_max.value).unwrap_or(usize::MAX),
             bytes_max: usize::try_from(settings.ahead_bytes_max.value).unwrap_or(usize::MAX),
         },
         node_arguments,
         readers: settings.readers.value as usize,
         key: settings.key(),
-        asked: settings.asked.value.clone(),
+        access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
         nodes: KnownNodes(Arc::new(known_nodes(options))),
         profiles: settings.profiles(),
@@ -71,7 +71,7 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
 pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     match client::stop(&settings.runtime(), force)? {
         Stopped::None | Stopped::Ended => Ok(0),
-        Stopped::Holds(count) => Err(Failure::own(format!(
+        Stopped::Holds(count) => Err(Failure::internal(format!(
             "agent not stopped: programs have {count} locks, services and messages there (see `afield \
              locks`, `afield name list` and `afield mail list`; `afield agent stop --force` drops them)"
         ))),
@@ -81,7 +81,7 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
             } else {
                 ("processes are", "them")
             };
-            Err(Failure::own(format!(
+            Err(Failure::internal(format!(
                 "agent not stopped: {count} {processes} afield (see `afield ps`; `afield agent stop --force` ends {they})"
             )))
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::output;
-use crate::failure::{Failure, plain};
+use crate::failure::{Failure, error_text};
 
 /// Holds a subdirectory for each exempt build.
 const COPIES: &str = "/opt/afield/apparmor";
@@ -77,11 +77,11 @@ pub fn original_program() -> io::Result<PathBuf> {
 
 /// Installs the copy and the profile, and loads the profile. With a prefix, only writes the files below it.
 pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
-    let program = fs::read("/proc/self/exe").map_err(|error| Failure::own(plain(&error)))?;
+    let program = fs::read("/proc/self/exe").map_err(|error| Failure::internal(error_text(&error)))?;
     let copy = copy_of(&program);
     if prefix.is_none() {
         if !rustix::process::geteuid().is_root() {
-            return Err(Failure::own(
+            return Err(Failure::internal(
                 "only root can load an AppArmor profile: run this command with sudo",
             ));
         }
@@ -106,7 +106,7 @@ pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
 }
 
 fn failed(path: &Path, error: &io::Error) -> Failure {
-    Failure::own(format!("{}: {}", path.display(), plain(error)))
+    Failure::internal(format!("{}: {}", path.display(), error_text(error)))
 }
 
 /// Fails if another user than root could put a program at `path`, or if the profile would not match it.
@@ -116,7 +116,7 @@ fn check_owners(path: &Path) -> Result<(), Failure> {
         fs::symlink_metadata(part).is_ok_and(|found| found.uid() != 0 || found.mode() & 0o022 != 0)
     };
     match path.ancestors().find(is_open) {
-        Some(part) => Err(Failure::own(format!(
+        Some(part) => Err(Failure::internal(format!(
             "{} must belong to root, be writable only by root, and not be a symbolic link: the profile exempts programs by their path",
             part.display()
         ))),
@@ -164,9 +164,9 @@ fn run_parser(action: &str, profile: &str) -> Result<(), Failure> {
         Ok(status) if status.success() => return Ok(()),
         Ok(_) => "apparmor_parser rejected the profile".to_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => "apparmor_parser is not in PATH".to_owned(),
-        Err(error) => format!("apparmor_parser: {}", plain(&error)),
+        Err(error) => format!("apparmor_parser: {}", error_text(&error)),
     };
-    Err(Failure::own(format!(
+    Err(Failure::internal(format!(
         "{why}: the profile needs AppArmor 4, and is of use only where kernel.apparmor_restrict_unprivileged_userns is 1"
     )))
 }

@@ -11,7 +11,7 @@ use crate::failure::Failure;
 pub fn bench(choice: &Bench) -> Result<(), Failure> {
     afield_bench::bench(&UserSettings, choice).map_err(|failure| match failure {
         BenchFailure::Hub(error) => error.into(),
-        BenchFailure::Other(message) => Failure::own(message),
+        BenchFailure::Other(message) => Failure::internal(message),
     })
 }
 

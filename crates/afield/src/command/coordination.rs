@@ -12,12 +12,12 @@ use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::place::Place;
 
 use super::run::agent_arguments;
-use crate::cli::Patience;
+use crate::cli::WaitOptions;
 use crate::config::{Options, Settings, Target};
-use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, plain};
+use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 
 /// Exit status for a timeout, a full mailbox, or a missing receiver or service.
-pub const NOT_IN_TIME: u8 = 1;
+pub const EXIT_UNAVAILABLE: u8 = 1;
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
@@ -26,8 +26,8 @@ impl From<Error> for Failure {
             | Error::Full
             | Error::NobodyReceives
             | Error::ReceiverGone
-            | Error::NoService(_) => NOT_IN_TIME,
-            _ => crate::failure::OWN,
+            | Error::NoService(_) => EXIT_UNAVAILABLE,
+            _ => crate::failure::EXIT_INTERNAL,
         };
         Self {
             message: error.to_string(),
@@ -68,13 +68,13 @@ impl<'a> Authority<'a> {
 }
 
 /// A node that hosts a shared coordination hub.
-struct Shared {
+struct HubNode {
     name: String,
     address: String,
     key: Fingerprint,
 }
 
-impl Shared {
+impl HubNode {
     fn find(options: &Options, name: &str) -> Result<Self, Failure> {
         let options = Options {
             on: Some(name.to_owned()),
@@ -86,7 +86,7 @@ impl Shared {
                 address,
                 key,
             }),
-            _ => Err(Failure::own(format!(
+            _ => Err(Failure::internal(format!(
                 "{name} does not share locks, mail and names: the node must run `afield node --share` and \
                  be trusted with `afield trust add`"
             ))),
@@ -100,15 +100,15 @@ impl Shared {
 
 fn connect_at(options: &Options, node: &str) -> Result<Hub, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
-    Shared::find(options, node)?
+    HubNode::find(options, node)?
         .connect(identity)
-        .map_err(Failure::own)
+        .map_err(Failure::internal)
 }
 
 /// Resolves node names and sorts the nodes by key, so that all homes use the same order whatever their local
 /// names.
-fn find_all(options: &Options, names: &[String]) -> Result<Vec<Shared>, Failure> {
-    let found: Result<Vec<_>, _> = names.iter().map(|name| Shared::find(options, name)).collect();
+fn find_all(options: &Options, names: &[String]) -> Result<Vec<HubNode>, Failure> {
+    let found: Result<Vec<_>, _> = names.iter().map(|name| HubNode::find(options, name)).collect();
     let mut nodes = found?;
     nodes.sort_by_key(|node| *node.key.bytes());
     nodes.dedup_by_key(|node| *node.key.bytes());
@@ -117,9 +117,13 @@ fn find_all(options: &Options, names: &[String]) -> Result<Vec<Shared>, Failure>
 
 /// Returns the local name of a token lock, which `nodes` grant and this home caches for its programs, and the
 /// request that sets the lock up in the agent.
-pub fn travel(options: &Options, name: &str, nodes: &[String]) -> Result<(String, String), Failure> {
+pub fn token_lock_request(
+    options: &Options,
+    name: &str,
+    nodes: &[String],
+) -> Result<(String, String), Failure> {
     let nodes = find_all(options, nodes)?;
-    let joined = |word: fn(&Shared) -> String| nodes.iter().map(word).collect::<Vec<_>>().join(",");
+    let joined = |word: fn(&HubNode) -> String| nodes.iter().map(word).collect::<Vec<_>>().join(",");
     let here = format!("{name}@{}", joined(|node| node.name.clone()));
     let line = LineWriter::new("travel")
         .word(&here)
@@ -157,10 +161,10 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
         Err(Error::NoAgent { .. }) => {}
         other => return Ok(other?),
     }
-    afield_deputy::run::start_agent(&runtime, &agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &agent_arguments(options)).map_err(Failure::internal)?;
     Hub::connect_in(runtime.path()).map_err(|error| match error {
         Error::NoAgent { .. } => {
-            Failure::own("the running agent is a different version: stop it with `afield agent stop`")
+            Failure::internal("the running agent is a different version: stop it with `afield agent stop`")
         }
         error => error.into(),
     })
@@ -177,7 +181,7 @@ pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
 }
 
 /// Returns the timeout selected by `--wait` or `--no-wait`.
-pub fn limit(patience: &Patience) -> Option<Duration> {
+pub fn limit(patience: &WaitOptions) -> Option<Duration> {
     duration(match patience.no_wait {
         true => Some(0.0),
         false => patience.wait,
@@ -205,7 +209,7 @@ pub fn replace_by(mut command: Command) -> Failure {
 /// Converts an error from starting `command` into a failure with the exit code that env(1) uses.
 pub fn not_started(command: &Command, error: &io::Error) -> Failure {
     Failure {
-        message: format!("{}: {}", command.get_program().display(), plain(error)),
+        message: format!("{}: {}", command.get_program().display(), error_text(error)),
         code: match error.kind() {
             io::ErrorKind::NotFound => NOT_FOUND,
             _ => NOT_EXECUTABLE,
@@ -216,11 +220,14 @@ pub fn not_started(command: &Command, error: &io::Error) -> Failure {
 /// Converts an exit status to a shell-style exit code, using 128 + N for signal N.
 pub fn code(status: ExitStatus) -> u8 {
     let signal = status.signal().map(|signal| 128 + signal);
-    status.code().or(signal).unwrap_or(i32::from(crate::failure::OWN)) as u8
+    status
+        .code()
+        .or(signal)
+        .unwrap_or(i32::from(crate::failure::EXIT_INTERNAL)) as u8
 }
 
 /// Returns the value of `key` in a protocol line for display, with control characters replaced by `?`.
-pub fn shown(line: Line<'_>, key: &str) -> String {
+pub fn display_value(line: Line<'_>, key: &str) -> String {
     let value = line.value(key).unwrap_or_default();
     value
         .chars()

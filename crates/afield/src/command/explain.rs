@@ -19,7 +19,7 @@ const OPERATIONS_MAX: usize = 6;
 /// Prints the round trips to home made by a process and by its job.
 pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failure> {
     let Some(explained) = client::explain(&settings.runtime(), pid)? else {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "no process {pid} is afield, and no recent job had this pid (see `afield ps`)"
         )));
     };

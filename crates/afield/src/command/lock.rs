@@ -11,11 +11,11 @@ use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::coordination::{self, Authority, duration, shown, table};
+use super::coordination::{self, Authority, display_value, duration, table};
 use super::output;
 use crate::cli::{Lock, LockKind, Locks};
 use crate::config::{Options, Settings};
-use crate::failure::{Failure, OWN};
+use crate::failure::{EXIT_INTERNAL, Failure};
 
 /// Time between `SIGTERM` and `SIGKILL` for a command that has lost its lock.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
             AgreedLock::take(hubs, &choice.name, &wanted).map(Held::Agreed)
         }
         LockKind::Token => {
-            let (name, travel) = coordination::travel(options, &choice.name, &choice.at)?;
+            let (name, travel) = coordination::token_lock_request(options, &choice.name, &choice.at)?;
             let hubs = (coordination::connect(options)?, coordination::connect(options)?);
             TokenLock::take(hubs, &name, &travel, &wanted).map(Held::Token)
         }
@@ -93,7 +93,7 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     if let (Held::Home(lock), false) = (&lock, choice.close) {
         // Every process with this descriptor holds the lock, including the command's children.
         rustix::io::fcntl_setfd(lock.connection(), FdFlags::empty())
-            .map_err(|errno| Failure::own(io::Error::from(errno)))?;
+            .map_err(|errno| Failure::internal(io::Error::from(errno)))?;
     }
     if choice.no_fork {
         return Err(coordination::replace_by(command));
@@ -114,9 +114,9 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
         std::thread::sleep(END_TIME_MAX);
         let _ = kill_process(pid, Signal::KILL);
     });
-    let status = child.wait().map_err(Failure::own)?;
+    let status = child.wait().map_err(Failure::internal)?;
     Ok(match is_lost.load(Ordering::Relaxed) {
-        true => OWN,
+        true => EXIT_INTERNAL,
         false => coordination::code(status),
     })
 }
@@ -140,7 +140,7 @@ fn kind(choice: &Lock) -> Result<LockKind, Failure> {
         None if has_nodes => return Ok(LockKind::Agreed),
         None => return Ok(LockKind::Home),
     };
-    Err(Failure::own(wrong))
+    Err(Failure::internal(wrong))
 }
 
 /// Lists the holders and waiters of all locks.
@@ -188,10 +188,10 @@ pub fn locks(choice: &Locks, options: &Options) -> Result<u8, Failure> {
                 [
                     line.name().unwrap_or_default().into_owned(),
                     format!("{} {mode}{lost}", line.verb()),
-                    shown(*line, "token"),
-                    shown(*line, "pid"),
+                    display_value(*line, "token"),
+                    display_value(*line, "pid"),
                     place(line),
-                    shown(*line, "seconds"),
+                    display_value(*line, "seconds"),
                 ]
             })
             .collect();

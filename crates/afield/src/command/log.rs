@@ -3,7 +3,7 @@
 use afield_client::{Line, LineWriter};
 use serde_json::json;
 
-use super::coordination::{self, shown};
+use super::coordination::{self, display_value};
 use super::output;
 use crate::cli::Log;
 use crate::config::Options;
@@ -49,6 +49,6 @@ fn show(line: Line<'_>, as_json: bool) -> String {
         number("time"),
         line.verb(),
         number("pid"),
-        shown(line, "text")
+        display_value(line, "text")
     )
 }

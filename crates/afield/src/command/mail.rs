@@ -8,7 +8,7 @@ use std::process::Stdio;
 use afield_client::{Delivery, Error, LineWriter, MESSAGE_BYTES_MAX, Mailbox, Message, SendOptions};
 use serde_json::json;
 
-use super::coordination::{self, Authority, limit, shown, table};
+use super::coordination::{self, Authority, display_value, limit, table};
 use super::output;
 use crate::cli::MailCommand;
 use crate::failure::Failure;
@@ -38,7 +38,7 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
             let mailbox = authority.connect()?.mailbox(&name);
             { mailbox }
                 .send_with(&body, &how)
-                .map_err(|error| about(&name, error))?;
+                .map_err(|error| mailbox_failure(&name, error))?;
             Ok(0)
         }
         MailCommand::Call {
@@ -54,7 +54,9 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
                 wait: limit(&patience),
             };
             let mut mailbox = authority.connect()?.mailbox(&name);
-            let answer = mailbox.call(&body, &how).map_err(|error| about(&name, error))?;
+            let answer = mailbox
+                .call(&body, &how)
+                .map_err(|error| mailbox_failure(&name, error))?;
             print(&answer, false)?;
             Ok(0)
         }
@@ -67,7 +69,7 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
             let mut mailbox = authority.connect()?.mailbox(&name);
             loop {
                 let Some(message) = mailbox.receive(limit(&patience))? else {
-                    return Ok(coordination::NOT_IN_TIME);
+                    return Ok(coordination::EXIT_UNAVAILABLE);
                 };
                 let status = process(&mut mailbox, &message, &command, follow)?;
                 if status != 0 || !follow {
@@ -85,7 +87,7 @@ pub fn mail(command: MailCommand, authority: &Authority<'_>) -> Result<u8, Failu
     }
 }
 
-fn about(name: &str, error: Error) -> Failure {
+fn mailbox_failure(name: &str, error: Error) -> Failure {
     let failure = Failure::from(error);
     Failure {
         message: format!("mailbox {name}: {}", failure.message),
@@ -101,12 +103,12 @@ fn body(message: Option<OsString>) -> Result<Vec<u8>, Failure> {
             let mut body = Vec::new();
             let most = MESSAGE_BYTES_MAX as u64 + 1;
             let read = io::stdin().lock().take(most).read_to_end(&mut body);
-            read.map_err(|error| Failure::own(format!("standard input: {error}")))?;
+            read.map_err(|error| Failure::internal(format!("standard input: {error}")))?;
             body
         }
     };
     match body.len() {
-        bytes if bytes > MESSAGE_BYTES_MAX => Err(Failure::own(format!(
+        bytes if bytes > MESSAGE_BYTES_MAX => Err(Failure::internal(format!(
             "a message is limited to {MESSAGE_BYTES_MAX} bytes: send the name of a file"
         ))),
         _ => Ok(body),
@@ -142,10 +144,10 @@ fn process(
         stdout.map_or(Ok(0), |mut stdout| stdout.read_to_end(&mut answer))?;
         io::Result::Ok(answer)
     });
-    let status = child.wait().map_err(Failure::own)?;
-    let answer = answer.map_err(Failure::own)?;
+    let status = child.wait().map_err(Failure::internal)?;
+    let answer = answer.map_err(Failure::internal)?;
     if answer.len() > MESSAGE_BYTES_MAX {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "a reply is limited to {MESSAGE_BYTES_MAX} bytes"
         )));
     }
@@ -163,7 +165,7 @@ fn print(body: &[u8], is_one_of_many: bool) -> Result<(), Failure> {
     let end: &[u8] = if needs_end { b"\n" } else { b"" };
     let written = stdout.write_all(body).and_then(|()| stdout.write_all(end));
     let written = written.and_then(|()| stdout.flush());
-    written.map_err(|error| Failure::own(format!("standard output: {error}")))
+    written.map_err(|error| Failure::internal(format!("standard output: {error}")))
 }
 
 fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
@@ -188,9 +190,9 @@ fn list(as_json: bool, authority: &Authority<'_>) -> Result<u8, Failure> {
             let name = line.name().unwrap_or_default().into_owned();
             [
                 name,
-                shown(line, "messages"),
-                shown(line, "bytes"),
-                shown(line, "receivers"),
+                display_value(line, "messages"),
+                display_value(line, "bytes"),
+                display_value(line, "receivers"),
             ]
         };
         table(

@@ -30,21 +30,21 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
     };
     // Processes not started by afield can be moved too, so no agent may be running yet.
     let runtime = settings.runtime();
-    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
     let node = place.as_ref().map(|_| settings.on.value.as_str());
     let pids = match choice.tree || choice.job {
         false => vec![choice.pid],
         true => {
             let processes = client::ps(&runtime)?;
             let mut pids = related(&processes, choice.pid, choice.job);
-            pids.retain(|&pid| node.is_none() || !is_there(&processes, pid, node));
+            pids.retain(|&pid| node.is_none() || !runs_on(&processes, pid, node));
             pids
         }
     };
     let mut failed = Vec::new();
     for (index, &pid) in pids.iter().enumerate() {
         // Processes that share memory move together, so this one may have moved already.
-        if index > 0 && is_there(&client::ps(&runtime)?, pid, node) {
+        if index > 0 && runs_on(&client::ps(&runtime)?, pid, node) {
             continue;
         }
         if let Err(why) = move_one(settings, pid, place.clone(), choice.force) {
@@ -60,7 +60,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
         .collect();
     match left.len() {
         0 => Ok(0),
-        _ => Err(Failure::own(left.join("\nafield: "))),
+        _ => Err(Failure::internal(left.join("\nafield: "))),
     }
 }
 
@@ -82,7 +82,7 @@ fn ends_by(pid: u32, deadline: Instant) -> bool {
 }
 
 /// Returns whether a process runs on `node`, or at home if `node` is `None`.
-fn is_there(processes: &[Process], pid: u32, node: Option<&str>) -> bool {
+fn runs_on(processes: &[Process], pid: u32, node: Option<&str>) -> bool {
     let process = processes.iter().find(|process| process.pid == pid);
     process.map(|process| process.node.as_str()) == node
 }
@@ -107,7 +107,7 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
     });
     show("");
     let moved = moved.map_err(|error| {
-        Failure::own(match has_ended(pid) {
+        Failure::internal(match has_ended(pid) {
             true => format!("process {pid} has ended: {error}"),
             false => format!("process {pid} stays where it is: {error}"),
         })

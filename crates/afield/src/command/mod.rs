@@ -35,7 +35,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli::{AgentCommand, Cli, Command, ConfigCommand, NodeCommand};
 use crate::config::{Options, Settings};
-use crate::failure::{Failure, OWN, plain};
+use crate::failure::{EXIT_INTERNAL, Failure, error_text};
 use crate::{doctor, sys};
 use coordination::Authority;
 
@@ -43,29 +43,29 @@ use coordination::Authority;
 pub fn main() -> u8 {
     let mut words = std::env::args_os().skip(1);
     let first = words.next().unwrap_or_default();
-    if first == stand_in::WORD {
-        let Err(why) = stand_in::follow(&words.collect::<Vec<_>>());
+    if first == stand_in::SUBCOMMAND {
+        let Err(why) = stand_in::main(&words.collect::<Vec<_>>());
         let _ = writeln!(io::stderr(), "afield: {why}");
-        return OWN;
+        return EXIT_INTERNAL;
     }
-    if first == order::WORD {
+    if first == order::SUBCOMMAND {
         // Executed in place of a program of a spread job. This can happen very often, so skip all other
         // parsing.
-        let Err(why) = order::follow(words.collect());
+        let Err(why) = order::main(words.collect());
         let _ = writeln!(io::stderr(), "afield: {why}");
-        return OWN;
+        return EXIT_INTERNAL;
     }
-    if first == returned::WORD {
-        let Err(why) = returned::follow(words.collect());
+    if first == returned::SUBCOMMAND {
+        let Err(why) = returned::main(words.collect());
         let _ = writeln!(io::stderr(), "afield: {why}");
-        return OWN;
+        return EXIT_INTERNAL;
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(message) => {
             // If printing fails, the exit code still reports the error.
             let _ = message.print();
-            return if message.use_stderr() { OWN } else { 0 };
+            return if message.use_stderr() { EXIT_INTERNAL } else { 0 };
         }
     };
     match execute(cli) {
@@ -159,17 +159,17 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         }
         Command::Bench(choice) => bench::bench(&choice).map(|()| 0),
         Command::BenchWork { work, port } => {
-            if let Some(ns) = afield_bench::do_work(work, port).map_err(Failure::own)? {
+            if let Some(ns) = afield_bench::do_work(work, port).map_err(Failure::internal)? {
                 output(&format!("{ns}\n"))?;
             }
             Ok(0)
         }
         Command::BenchHold { mebibytes, writes } => {
-            afield_bench::hold(mebibytes, writes).map_err(Failure::own)?;
+            afield_bench::hold(mebibytes, writes).map_err(Failure::internal)?;
             Ok(0)
         }
         Command::BenchRelay { port } => {
-            afield_bench::relay_to(port).map_err(Failure::own)?;
+            afield_bench::relay_to(port).map_err(Failure::internal)?;
             Ok(0)
         }
         Command::BenchMail {
@@ -177,7 +177,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             role,
             polls,
         } => {
-            afield_bench::exchange(&directory, &role, polls).map_err(Failure::own)?;
+            afield_bench::exchange(&directory, &role, polls).map_err(Failure::internal)?;
             Ok(0)
         }
         Command::Syscalls(choice) => syscalls::syscalls(&choice),
@@ -187,11 +187,11 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             microseconds,
             rate,
         } => {
-            let line = afield_bench::Line {
+            let line = afield_bench::LinkProfile {
                 delay: std::time::Duration::from_micros(microseconds.into()),
                 rate,
             };
-            afield_bench::relay_with_delay(listen, target, line).map_err(Failure::own)?;
+            afield_bench::relay_with_delay(listen, target, line).map_err(Failure::internal)?;
             Ok(0)
         }
         Command::Config(choice) => match choice.command {
@@ -218,9 +218,10 @@ fn absolute(path: PathBuf) -> PathBuf {
 fn output(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::own(format!("standard output: {}", plain(&error))))
-        }
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::internal(format!(
+            "standard output: {}",
+            error_text(&error)
+        ))),
         _ => Ok(()),
     }
 }
@@ -228,7 +229,7 @@ fn output(text: &str) -> Result<(), Failure> {
 /// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging.
 fn become_daemon(settings: &Settings) -> Result<(), Failure> {
     afield_home_sys::signals::ignore_broken_pipes();
-    let filter = settings.log_filter().map_err(Failure::own)?;
+    let filter = settings.log_filter().map_err(Failure::internal)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         .with_ansi(false);

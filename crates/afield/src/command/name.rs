@@ -5,14 +5,14 @@ use serde_json::json;
 
 use super::coordination::{self, Authority, limit, table};
 use super::output;
-use super::registries::Binders;
+use super::registries::Registries;
 use crate::cli::NameCommand;
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
 /// Runs an `afield name` subcommand to register or look up services.
 pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Result<u8, Failure> {
-    let binders = Binders { options, nodes };
+    let binders = Registries { options, nodes };
     match command {
         NameCommand::Publish {
             version,
@@ -26,7 +26,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
             let mut command = coordination::command(&command, "AFIELD_SERVICE_ID", id);
             let child = command.spawn();
             let mut child = child.map_err(|error| coordination::not_started(&command, &error))?;
-            let status = child.wait().map_err(Failure::own)?;
+            let status = child.wait().map_err(Failure::internal)?;
             drop(registered);
             Ok(coordination::code(status))
         }
@@ -40,7 +40,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
         } => {
             let wanted = match (id, pid) {
                 (Some(id), _) => Wanted::Id(id),
-                (None, Some(pid)) => Wanted::Pid(by_place(&pid, options)?),
+                (None, Some(pid)) => Wanted::Pid(parse_node_pid(&pid, options)?),
                 (None, None) => Wanted::Name(key.unwrap_or_default(), version.unwrap_or_default()),
             };
             // Do not wait by default, or a misspelt name would block forever.
@@ -74,14 +74,14 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
 }
 
 /// Parses `[NODE:]PID` and returns the pid. Fails if a node is given and the process is not running there.
-fn by_place(text: &str, options: &Options) -> Result<u32, Failure> {
+fn parse_node_pid(text: &str, options: &Options) -> Result<u32, Failure> {
     let (node, pid) = match text.rsplit_once(':') {
         Some((node, pid)) => (Some(node), pid),
         None => (None, text),
     };
     let pid: u32 = pid
         .parse()
-        .map_err(|_| Failure::own(format!("{text}: write PID or NODE:PID")))?;
+        .map_err(|_| Failure::internal(format!("{text}: write PID or NODE:PID")))?;
     let Some(node) = node else { return Ok(pid) };
     let processes = afield_proto::client::ps(&Settings::load(options)?.runtime())?;
     let process = processes.iter().find(|process| process.pid == pid);
@@ -89,7 +89,7 @@ fn by_place(text: &str, options: &Options) -> Result<u32, Failure> {
         place if place == node => Ok(pid),
         place => Err(Failure {
             message: format!("process {pid} is not on {node}: it is on {place}"),
-            code: coordination::NOT_IN_TIME,
+            code: coordination::EXIT_UNAVAILABLE,
         }),
     }
 }

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use afield_daemon::admission::AuthorizedHomes;
 use afield_daemon::bridge::{self, Bridge};
-use afield_daemon::drain::{self, Mark};
+use afield_daemon::drain::{self, PidFile};
 use afield_daemon::{journal, listener, session};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_store::Policy;
 
 use super::{apparmor, become_daemon, output};
 use crate::config::Settings;
-use crate::failure::{Failure, plain};
+use crate::failure::{Failure, error_text};
 use crate::sys;
 
 /// Runs the node daemon on `address`, serving admitted homes.
 pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Failure> {
     let address: SocketAddr = address.parse().map_err(|_| {
-        Failure::own(format!(
+        Failure::internal(format!(
             "`{address}` is not an address to listen on: write ADDR:PORT, for example 127.0.0.1:7070, or \
              0.0.0.0:7070 for all interfaces"
         ))
@@ -27,7 +27,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
     let path = settings.authorized_homes();
     // Report errors in the file now instead of when a home connects.
     let homes = AuthorizedHomes::load(&path)?;
-    for mistake in homes.mistakes() {
+    for mistake in homes.parse_errors() {
         let _ = writeln!(io::stderr(), "afield: {mistake}");
     }
     let identity = Identity::load_or_make(&settings.key())?;
@@ -38,16 +38,16 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         count => format!("{count} homes"),
     };
     become_daemon(settings)?;
-    let failed = |error: io::Error| Failure::own(format!("listen on {address}: {}", plain(&error)));
+    let failed = |error: io::Error| Failure::internal(format!("listen on {address}: {}", error_text(&error)));
     let listener = TcpListener::bind(address).map_err(failed)?;
     let sessions = settings.runtime_dir.value.join("sessions");
-    let ended = journal::keep(&sessions).map_err(Failure::own)?;
+    let ended = journal::enable(&sessions).map_err(Failure::internal)?;
     if ended > 0 {
         tracing::warn!(ended, "cleaned up stale sessions");
     }
-    let _mark = Mark::put(&settings.runtime_dir.value).map_err(|error| {
+    let _mark = PidFile::put(&settings.runtime_dir.value).map_err(|error| {
         let directory = settings.runtime_dir.value.display();
-        Failure::own(format!("{directory}: {}", plain(&error)))
+        Failure::internal(format!("{directory}: {}", error_text(&error)))
     })?;
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let options = listener::Options {
@@ -56,7 +56,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         authorized_homes: path.clone(),
         grace: Duration::from_secs(settings.grace_seconds.value),
         idle: None,
-        keeping: keeping(settings),
+        cache_policy: cache_policy(settings),
         shared: shares.then(|| settings.runtime_dir.value.join("shared")),
     };
     listener::listen(listener, &options, |bound| {
@@ -77,10 +77,11 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
 /// Makes this machine's node refuse new programs and exit once the running ones have finished.
 pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
     let directory = &settings.runtime_dir.value;
-    let failed = |error: io::Error| Failure::own(format!("{}: {}", directory.display(), plain(&error)));
+    let failed =
+        |error: io::Error| Failure::internal(format!("{}: {}", directory.display(), error_text(&error)));
     let nodes = drain::drain(directory).map_err(failed)?;
     if nodes.is_empty() {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "no node runs here with the runtime directory {}",
             directory.display()
         )));
@@ -92,7 +93,7 @@ pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
 }
 
 /// Returns the policy for the node's on-disk cache of homes' files.
-fn keeping(settings: &Settings) -> Policy {
+fn cache_policy(settings: &Settings) -> Policy {
     Policy {
         directory: settings.contents_directory.value.clone(),
         most_bytes: settings.contents_bytes_max.value,
@@ -103,21 +104,21 @@ fn keeping(settings: &Settings) -> Policy {
 /// `afield-bootstrap` lines.
 pub fn bridge(settings: &Settings, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
     become_daemon(settings)?;
-    match cross(settings, home, apart) {
+    match connect_bridge(settings, home, apart) {
         Ok((key, way)) => {
             output(&format!("afield-bootstrap key {key}\nafield-bootstrap ready\n"))?;
-            bridge::carry(&way).map_err(Failure::own)?;
+            bridge::relay(&way).map_err(Failure::internal)?;
         }
         Err(why) => output(&format!("afield-bootstrap failed {why}\n"))?,
     }
     Ok(0)
 }
 
-fn cross(
+fn connect_bridge(
     settings: &Settings,
     home: &str,
     apart: Option<&str>,
-) -> Result<(Fingerprint, bridge::Way), Box<dyn std::error::Error>> {
+) -> Result<(Fingerprint, bridge::DaemonConnection), Box<dyn std::error::Error>> {
     let home: Fingerprint = home.parse()?;
     let identity = Identity::load_or_make(&settings.key())?;
     let mut name = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -126,7 +127,7 @@ fn cross(
     }
     let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
-    let bridge = Bridge::at(bridge::directory_of(&program, &name), keeping(settings))?;
+    let bridge = Bridge::at(bridge::directory_of(&program, &name), cache_policy(settings))?;
     let way = bridge.reach(&identity, &name, grace, home)?;
     bridge::remove_other_versions(&program);
     Ok((identity.fingerprint(), way))
@@ -135,8 +136,8 @@ fn cross(
 /// Serves one session on an inherited descriptor.
 pub fn embedded(settings: &Settings, descriptor: i32) -> Result<u8, Failure> {
     let descriptor = sys::process::adopt_descriptor(descriptor)
-        .map_err(|error| Failure::own(format!("--embedded-fd {descriptor}: {}", plain(&error))))?;
+        .map_err(|error| Failure::internal(format!("--embedded-fd {descriptor}: {}", error_text(&error))))?;
     become_daemon(settings)?;
-    session::serve_embedded(descriptor).map_err(Failure::own)?;
+    session::serve_embedded(descriptor).map_err(Failure::internal)?;
     Ok(0)
 }

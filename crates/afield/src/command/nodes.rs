@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use afield_abi::arch::native::cpu::Hazard;
 use afield_dial::trust::TrustedNodes;
-use afield_link::control::{Load, Openness};
+use afield_link::control::{Availability, Load};
 use afield_link::machine;
 use afield_proto::client;
 use afield_proto::place::Place;
@@ -32,7 +32,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
                 .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
             let runtime = settings.runtime();
             afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options))
-                .map_err(Failure::own)?;
+                .map_err(Failure::internal)?;
             client::nodes(&runtime, places, time_max)?
         }
     };
@@ -66,7 +66,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
             Ok(Target::Node(Place::Embedded)) | Ok(Target::Home) if names.is_empty() => {}
             // Skip nodes that are configured but have no trusted key.
             Err(ConfigError::Untrusted { .. }) if names.is_empty() => {}
-            Ok(Target::Home) => return Err(Failure::own("`home` is this machine, not a node")),
+            Ok(Target::Home) => return Err(Failure::internal("`home` is this machine, not a node")),
             Ok(target) => {
                 for (place, name) in target.places(&name) {
                     if places.iter().all(|(other, _)| *other != place) {
@@ -85,7 +85,7 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
 fn cpus(states: &[NodeState]) -> u32 {
     let open = states.iter().filter_map(|state| state.load.as_ref().ok());
     let sum: u32 = open
-        .filter(|load| load.openness != Openness::Draining)
+        .filter(|load| load.openness != Availability::Draining)
         .map(|load| load.cpus)
         .sum();
     match sum {
@@ -110,9 +110,9 @@ pub fn state_of(state: &NodeState) -> &'static str {
     match &state.load {
         Err(_) => "unreachable",
         Ok(load) => match load.openness {
-            Openness::Open => "open",
-            Openness::OwnerBusy => "owner busy",
-            Openness::Draining => "draining",
+            Availability::Open => "open",
+            Availability::OwnerBusy => "owner busy",
+            Availability::Draining => "draining",
         },
     }
 }
@@ -262,7 +262,7 @@ mod tests {
         }
     }
 
-    fn load(openness: Openness) -> Load {
+    fn load(openness: Availability) -> Load {
         Load {
             cpus: 16,
             busy: 1.5,
@@ -280,13 +280,13 @@ mod tests {
     #[test]
     fn each_node_is_a_line() {
         let states = [
-            state("fast", Ok(load(Openness::Open))),
+            state("fast", Ok(load(Availability::Open))),
             NodeState {
                 round_trip: None,
                 commands: Vec::new(),
                 ..state("gone", Err("Connection refused".to_owned()))
             },
-            state("old", Ok(load(Openness::Draining))),
+            state("old", Ok(load(Availability::Draining))),
         ];
         assert_eq!(
             table(&states),

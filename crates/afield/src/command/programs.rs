@@ -1,7 +1,7 @@
 //! `afield explain` without a pid: shows the recorded resource usage by which `run --spread` places programs.
 
-use afield_sched::{Known, Pins};
-use afield_supervisor::known;
+use afield_sched::{Pins, ProgramSummary};
+use afield_supervisor::program_summaries;
 use serde_json::json;
 
 use super::links::{bytes, span};
@@ -14,7 +14,7 @@ const ROWS_MAX: usize = 40;
 
 /// Lists the recorded resource usage of programs.
 pub fn programs(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let known = known(&settings.profiles());
+    let known = program_summaries(&settings.profiles());
     output(&match as_json {
         true => format!("{:#}\n", known.iter().map(object).collect::<serde_json::Value>()),
         false => table(&known, &settings.pins()),
@@ -22,7 +22,7 @@ pub fn programs(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     Ok(0)
 }
 
-fn object(program: &Known) -> serde_json::Value {
+fn object(program: &ProgramSummary) -> serde_json::Value {
     json!({
         "program": program.name,
         "runs": program.runs,
@@ -34,7 +34,7 @@ fn object(program: &Known) -> serde_json::Value {
     })
 }
 
-fn table(known: &[Known], pins: &Pins) -> String {
+fn table(known: &[ProgramSummary], pins: &Pins) -> String {
     if known.is_empty() {
         return "No program has been placed yet: use `afield run --spread COMMAND`.\n".to_owned();
     }
@@ -51,7 +51,7 @@ fn table(known: &[Known], pins: &Pins) -> String {
         let place = match () {
             () if is_in(&pins.stay) => "home, by `stay`",
             () if is_in(&pins.go) => "nodes, by `go`",
-            () if program.stays_for_others() => "home: executes others",
+            () if program.is_launcher() => "home: executes others",
             () => "where it finishes first",
         };
         text += &format!(
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn each_program_is_a_line() {
-        let program = |name: &str, cpu_ms, home, executes| Known {
+        let program = |name: &str, cpu_ms, home, executes| ProgramSummary {
             name: name.to_owned(),
             runs: 12,
             cpu: Duration::from_millis(cpu_ms),

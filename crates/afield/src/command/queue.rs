@@ -22,7 +22,7 @@ pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
         Some(QueueCommand::Remove { pid }) => (pid, Change::Remove),
     };
     let Some(queued) = client::queue(&settings.runtime(), pid, change)? else {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "process {pid} is not queued (see `afield queue`)"
         )));
     };
@@ -84,34 +84,34 @@ pub fn await_turn(
         }
     };
     let runtime = settings.runtime();
-    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
     let wish = Wish {
         priority,
         command: words.join(" "),
         nodes: places,
-        home_helps,
+        may_run_at_home: home_helps,
         environment: Vec::new(),
     };
-    let mut line = Line::default();
+    let mut line = StatusLine::default();
     let turn = client::await_turn(&runtime, wish, |position| line.show(position));
     line.end();
     match turn? {
         Turn::Begin(None) => Ok((Target::Home, "home".to_owned())),
         Turn::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
-        Turn::Removed | Turn::Waits(..) => Err(Failure::own("removed from the queue without running")),
+        Turn::Removed | Turn::Waits(..) => Err(Failure::internal("removed from the queue without running")),
     }
 }
 
 /// The status display of a queued job. On a terminal it is one line updated in place. Otherwise it is printed
 /// once, and again for each new reason why jobs cannot start.
 #[derive(Default)]
-struct Line {
+struct StatusLine {
     shown: bool,
-    trouble: Option<String>,
+    blocked_reason: Option<String>,
 }
 
-impl Line {
+impl StatusLine {
     fn show(&mut self, position: &Position) {
         let mut stderr = std::io::stderr();
         let mut text = format!(
@@ -122,8 +122,8 @@ impl Line {
         let mut is_news = !self.shown;
         if let Some(trouble) = &position.trouble {
             text += &format!(": {trouble}");
-            is_news |= self.trouble.as_ref() != Some(trouble);
-            self.trouble = Some(trouble.clone());
+            is_news |= self.blocked_reason.as_ref() != Some(trouble);
+            self.blocked_reason = Some(trouble.clone());
         }
         // Status output is best-effort.
         let _ = if stderr.is_terminal() {

@@ -17,14 +17,14 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The service registries to use: home's agent, or a set of nodes.
 #[derive(Debug)]
-pub struct Binders<'a> {
+pub struct Registries<'a> {
     /// The command-line options.
     pub options: &'a Options,
     /// Names of the registry nodes. If empty, home's agent is used.
     pub nodes: Vec<String>,
 }
 
-impl Binders<'_> {
+impl Registries<'_> {
     fn all(&self) -> Vec<Option<String>> {
         match self.nodes.as_slice() {
             [] => vec![None],
@@ -59,7 +59,7 @@ impl Binders<'_> {
         }
         let mut id = [0; 8];
         rustix::rand::getrandom(&mut id, rustix::rand::GetRandomFlags::empty())
-            .map_err(|errno| Failure::own(std::io::Error::from(errno)))?;
+            .map_err(|errno| Failure::internal(std::io::Error::from(errno)))?;
         let id = format!("{:016x}", u64::from_ne_bytes(id));
         let (homes, key, version, address) = (
             homes.to_vec(),
@@ -126,7 +126,7 @@ fn first<T>(answers: &Receiver<Result<T, Failure>>, count: usize) -> Result<T, F
     for answer in answers.iter().take(count) {
         match answer {
             Ok(answer) => return Ok(answer),
-            Err(failure) if trouble.code == super::coordination::NOT_IN_TIME => drop(failure),
+            Err(failure) if trouble.code == super::coordination::EXIT_UNAVAILABLE => drop(failure),
             Err(failure) => trouble = failure,
         }
     }

@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 
-use afield_deputy::run::{Instead, Job};
+use afield_deputy::run::{AlternativeStart, Job};
 use afield_proto::place::Place;
 use afield_sched::Program;
-use afield_supervisor::{BegunHere, Spread, SpreadError};
+use afield_supervisor::{HomeStart, Spread, SpreadError};
 
 use crate::config::{Options, Settings, Source, Target};
-use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, OWN, plain};
+use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
 
 /// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
@@ -49,7 +49,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
         instances,
         verbose: settings.verbose.value,
         stay,
-        may_begin_here,
+        may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
         runtime: settings.runtime(),
@@ -58,24 +58,24 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
     loop {
         // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_deputy::run::run(&job) {
-            Instead::Here(lost) => {
+            AlternativeStart::AtHome(lost) => {
                 let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();
-                let begun_here = BegunHere {
+                let begun_here = HomeStart {
                     program: Program::new(words.first().copied().unwrap_or_default(), &words),
                     lost,
                 };
                 let nodes = vec![(job.place.clone(), job.place_name.clone())];
                 let supervised = Spread {
-                    begun_here: Some(begun_here),
+                    home_start: Some(begun_here),
                     agent_arguments: agent_arguments.clone(),
                     ..supervised(nodes, &settings)
                 };
                 let _ = afield_supervisor::run(supervised, || execute(&job.command));
-                job.may_begin_here = false;
+                job.may_start_at_home = false;
             }
-            Instead::Below { place, place_name } => {
+            AlternativeStart::Supervised { place, place_name } => {
                 (job.place, job.place_name, job.instances) = (place, place_name, 1);
-                (job.may_begin_here, job.may_have_parent) = (false, false);
+                (job.may_start_at_home, job.may_have_parent) = (false, false);
                 let nodes = vec![(job.place.clone(), job.place_name.clone())];
                 let supervised = Spread {
                     verbose: false,
@@ -87,7 +87,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
                         parent,
                         ..job.clone()
                     });
-                    OWN
+                    EXIT_INTERNAL
                 });
             }
         }
@@ -103,7 +103,7 @@ fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsStri
     match afield_supervisor::run(supervised, || execute(command)) {
         // The existing supervisor of this process also places the command's children.
         Err(SpreadError::Supervised) => Err(natively(command)),
-        Err(error) => Err(Failure::own(error)),
+        Err(error) => Err(Failure::internal(error)),
     }
 }
 
@@ -111,7 +111,7 @@ fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsStri
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
-        begun_here: None,
+        home_start: None,
         verbose: settings.verbose.value,
         runtime: settings.runtime(),
         pins: settings.pins(),
@@ -141,7 +141,7 @@ fn natively(command: &[OsString]) -> Failure {
     let error = sys::process::execute(command);
     let name = command.first().map(OsString::as_os_str).unwrap_or_default();
     Failure {
-        message: format!("{}: {}", name.display(), plain(&error)),
+        message: format!("{}: {}", name.display(), error_text(&error)),
         code: if error.kind() == io::ErrorKind::NotFound {
             NOT_FOUND
         } else {

@@ -8,17 +8,17 @@ use clap_complete::Shell;
 
 use super::output;
 use crate::cli::Cli;
-use crate::failure::{Failure, plain};
+use crate::failure::{Failure, error_text};
 
 /// Installation directories.
-struct Places {
+struct InstallDirs {
     /// Base directory for completions and manual pages.
     share: PathBuf,
     /// Directory for systemd user units.
     units: PathBuf,
 }
 
-impl Places {
+impl InstallDirs {
     fn below(prefix: &Path) -> Self {
         Self {
             share: prefix.join("share"),
@@ -45,19 +45,20 @@ impl Places {
                 share,
                 units: configuration.join("systemd/user"),
             })
-            .ok_or_else(|| Failure::own("HOME is not set: specify a directory with --prefix DIR"))
+            .ok_or_else(|| Failure::internal("HOME is not set: specify a directory with --prefix DIR"))
     }
 }
 
 /// Installs the shell completions, manual pages and systemd unit.
 pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     let places = match prefix {
-        Some(prefix) => Places::below(&std::path::absolute(&prefix).unwrap_or(prefix)),
-        None => Places::of_user()?,
+        Some(prefix) => InstallDirs::below(&std::path::absolute(&prefix).unwrap_or(prefix)),
+        None => InstallDirs::of_user()?,
     };
     let mut text = String::new();
     for (path, contents) in files(&places)? {
-        let failed = |error: std::io::Error| Failure::own(format!("{}: {}", path.display(), plain(&error)));
+        let failed =
+            |error: std::io::Error| Failure::internal(format!("{}: {}", path.display(), error_text(&error)));
         if let Some(folder) = path.parent() {
             std::fs::create_dir_all(folder).map_err(failed)?;
         }
@@ -78,7 +79,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     Ok(0)
 }
 
-fn files(places: &Places) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
+fn files(places: &InstallDirs) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
     let mut files = Vec::new();
     for (shell, path) in [
         (Shell::Bash, "bash-completion/completions/afield"),
@@ -91,8 +92,8 @@ fn files(places: &Places) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
     }
     let mut root = Cli::command();
     root.build();
-    pages(&root, &places.share.join("man/man1"), &mut files).map_err(Failure::own)?;
-    let program = std::env::current_exe().map_err(|error| Failure::own(plain(&error)))?;
+    pages(&root, &places.share.join("man/man1"), &mut files).map_err(Failure::internal)?;
+    let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
     files.push((
         places.units.join("afield-node.service"),
         unit(&program).into_bytes(),
@@ -146,7 +147,7 @@ mod tests {
 
     #[test]
     fn every_command_has_a_page_and_is_completed() {
-        let files = files(&Places::below(Path::new("/p"))).unwrap();
+        let files = files(&InstallDirs::below(Path::new("/p"))).unwrap();
         let text = |path: &str| {
             let found = files.iter().find(|(name, _)| name == Path::new(path));
             String::from_utf8(found.unwrap_or_else(|| panic!("no {path}")).1.clone()).unwrap()

@@ -26,7 +26,7 @@ pub fn syscalls(choice: &Syscalls) -> Result<u8, Failure> {
                     Err(_) => syscalls::named(call),
                 };
                 row.ok_or_else(|| {
-                    Failure::own(format!("no system call `{call}` (unlisted calls are refused)"))
+                    Failure::internal(format!("no system call `{call}` (unlisted calls are refused)"))
                 })
             })
             .collect::<Result<_, _>>()?

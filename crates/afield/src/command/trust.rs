@@ -12,8 +12,8 @@ use serde_json::json;
 use super::output;
 use crate::cli::{Trust, TrustCommand};
 use crate::config::Settings;
-use crate::config::access::Way;
-use crate::failure::{Failure, plain};
+use crate::config::access::NodeAccess;
+use crate::failure::{Failure, error_text};
 
 /// Runs an `afield trust` subcommand.
 pub fn trust(settings: &Settings, choice: Trust) -> Result<u8, Failure> {
@@ -41,21 +41,21 @@ pub fn trust(settings: &Settings, choice: Trust) -> Result<u8, Failure> {
 }
 
 fn add(settings: &Settings, name: String, address: String, fingerprint: Option<&str>) -> Result<u8, Failure> {
-    trust::check_name(&name).map_err(Failure::own)?;
+    trust::check_name(&name).map_err(Failure::internal)?;
     if !is_address(&address) {
-        return Err(Failure::own(format!("`{address}` is not HOST:PORT")));
+        return Err(Failure::internal(format!("`{address}` is not HOST:PORT")));
     }
     if let Some(configured) = settings.nodes.get(&name)
-        && configured.value != Way::Address(address.clone())
+        && configured.value != NodeAccess::Address(address.clone())
     {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "node `{name}` is {} in {}: trust it at that address, or choose another name",
             configured.value,
             settings.file.0.display()
         )));
     }
     let key = match fingerprint {
-        Some(text) => text.parse().map_err(Failure::own)?,
+        Some(text) => text.parse().map_err(Failure::internal)?,
         None => ask(settings, &address)?,
     };
     let node = TrustedNode { name, address, key };
@@ -71,12 +71,12 @@ fn add(settings: &Settings, name: String, address: String, fingerprint: Option<&
 /// Fetches the key of the node at `address` and returns it if the user confirms it.
 fn ask(settings: &Settings, address: &str) -> Result<Fingerprint, Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::own(
+        return Err(Failure::internal(
             "--ask needs confirmation, but standard input is not a terminal. Give the fingerprint that \
              `afield key` prints on the node",
         ));
     }
-    let key = nodes::ask_key(address, &settings.key()).map_err(Failure::own)?;
+    let key = nodes::ask_key(address, &settings.key()).map_err(Failure::internal)?;
     let mut terminal = io::stderr().lock();
     let asked = write!(
         terminal,
@@ -86,10 +86,10 @@ fn ask(settings: &Settings, address: &str) -> Result<Fingerprint, Failure> {
     let mut answer = String::new();
     asked
         .and_then(|()| io::stdin().lock().read_line(&mut answer))
-        .map_err(|error| Failure::own(format!("terminal: {}", plain(&error))))?;
+        .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
     match answer.trim() {
         "yes" | "y" => Ok(key),
-        _ => Err(Failure::own("not trusted")),
+        _ => Err(Failure::internal("not trusted")),
     }
 }
 
@@ -100,19 +100,19 @@ fn remove(settings: &Settings, name: &str) -> Result<u8, Failure> {
         ))?;
         return Ok(0);
     }
-    Err(Failure::own(format!(
+    Err(Failure::internal(format!(
         "no trusted node is named `{name}` (see `afield trust list`)"
     )))
 }
 
 fn admit(settings: &Settings, fingerprint: &str, remark: &str, options: &str) -> Result<u8, Failure> {
-    let key: Fingerprint = fingerprint.parse().map_err(Failure::own)?;
+    let key: Fingerprint = fingerprint.parse().map_err(Failure::internal)?;
     let path = settings.authorized_homes();
     if admission::add(&path, options, key, remark)? {
         output(&format!("{key} is admitted\n"))?;
         return Ok(0);
     }
-    Err(Failure::own(format!(
+    Err(Failure::internal(format!(
         "{key} is already listed in {}: edit its line there",
         path.display()
     )))
@@ -121,7 +121,7 @@ fn admit(settings: &Settings, fingerprint: &str, remark: &str, options: &str) ->
 fn revoke(settings: &Settings, home: &str) -> Result<u8, Failure> {
     let gone = admission::remove(&settings.authorized_homes(), home)?;
     if gone.is_empty() {
-        return Err(Failure::own(format!(
+        return Err(Failure::internal(format!(
             "no admitted home has the key or remark `{home}` (see `afield trust list`)"
         )));
     }
@@ -155,7 +155,7 @@ fn list(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
             let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
             text.push_str(&format!("home {}\n", words.join(" ")));
         }
-        for mistake in homes.mistakes() {
+        for mistake in homes.parse_errors() {
             text.push_str(&format!("unusable {mistake}\n"));
         }
         text

@@ -9,7 +9,7 @@ pub const IDLE_SECONDS: u32 = 60;
 
 /// The method of reaching a configured node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum NodeAccess {
     /// A network address: `HOST:PORT` or `ssh://[USER@]HOST[:PORT]`.
     Address(String),
     /// A launch command whose standard streams connect to a shell on the node.
@@ -23,7 +23,7 @@ pub enum Way {
     },
 }
 
-impl Way {
+impl NodeAccess {
     /// Returns the node's location, or `None` for a TCP address, which also needs a trusted key. `instance`
     /// selects among a launch command's nodes, starting at 1.
     pub fn place(&self, instance: u32) -> Option<Place> {
@@ -65,7 +65,7 @@ impl Way {
     }
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for NodeAccess {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => formatter.write_str(address),

@@ -71,7 +71,7 @@ pub(super) fn names(
     Ok(text(environment, name)?.map(names))
 }
 
-pub(super) fn truth(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
+pub(super) fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
     text(environment, name)?
         .map(|text| match text.as_str() {
             "1" | "true" | "yes" | "on" => Ok(true),

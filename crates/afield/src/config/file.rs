@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use super::access::{IDLE_SECONDS, Way};
+use super::access::{IDLE_SECONDS, NodeAccess};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
 /// Maximum number of node instances that one launch command may provide.
@@ -38,7 +38,7 @@ pub struct File {
     node: BTreeMap<Spanned<String>, Node>,
     /// The `node` tables after validation.
     #[serde(skip)]
-    pub nodes: BTreeMap<String, Setting<Way>>,
+    pub nodes: BTreeMap<String, Setting<NodeAccess>>,
 }
 
 /// The `[agent]` table.
@@ -176,7 +176,7 @@ impl File {
 }
 
 impl Node {
-    fn validate(self, name: &Spanned<String>, text: &str) -> Result<Setting<Way>, Invalid> {
+    fn validate(self, name: &Spanned<String>, text: &str) -> Result<Setting<NodeAccess>, Invalid> {
         let invalid = |message: &str| Err((name.span(), message.to_owned()));
         if RESERVED_NAMES.contains(&name.get_ref().as_str()) {
             return invalid("this name is reserved");
@@ -202,10 +202,10 @@ impl Node {
                 check(&self.count.or(self.idle_seconds), |_| {
                     Some("only for nodes with a `command`".into())
                 })?;
-                (Way::Address(address), line)
+                (NodeAccess::Address(address), line)
             }
             (None, Some((words, line))) => {
-                let way = Way::Command {
+                let way = NodeAccess::Command {
                     words,
                     count: number(self.count).unwrap_or(1),
                     idle_seconds: number(self.idle_seconds).unwrap_or(IDLE_SECONDS),

@@ -21,8 +21,10 @@ use afield_sched::Pins;
 use thiserror::Error;
 use tracing_subscriber::filter::Targets;
 
-use access::Way;
-use environment::{choose, default_path, folder, folder_in, grace, log, names, number, readers, text, truth};
+use access::NodeAccess;
+use environment::{
+    boolean, choose, default_path, folder, folder_in, grace, log, names, number, readers, text,
+};
 use file::with_line;
 
 /// Built-in target names that cannot be used as node names.
@@ -54,7 +56,7 @@ const CONTENTS_BYTES: u64 = 4 << 30;
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// The configuration file cannot be read.
-    #[error("{}: {}", path.display(), crate::failure::plain(source))]
+    #[error("{}: {}", path.display(), crate::failure::error_text(source))]
     Unreadable {
         /// Path of the configuration file.
         path: PathBuf,
@@ -187,7 +189,7 @@ pub struct Settings {
     /// Directory of a node's on-disk cache of homes' files.
     pub contents_directory: Setting<PathBuf>,
     /// The configured nodes by name, with how to reach each.
-    pub nodes: BTreeMap<String, Setting<Way>>,
+    pub nodes: BTreeMap<String, Setting<NodeAccess>>,
     /// The directory that holds the key and the trust lists.
     folder: PathBuf,
     /// The directory for state that must survive a reboot.
@@ -261,13 +263,13 @@ impl Settings {
             ),
             spread: choose(
                 ("--spread", options.spread.then_some(true)),
-                ("AFIELD_SPREAD", truth(environment, "AFIELD_SPREAD")?),
+                ("AFIELD_SPREAD", boolean(environment, "AFIELD_SPREAD")?),
                 with_line(&source, file.spread),
                 false,
             ),
             portable: choose(
                 ("--portable", options.portable.then_some(true)),
-                ("AFIELD_PORTABLE", truth(environment, "AFIELD_PORTABLE")?),
+                ("AFIELD_PORTABLE", boolean(environment, "AFIELD_PORTABLE")?),
                 with_line(&source, file.portable),
                 false,
             ),
@@ -285,7 +287,7 @@ impl Settings {
             ),
             verbose: choose(
                 ("--verbose", options.verbose.then_some(true)),
-                ("AFIELD_VERBOSE", truth(environment, "AFIELD_VERBOSE")?),
+                ("AFIELD_VERBOSE", boolean(environment, "AFIELD_VERBOSE")?),
                 with_line(&source, file.verbose),
                 false,
             ),
@@ -333,7 +335,7 @@ impl Settings {
             ))?,
             cache: choose(
                 ("", None),
-                ("AFIELD_FILES_CACHE", truth(environment, "AFIELD_FILES_CACHE")?),
+                ("AFIELD_FILES_CACHE", boolean(environment, "AFIELD_FILES_CACHE")?),
                 with_line(&source, file.files.cache),
                 CACHE_DEFAULT,
             ),
@@ -450,7 +452,7 @@ impl Settings {
         }
         let trusted = TrustedNodes::load(&self.trusted_nodes())?;
         let configured = match self.nodes.get(name).map(|node| &node.value) {
-            Some(Way::Address(address)) => Some(address.as_str()),
+            Some(NodeAccess::Address(address)) => Some(address.as_str()),
             _ => None,
         };
         let by_name = trusted.named(name);

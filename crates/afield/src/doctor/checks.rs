@@ -19,7 +19,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::{Check, Need, Role};
 use crate::config::Settings;
-use crate::failure::plain;
+use crate::failure::error_text;
 use crate::sys::{fuse, namespaces, notify, process, trace};
 
 /// Names of features that other checks depend on. A failure caused by such a feature starts with its name and
@@ -235,7 +235,7 @@ fn calls(name: &'static str, probe: impl FnOnce() -> Verdict + 'static, remedy: 
 
 /// Returns a closure that formats an I/O error with `what` as its prefix.
 fn failed(what: &str) -> impl Fn(io::Error) -> String {
-    move |error| format!("{what}: {}", plain(&error))
+    move |error| format!("{what}: {}", error_text(&error))
 }
 
 fn own_key(path: &Path) -> Verdict {
@@ -257,7 +257,7 @@ fn trusted_nodes(path: &Path) -> Verdict {
 
 fn admitted_homes(path: &Path) -> Verdict {
     let homes = AuthorizedHomes::load(path).map_err(|error| error.to_string())?;
-    if let Some(mistake) = homes.mistakes().next() {
+    if let Some(mistake) = homes.parse_errors().next() {
         return Err(mistake);
     }
     Ok(match homes.homes().count() {

@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, InitReply, Opcode, READ_BUFFER_BYTES_MIN, ROOT_NODE, ReplyHeader,
+    Attributes, AttributesReply, InitReply, Opcode, READ_BUFFER_BYTES_MIN, ROOT_INODE, ReplyHeader,
     RequestHeader, VERSION_MAJOR, VERSION_MINOR,
 };
 use zerocopy::{FromBytes, IntoBytes};
@@ -56,7 +56,7 @@ pub fn serve_once(device: &mut File, size: u64) -> io::Result<()> {
         Some(Opcode::GetAttributes) => payload.extend_from_slice(
             AttributesReply {
                 attributes: Attributes {
-                    inode: ROOT_NODE,
+                    inode: ROOT_INODE,
                     size,
                     mode: libc::S_IFDIR | 0o755,
                     links: 2,

@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 
 use super::check;
-use crate::failure::plain;
+use crate::failure::error_text;
 
 /// Unshares the namespaces selected by the `CLONE_NEW*` bits in `flags`.
 pub fn unshare(flags: i32) -> io::Result<()> {
@@ -17,13 +17,13 @@ pub fn unshare(flags: i32) -> io::Result<()> {
 pub fn enter(flags: i32) -> Result<(), String> {
     // SAFETY: these calls take no arguments.
     let (uid, gid) = unsafe { (libc::geteuid(), libc::getegid()) };
-    let failed = |step: &str, error: io::Error| format!("user namespace: {step}: {}", plain(&error));
+    let failed = |step: &str, error: io::Error| format!("user namespace: {step}: {}", error_text(&error));
     unshare(libc::CLONE_NEWUSER).map_err(|error| failed("unshare", error))?;
     let write = |path: &str, text: String| fs::write(path, text).map_err(|error| failed(path, error));
     write("/proc/self/setgroups", "deny".to_owned())?;
     write("/proc/self/uid_map", format!("0 {uid} 1"))?;
     write("/proc/self/gid_map", format!("0 {gid} 1"))?;
-    unshare(flags).map_err(|error| plain(&error))
+    unshare(flags).map_err(|error| error_text(&error))
 }
 
 /// Stops mounts from propagating out of this mount namespace.

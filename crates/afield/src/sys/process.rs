@@ -63,14 +63,14 @@ pub fn adopt_descriptor(number: i32) -> io::Result<OwnedFd> {
 pub fn fork() -> io::Result<Option<i32>> {
     refuse_threads()?;
     // SAFETY: this is the only thread.
-    unsafe { fork_alone() }
+    unsafe { fork_unchecked() }
 }
 
 /// Like [`fork`], but does not check the number of threads.
 ///
 /// # Safety
 /// The process must be single-threaded.
-unsafe fn fork_alone() -> io::Result<Option<i32>> {
+unsafe fn fork_unchecked() -> io::Result<Option<i32>> {
     // SAFETY: the process is single-threaded, so the child gets a consistent copy of its state.
     let pid = check(unsafe { libc::fork() })?;
     Ok((pid != 0).then_some(pid as i32))

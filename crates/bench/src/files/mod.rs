@@ -16,14 +16,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use crate::cluster::{self, Far};
-use crate::delay::Line;
-use crate::{Failure, Name, own, own_program};
+use crate::cluster::{self, Cluster};
+use crate::delay::LinkProfile;
+use crate::{Failure, Name, own_program, workload_command};
 use sshfs::{Mount, Sshfs};
 use tree::Tree;
 
 /// Number of warm-up runs before a warm measurement.
-const RUNS_BEFORE: usize = 2;
+const WARM_UP_RUNS: usize = 2;
 /// Size of the file that is read or written sequentially.
 const STREAM_BYTES: u64 = 1 << 30;
 /// Number of 4 KiB reads in the random-read benchmark.
@@ -46,14 +46,14 @@ pub struct Files<'a> {
     /// The sshfs baseline. Declared before `tree` so that it is dropped before the directory it exports.
     sshfs: Option<Sshfs>,
     tree: Tree,
-    far: Option<&'a Far>,
+    far: Option<&'a Cluster>,
     on: &'a str,
 }
 
 impl<'a> Files<'a> {
     /// Creates the fixture for the node `on`, which belongs to the cluster `far` if that is given.
-    pub fn new(on: &'a str, far: Option<&'a Far>) -> Result<Self, Failure> {
-        let tree = Tree::new().map_err(Failure::own)?;
+    pub fn new(on: &'a str, far: Option<&'a Cluster>) -> Result<Self, Failure> {
+        let tree = Tree::new().map_err(Failure::workload_command)?;
         // A local sshfs mount is no valid baseline for a node on another machine.
         let sshfs = match on == "embedded" || far.is_some() {
             true => Sshfs::new(tree.place(), far.map(|far| far.line))
@@ -67,19 +67,19 @@ impl<'a> Files<'a> {
     /// Returns the names of a benchmark's baselines, in measurement order.
     pub fn floors(&self, name: Name) -> Vec<&'static str> {
         let sshfs = self.sshfs.as_ref().map(|_| "sshfs");
-        name.floors().iter().copied().chain(sshfs).collect()
+        name.baselines().iter().copied().chain(sshfs).collect()
     }
 
     /// Measures the baselines and then afield. Returns the times in nanoseconds.
     pub fn measure(&self, name: Name) -> Result<Vec<f64>, Failure> {
         let mut values = Vec::new();
         if name.is_stream() {
-            let line = self.far.map_or_else(Line::default, |far| far.line);
+            let line = self.far.map_or_else(LinkProfile::default, |far| far.line);
             let into = match name {
-                Name::Fill => Some(self.tree.create("copy").map_err(Failure::own)?),
+                Name::Fill => Some(self.tree.create("copy").map_err(Failure::workload_command)?),
                 _ => None,
             };
-            values.push(cluster::copy(STREAM_BYTES, line, into).map_err(Failure::own)?);
+            values.push(cluster::copy(STREAM_BYTES, line, into).map_err(Failure::workload_command)?);
         }
         values.push(self.measure_on(name, Side::Native)?);
         if self.sshfs.is_some() {
@@ -90,7 +90,7 @@ impl<'a> Files<'a> {
     }
 
     fn measure_on(&self, name: Name, side: Side) -> Result<f64, Failure> {
-        let words = self.words(name)?;
+        let words = self.command_line(name)?;
         let is_warm = match name {
             _ if is_cold(name) => false,
             Name::Read | Name::Fill | Name::Random => false,
@@ -106,16 +106,16 @@ impl<'a> Files<'a> {
         };
         // A fresh mount has empty caches.
         let mount = match &self.sshfs {
-            Some(sshfs) if side == Side::Sshfs => Some(sshfs.mount().map_err(Failure::own)?),
+            Some(sshfs) if side == Side::Sshfs => Some(sshfs.mount().map_err(Failure::workload_command)?),
             _ => None,
         };
         let place = mount.as_ref().map_or(self.tree.place(), Mount::point);
-        for _ in 0..if is_warm { RUNS_BEFORE } else { 0 } {
+        for _ in 0..if is_warm { WARM_UP_RUNS } else { 0 } {
             self.run(&words, side, place, input)?;
             self.prepare(name)?;
         }
         if side == Side::Afield && is_cold(name) {
-            self.forget(name)?;
+            self.clear_caches(name)?;
             if name != Name::Session {
                 self.run(&["true".into()], side, place, 0)?;
             }
@@ -125,7 +125,7 @@ impl<'a> Files<'a> {
         Ok(start.elapsed().as_nanos() as f64)
     }
 
-    fn words(&self, name: Name) -> Result<Vec<OsString>, Failure> {
+    fn command_line(&self, name: Name) -> Result<Vec<OsString>, Failure> {
         let fixed: &[&str] = match name {
             Name::Session => &["true"],
             Name::Python | Name::ColdPython => &["python3", "-c", "pass"],
@@ -153,7 +153,7 @@ impl<'a> Files<'a> {
                 words.push(format!("count={}", STREAM_BYTES >> 20).into());
                 return Ok(words);
             }
-            _ => return own(name),
+            _ => return workload_command(name),
         };
         Ok(fixed.iter().map(OsString::from).collect())
     }
@@ -168,16 +168,16 @@ impl<'a> Files<'a> {
             Name::Fill => self.tree.remove("copy"),
             _ => Ok(()),
         };
-        prepared.map_err(Failure::own)
+        prepared.map_err(Failure::workload_command)
     }
 
     /// Ends the session and, on a benchmark-owned node, clears the content cache.
-    fn forget(&self, name: Name) -> Result<(), Failure> {
+    fn clear_caches(&self, name: Name) -> Result<(), Failure> {
         run(self.command(&["agent", "stop"])?)?;
         if let Some(far) = self.far {
             // Home has no access history for a tree that has never been read.
-            far.forget(matches!(name, Name::ColdTree | Name::ColdWalk))
-                .map_err(Failure::own)?;
+            far.clear_caches(matches!(name, Name::ColdTree | Name::ColdWalk))
+                .map_err(Failure::workload_command)?;
         }
         Ok(())
     }
@@ -233,7 +233,7 @@ fn run(command: Command) -> Result<(), Failure> {
 /// Runs `command`, piping `input` bytes to its standard input and draining its standard output.
 fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
     let failed = |command: &Command, error: io::Error| {
-        Failure::own(format!("{}: {error}", command.get_program().display()))
+        Failure::workload_command(format!("{}: {error}", command.get_program().display()))
     };
     let stdin = if input > 0 { Stdio::piped() } else { Stdio::null() };
     let mut child = command
@@ -265,7 +265,9 @@ fn run_with(mut command: Command, input: usize) -> Result<(), Failure> {
         {
             Ok(())
         }
-        _ => Err(Failure::own(format!("{command:?} ended with {status}"))),
+        _ => Err(Failure::workload_command(format!(
+            "{command:?} ended with {status}"
+        ))),
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{getegid, geteuid};
 
-use super::super::delay::Line;
+use super::super::delay::LinkProfile;
 use crate::cluster::Program;
 
 const FUSE_DEVICE: &str = "/dev/fuse";
@@ -28,9 +28,9 @@ const MOUNT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Time that a child process is given to exit before it is killed.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 /// Polling interval while waiting for the mount or for a child to exit.
-const STEP: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of log bytes quoted in an error message.
-const SAID_BYTES_MAX: u64 = 500;
+const LOG_BYTES_MAX: u64 = 500;
 /// The user that root is mapped to in sshd's user namespace.
 const NOBODY: &str = "nobody";
 /// Extra directories searched for daemons, which an ordinary user's `PATH` omits.
@@ -46,15 +46,15 @@ pub enum SshfsError {
     #[error("{FUSE_DEVICE}: {0}")]
     Device(io::Error),
     /// A required program failed.
-    #[error("{program} ended with {status} and printed {said:?}")]
+    #[error("{program} ended with {status} and printed {stderr:?}")]
     Ended {
         program: &'static str,
         status: ExitStatus,
-        said: String,
+        stderr: String,
     },
     /// The mount timed out.
-    #[error("sshfs did not mount within {} s and printed {said:?}", MOUNT_TIME_MAX.as_secs())]
-    Late { said: String },
+    #[error("sshfs did not mount within {} s and printed {stderr:?}", MOUNT_TIME_MAX.as_secs())]
+    TimedOut { stderr: String },
     /// Any other I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -63,9 +63,9 @@ pub enum SshfsError {
 /// The keys, configuration and listener needed to mount a directory with sshfs. Its temporary directory is
 /// removed on drop.
 pub struct Sshfs {
-    place: Place,
+    place: TempDir,
     /// The directory at home that is exported.
-    shown: PathBuf,
+    exported: PathBuf,
     /// The socket on which connections to sshd are accepted.
     listener: TcpListener,
     /// The address that ssh connects to: the delaying relay's, if there is one.
@@ -77,7 +77,7 @@ pub struct Sshfs {
 
 impl Sshfs {
     /// Prepares to export `shown`, optionally over the simulated link `line`, and performs a trial mount.
-    pub fn new(shown: &Path, line: Option<Line>) -> Result<Self, SshfsError> {
+    pub fn new(shown: &Path, line: Option<LinkProfile>) -> Result<Self, SshfsError> {
         for program in ["sshfs", "ssh", "ssh-keygen", "fusermount3", "setpriv", "id"] {
             find(program)?;
         }
@@ -91,9 +91,9 @@ impl Sshfs {
             find("unshare")?;
             NOBODY.to_owned()
         } else {
-            said("id", &["-un"])?
+            captured_output("id", &["-un"])?
         };
-        let place = Place::new()?;
+        let place = TempDir::new()?;
         place.make_keys()?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
@@ -106,7 +106,7 @@ impl Sshfs {
         }
         let sshfs = Self {
             place,
-            shown: shown.to_owned(),
+            exported: shown.to_owned(),
             listener,
             address,
             _relay: relay,
@@ -125,9 +125,9 @@ impl Sshfs {
         // Start ssh here: if sshfs started it, it would be orphaned and could not be waited for.
         let (of_sshfs, of_ssh) = UnixStream::pair()?;
         // If this process is killed, sshfs receives SIGTERM and unmounts.
-        let sshfs = talking_on(of_sshfs.into(), Command::new("setpriv"))?
+        let sshfs = with_socket_stdio(of_sshfs.into(), Command::new("setpriv"))?
             .args(["--pdeathsig", "TERM", "sshfs", "-f", "-o", "passive,idmap=user"])
-            .arg(format!(":{}", self.shown.display()))
+            .arg(format!(":{}", self.exported.display()))
             .arg(&point)
             .stderr(log()?)
             .spawn()?;
@@ -142,11 +142,11 @@ impl Sshfs {
         let outside = fs::metadata(&self.place.0)?.dev();
         loop {
             if let Some(status) = mount.sshfs.try_wait()? {
-                let said = self.place.said();
+                let stderr = self.place.captured_output();
                 return Err(SshfsError::Ended {
                     program: "sshfs",
                     status,
-                    said,
+                    stderr,
                 });
             }
             if mount.server.is_none() {
@@ -159,16 +159,16 @@ impl Sshfs {
                 return Ok(mount);
             }
             if begin.elapsed() > MOUNT_TIME_MAX {
-                let said = self.place.said();
-                return Err(SshfsError::Late { said });
+                let stderr = self.place.captured_output();
+                return Err(SshfsError::TimedOut { stderr });
             }
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Starts the ssh client that carries sshfs's SFTP traffic.
     fn connect(&self, socket: UnixStream, log: File) -> io::Result<Child> {
-        talking_on(socket.into(), Command::new("ssh"))?
+        with_socket_stdio(socket.into(), Command::new("ssh"))?
             .arg("-F")
             .arg(self.place.0.join("ssh_config"))
             .args(["-l", &self.user, "-p", &self.address.port().to_string()])
@@ -181,7 +181,7 @@ impl Sshfs {
     fn serve(&self, socket: TcpStream, log: File) -> Result<Child, SshfsError> {
         socket.set_nodelay(true)?;
         let command = if geteuid().is_root() {
-            let user = format!("--map-user={}", said("id", &["-u", NOBODY])?);
+            let user = format!("--map-user={}", captured_output("id", &["-u", NOBODY])?);
             // Keep the gid unchanged, for programs that `chown` files to it.
             let group = format!("--map-group={}", getegid().as_raw());
             let mut command = Command::new("unshare");
@@ -190,7 +190,7 @@ impl Sshfs {
         } else {
             Command::new(&self.server)
         };
-        Ok(talking_on(socket.into(), command)?
+        Ok(with_socket_stdio(socket.into(), command)?
             .args(["-i", "-e", "-f"])
             .arg(self.place.0.join("sshd_config"))
             .stderr(log)
@@ -199,7 +199,7 @@ impl Sshfs {
 }
 
 /// Makes `socket` the standard input and output of `command`.
-fn talking_on(socket: OwnedFd, mut command: Command) -> io::Result<Command> {
+fn with_socket_stdio(socket: OwnedFd, mut command: Command) -> io::Result<Command> {
     command.stdin(socket.try_clone()?).stdout(socket);
     Ok(command)
 }
@@ -244,7 +244,7 @@ impl Drop for Mount {
 fn end(child: &mut Child) {
     let begin = Instant::now();
     while begin.elapsed() < END_TIME_MAX && matches!(child.try_wait(), Ok(None)) {
-        std::thread::sleep(STEP);
+        std::thread::sleep(POLL_INTERVAL);
     }
     // This has no effect if the child has already exited.
     let _ = child.kill();
@@ -252,9 +252,9 @@ fn end(child: &mut Child) {
 }
 
 /// The temporary directory that holds keys, configuration and the mount point.
-struct Place(PathBuf);
+struct TempDir(PathBuf);
 
-impl Place {
+impl TempDir {
     fn new() -> io::Result<Self> {
         let place = std::env::temp_dir().join(format!("afield-bench-sshfs-{}", std::process::id()));
         DirBuilder::new().mode(0o700).create(&place)?;
@@ -272,7 +272,7 @@ impl Place {
         let path = |name: &str| self.0.join(name).display().to_string();
         for name in ["host", "user"] {
             let words = ["-q", "-t", "ed25519", "-N", "", "-C", "", "-f", &path(name)];
-            said("ssh-keygen", &words)?;
+            captured_output("ssh-keygen", &words)?;
         }
         let host = fs::read_to_string(self.0.join("host.pub"))?;
         fs::write(self.0.join("known"), format!("home {host}"))?;
@@ -295,16 +295,16 @@ impl Place {
     }
 
     /// Returns the start of the log shared by sshfs, ssh and sshd.
-    fn said(&self) -> String {
+    fn captured_output(&self) -> String {
         let mut text = Vec::new();
         if let Ok(log) = File::open(self.0.join("log")) {
-            let _ = log.take(SAID_BYTES_MAX).read_to_end(&mut text);
+            let _ = log.take(LOG_BYTES_MAX).read_to_end(&mut text);
         }
         String::from_utf8_lossy(&text).trim().to_owned()
     }
 }
 
-impl Drop for Place {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // `remove_dir` fails on an active mount point, which prevents deleting home's files through the
         // mount.
@@ -325,7 +325,7 @@ fn find(program: &'static str) -> Result<PathBuf, SshfsError> {
 }
 
 /// Runs `program` and returns its trimmed standard output.
-fn said(program: &'static str, words: &[&str]) -> Result<String, SshfsError> {
+fn captured_output(program: &'static str, words: &[&str]) -> Result<String, SshfsError> {
     let output = Command::new(program).args(words).stdin(Stdio::null()).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     match output.status.success() {
@@ -333,7 +333,7 @@ fn said(program: &'static str, words: &[&str]) -> Result<String, SshfsError> {
         false => Err(SshfsError::Ended {
             program,
             status: output.status,
-            said: text(&output.stderr),
+            stderr: text(&output.stderr),
         }),
     }
 }
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn failures_say_why() {
-        let error = said("ssh-no-such-program", &[]).unwrap_err();
+        let error = captured_output("ssh-no-such-program", &[]).unwrap_err();
         assert!(matches!(error, SshfsError::Io(_)));
         let error = find("ssh-no-such-program").unwrap_err();
         assert_eq!(error.to_string(), "ssh-no-such-program is not installed");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-use super::server::is_for_later;
+use super::server::is_retryable;
 use super::{BLOCK_BYTES, END, EVENTS, IDLE, REQUEST, REQUEST_BYTES, local, wait};
 use crate::work::{BATCH, batches};
 
@@ -92,7 +92,7 @@ pub fn requests(port: u16) -> io::Result<f64> {
                         stream.write_all(&REQUEST)?;
                     }
                 }
-                Err(error) if is_for_later(&error) => {}
+                Err(error) if is_retryable(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -121,7 +121,7 @@ pub fn accepts(port: u16) -> io::Result<f64> {
 }
 
 /// Measures the server's send throughput in bytes per second.
-pub fn take(port: u16, bytes: u64) -> io::Result<f64> {
+pub fn download(port: u16, bytes: u64) -> io::Result<f64> {
     let mut stream = connect(port)?;
     let mut block = vec![0; BLOCK_BYTES];
     let start = Instant::now();
@@ -143,7 +143,7 @@ pub fn take(port: u16, bytes: u64) -> io::Result<f64> {
 }
 
 /// Measures the server's receive throughput in bytes per second.
-pub fn give(port: u16, bytes: u64) -> io::Result<f64> {
+pub fn upload(port: u16, bytes: u64) -> io::Result<f64> {
     let mut stream = connect(port)?;
     let block = vec![42; BLOCK_BYTES];
     let start = Instant::now();
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn requests_and_connections_are_answered() {
-        let by_read: Server = |listener| serve(listener, Calls::OfFiles);
+        let by_read: Server = |listener| serve(listener, Calls::ReadWrite);
         both_ways(by_read, |port| {
             let mut streams: Vec<_> = (0..20).map(|_| connect(port).unwrap()).collect();
             for _ in 0..3 {
@@ -214,7 +214,7 @@ mod tests {
             streams[3].read_exact(&mut [0; REQUEST_BYTES]).unwrap();
             end(port).unwrap();
         });
-        let by_recv: Server = |listener| serve(listener, Calls::OfSockets);
+        let by_recv: Server = |listener| serve(listener, Calls::RecvSend);
         for server in [by_read, by_recv] {
             both_ways(server, |port| assert!(requests(port).unwrap() > 0.0));
         }
@@ -226,11 +226,11 @@ mod tests {
         const BYTES: u64 = 5_000_001;
         both_ways(
             |listener| send(listener, BYTES),
-            |port| assert!(take(port, BYTES).unwrap() > 0.0),
+            |port| assert!(download(port, BYTES).unwrap() > 0.0),
         );
         both_ways(
             |listener| receive(listener, BYTES),
-            |port| assert!(give(port, BYTES).unwrap() > 0.0),
+            |port| assert!(upload(port, BYTES).unwrap() > 0.0),
         );
     }
 

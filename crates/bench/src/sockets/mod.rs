@@ -23,8 +23,8 @@ use rustix::event::{Timespec, epoll};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use self::server::Calls;
-use crate::cluster::{Far, Program};
-use crate::{Failure, Name, afield, command, own, own_program, report_of_command};
+use crate::cluster::{Cluster, Program};
+use crate::{Failure, Name, afield, command, own_program, report_of_command, workload_command};
 
 /// Size of a request and of its reply.
 const REQUEST_BYTES: usize = 64;
@@ -50,7 +50,7 @@ pub enum Side {
 }
 
 /// Runs the socket benchmark `name` once in the environment `side`.
-pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f64, Failure> {
+pub fn measure(name: Name, side: Side, on: &str, far: Option<&Cluster>) -> Result<f64, Failure> {
     let there = |words: &[OsString]| -> Result<Command, Failure> {
         if side != Side::Afield {
             return Ok(command(words));
@@ -61,7 +61,7 @@ pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f6
         }
         Ok(command)
     };
-    let words = own(name)?;
+    let words = workload_command(name)?;
     // In a ping benchmark the client is measured, and the echo server always runs at home.
     let server = Peer::start(if name.is_ping() {
         command(&words)
@@ -86,22 +86,25 @@ pub fn measure(name: Name, side: Side, on: &str, far: Option<&Far>) -> Result<f6
     let port = match &far_relay {
         Some((_, address)) => address
             .parse::<SocketAddr>()
-            .map_err(|_| Failure::own(format!("a relay printed {address:?} instead of its address")))?
+            .map_err(|_| {
+                Failure::workload_command(format!("a relay printed {address:?} instead of its address"))
+            })?
             .port(),
         None => relay.as_ref().map_or(server.port, |relay| relay.port),
     };
     let value = match name {
         Name::Requests | Name::RequestsRecv | Name::RequestsThreads => load::requests(port),
         Name::Accept => load::accepts(port),
-        Name::Send => load::take(port, STREAM_BYTES),
-        Name::Receive => load::give(port, STREAM_BYTES),
+        Name::Send => load::download(port, STREAM_BYTES),
+        Name::Receive => load::upload(port, STREAM_BYTES),
         _ => {
             let mut words = words;
             words.push(port.to_string().into());
             report_of_command(there(&words)?).map_err(io::Error::other)
         }
     };
-    let value = value.map_err(|error| Failure::own(format!("{} ({side:?}): {error}", name.text())))?;
+    let value =
+        value.map_err(|error| Failure::workload_command(format!("{} ({side:?}): {error}", name.text())))?;
     server.finish()?;
     Ok(value)
 }
@@ -115,28 +118,32 @@ struct Peer {
 impl Peer {
     /// Spawns the process and reads its port from the first line of output.
     fn start(mut command: Command) -> Result<Self, Failure> {
-        let process = command.stdout(Stdio::piped()).spawn().map_err(Failure::own)?;
+        let process = command
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(Failure::workload_command)?;
         let mut peer = Self { process, port: 0 };
         let mut line = String::new();
         if let Some(output) = peer.process.stdout.take() {
             BufReader::new(output)
                 .read_line(&mut line)
-                .map_err(Failure::own)?;
+                .map_err(Failure::workload_command)?;
         }
-        peer.port = line
-            .trim()
-            .parse()
-            .map_err(|_| Failure::own(format!("{command:?} printed {line:?} instead of its port")))?;
+        peer.port = line.trim().parse().map_err(|_| {
+            Failure::workload_command(format!("{command:?} printed {line:?} instead of its port"))
+        })?;
         Ok(peer)
     }
 
     /// Waits for the process to exit. The caller must already have triggered the exit.
     fn finish(mut self) -> Result<(), Failure> {
-        let status = self.process.wait().map_err(Failure::own)?;
+        let status = self.process.wait().map_err(Failure::workload_command)?;
         if status.success() {
             Ok(())
         } else {
-            Err(Failure::own(format!("the server ended with {status}")))
+            Err(Failure::workload_command(format!(
+                "the server ended with {status}"
+            )))
         }
     }
 }
@@ -157,15 +164,15 @@ pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
         Name::Ping4k => 4 << 10,
         _ => BLOCK_BYTES,
     };
-    depend()?;
+    die_with_parent()?;
     if let Some(port) = port {
         return load::ping(port, bytes).map(Some);
     }
     let (listener, port) = listen()?;
     announce(port)?;
     match work {
-        Name::Requests | Name::Accept => server::serve(&listener, Calls::OfFiles),
-        Name::RequestsRecv => server::serve(&listener, Calls::OfSockets),
+        Name::Requests | Name::Accept => server::serve(&listener, Calls::ReadWrite),
+        Name::RequestsRecv => server::serve(&listener, Calls::RecvSend),
         Name::RequestsThreads => server::serve_by_threads(&listener),
         Name::Send => server::send(&listener, STREAM_BYTES),
         Name::Receive => server::receive(&listener, STREAM_BYTES),
@@ -176,14 +183,14 @@ pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
 
 /// Prints a new listening port and relays its connections to `port`.
 pub fn relay_to(port: u16) -> io::Result<()> {
-    depend()?;
+    die_with_parent()?;
     let (listener, own) = listen()?;
     announce(own)?;
     relay::relay(&listener, port)
 }
 
 /// Makes this process die with its parent, and ignores `SIGPIPE` so that a closed peer is an ordinary error.
-pub fn depend() -> io::Result<()> {
+pub fn die_with_parent() -> io::Result<()> {
     ignore_broken_pipes();
     set_parent_process_death_signal(Some(Signal::KILL))?;
     Ok(())

@@ -10,7 +10,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 
 use rustix::event::epoll;
 
-use super::server::{accept, is_for_later};
+use super::server::{accept, is_retryable};
 use super::{BLOCK_BYTES, EVENTS, local, wait};
 
 /// Epoll token of the listener. The sockets of pair N have the tokens 2N and 2N+1.
@@ -47,7 +47,7 @@ impl Direction {
                 match target.write(&self.block[self.from..self.to]) {
                     Ok(length) => self.from += length,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                    Err(error) if is_for_later(&error) => {}
+                    Err(error) if is_retryable(&error) => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -65,7 +65,7 @@ impl Direction {
                     self.readable = length == self.block.len() || closing;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.readable = false,
-                Err(error) if is_for_later(&error) => {}
+                Err(error) if is_retryable(&error) => {}
                 Err(error) => return Err(error),
             }
         }

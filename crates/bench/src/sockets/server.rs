@@ -17,9 +17,9 @@ const LISTENER: u64 = u64::MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Calls {
     /// Use `read` and `write`.
-    OfFiles,
+    ReadWrite,
     /// Use `recv` and `send`.
-    OfSockets,
+    RecvSend,
 }
 
 struct Connection {
@@ -40,16 +40,16 @@ impl Connection {
     fn read(&mut self, calls: Calls) -> io::Result<usize> {
         let room = &mut self.request[self.length..];
         match calls {
-            Calls::OfFiles => Ok(rustix::io::read(&self.stream, room)?),
-            Calls::OfSockets => self.stream.read(room),
+            Calls::ReadWrite => Ok(rustix::io::read(&self.stream, room)?),
+            Calls::RecvSend => self.stream.read(room),
         }
     }
 
     /// Writes the reply. Only one request is in flight, so the reply always fits in the socket buffer.
     fn write(&mut self, calls: Calls) -> io::Result<()> {
         let written = match calls {
-            Calls::OfFiles => rustix::io::write(&self.stream, &self.request)?,
-            Calls::OfSockets => self.stream.write(&self.request)?,
+            Calls::ReadWrite => rustix::io::write(&self.stream, &self.request)?,
+            Calls::RecvSend => self.stream.write(&self.request)?,
         };
         match written {
             REQUEST_BYTES => Ok(()),
@@ -70,7 +70,7 @@ impl Connection {
                 self.write(calls)?;
                 Ok(Next::More)
             }
-            Err(error) if is_for_later(&error) => Ok(Next::More),
+            Err(error) if is_retryable(&error) => Ok(Next::More),
             Err(error) => Err(error),
         }
     }
@@ -151,7 +151,7 @@ pub fn serve_by_threads(listener: &TcpListener) -> io::Result<()> {
 }
 
 /// Returns whether a failed call on a non-blocking descriptor should be retried.
-pub fn is_for_later(error: &io::Error) -> bool {
+pub fn is_retryable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
@@ -164,7 +164,7 @@ pub fn accept(listener: &TcpListener) -> io::Result<Option<TcpStream>> {
         Ok(socket) => Ok(Some(socket.into())),
         Err(error) => {
             let error = error.into();
-            if is_for_later(&error) {
+            if is_retryable(&error) {
                 Ok(None)
             } else {
                 Err(error)

@@ -12,7 +12,7 @@ use crate::Failure;
 const PERIOD_US: f64 = 10_000.0;
 
 /// Number of attempts to remove a cgroup while its last processes exit, and the interval between them.
-const ENDS: (u32, Duration) = (200, Duration::from_millis(10));
+const REMOVE_RETRIES: (u32, Duration) = (200, Duration::from_millis(10));
 
 /// Candidate cgroup hierarchies: mount point, quota file, and weight file with its value. The weight is ten
 /// times the default, so that a group gets its quota even on a busy machine.
@@ -33,7 +33,7 @@ impl Limit {
     /// Creates a cgroup limited to `cpus` CPUs, which may be fractional.
     pub fn new(name: &str, cpus: f64) -> Result<Self, Failure> {
         let why = |error: io::Error| {
-            Failure::own(format!(
+            Failure::workload_command(format!(
                 "nodes are limited to a part of a CPU by cgroups, which needs root and a writable /sys/fs/cgroup: {error}"
             ))
         };
@@ -66,7 +66,7 @@ impl Limit {
     }
 
     /// Wraps a command line so that the command and its descendants run in this cgroup.
-    pub fn around(&self, words: &[OsString]) -> Vec<OsString> {
+    pub fn wrap_command(&self, words: &[OsString]) -> Vec<OsString> {
         let enter = "echo $$ > \"$0\" && exec \"$@\"";
         let mut all: Vec<OsString> = ["sh", "-c", enter].map(Into::into).into();
         all.push(self.0.join("cgroup.procs").into());
@@ -78,11 +78,11 @@ impl Limit {
 impl Drop for Limit {
     fn drop(&mut self) {
         // A leftover empty cgroup is harmless.
-        for _ in 0..ENDS.0 {
+        for _ in 0..REMOVE_RETRIES.0 {
             if fs::remove_dir(&self.0).is_ok() {
                 return;
             }
-            sleep(ENDS.1);
+            sleep(REMOVE_RETRIES.1);
         }
     }
 }

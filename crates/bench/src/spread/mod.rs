@@ -13,11 +13,11 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::cluster::Far;
-use crate::delay::Line;
+use crate::cluster::Cluster;
+use crate::delay::LinkProfile;
 use crate::figure::median;
 use crate::project::Project;
-use crate::{Failure, Name, command, own, own_program, program, report_of_command, sys};
+use crate::{Failure, Name, command, own_program, program, report_of_command, sys, workload_command};
 pub use limit::Limit;
 use peers::Peer;
 
@@ -51,7 +51,7 @@ struct Figure {
 }
 
 /// Runs the scaling benchmark and prints the results.
-pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
+pub fn bench(line: LinkProfile, options: &super::Bench) -> Result<(), Failure> {
     let (runs, json) = (options.runs, options.json);
     let rounds = options
         .nodes
@@ -64,7 +64,7 @@ pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
             "{:>5} {:>9} {:>9} {:>10} {:>9} {:>9} {:>10}",
             "nodes", "native", "afield", "of linear", "distcc", "icecc", "calls"
         )
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     }
     let bench = Bench::new(line, most, options.files as usize)?;
     let mut figures = Vec::new();
@@ -85,13 +85,13 @@ pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
                 figure.icecc.map_or("-".to_owned(), time),
                 figure.calls
             )
-            .map_err(Failure::own)?;
+            .map_err(Failure::workload_command)?;
         }
         figures.push(figure);
     }
     if json {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::own)?;
-        writeln!(output, "{text}").map_err(Failure::own)?;
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        writeln!(output, "{text}").map_err(Failure::workload_command)?;
     }
     Ok(())
 }
@@ -99,14 +99,14 @@ pub fn bench(line: Line, options: &super::Bench) -> Result<(), Failure> {
 /// The benchmark fixture: home, all nodes, and the project to build.
 struct Bench {
     project: Project,
-    far: Far,
+    far: Cluster,
     names: Vec<String>,
     /// CPU limits: first home's, then one per node.
     limits: Vec<Limit>,
 }
 
 impl Bench {
-    fn new(line: Line, most: usize, files: usize) -> Result<Self, Failure> {
+    fn new(line: LinkProfile, most: usize, files: usize) -> Result<Self, Failure> {
         let limits: Result<Vec<_>, _> = (0..=most)
             .map(|number| {
                 Limit::new(
@@ -117,12 +117,12 @@ impl Bench {
             .collect();
         let limits = limits?;
         let names: Vec<String> = (1..=most).map(|number| format!("node{number}")).collect();
-        let mut far = Far::alone(line)?;
+        let mut far = Cluster::without_nodes(line)?;
         for (name, limit) in names.iter().zip(&limits[1..]) {
             far.add(name, Some(limit))?;
         }
         Ok(Self {
-            project: Project::new(files, FUNCTIONS).map_err(Failure::own)?,
+            project: Project::new(files, FUNCTIONS).map_err(Failure::workload_command)?,
             far,
             names,
             limits,
@@ -133,19 +133,19 @@ impl Bench {
         let all = Limit::new("all", HOME_CPUS + NODE_CPUS * nodes as f64)?;
         let mut samples: [Vec<f64>; 5] = Default::default();
         for _ in 0..runs {
-            samples[0].push(self.build(&all.around(&self.make(nodes, &[])))?);
+            samples[0].push(self.build(&all.wrap_command(&self.make(nodes, &[])))?);
             samples[1].push(self.build(&self.spread(nodes)?)?);
             for (peer, sample) in [(Peer::Distcc, 2), (Peer::Icecc, 3)] {
-                if peer.is_there() {
+                if peer.is_installed() {
                     let farm = peer.start(&self.limits[0], &self.limits[1..=nodes], self.far.line)?;
-                    let mut words = farm.within.clone();
-                    words.extend(self.make(nodes, &farm.words));
-                    samples[sample].push(self.build(&self.limits[0].around(&words))?);
+                    let mut words = farm.command_prefix.clone();
+                    words.extend(self.make(nodes, &farm.make_arguments));
+                    samples[sample].push(self.build(&self.limits[0].wrap_command(&words))?);
                 }
             }
             samples[4].push(self.calls(nodes)?);
-            if sys::is_told_to_end() {
-                return Err(Failure::own("stopped by a signal"));
+            if sys::termination_requested() {
+                return Err(Failure::workload_command("stopped by a signal"));
             }
         }
         let [native, afield, distcc, icecc, calls] = samples;
@@ -181,19 +181,21 @@ impl Bench {
             "--",
         ]));
         words.extend(self.make(nodes, &[]));
-        Ok(self.limits[0].around(&words))
+        Ok(self.limits[0].wrap_command(&words))
     }
 
     /// Returns the duration of a clean build in seconds.
     fn build(&self, words: &[OsString]) -> Result<f64, Failure> {
-        self.project.clean().map_err(Failure::own)?;
+        self.project.clean().map_err(Failure::workload_command)?;
         let mut command = command(words);
         self.far.enter(&mut command);
         let start = Instant::now();
-        let status = command.status().map_err(Failure::own)?;
+        let status = command.status().map_err(Failure::workload_command)?;
         match status.success() {
             true => Ok(start.elapsed().as_secs_f64()),
-            false => Err(Failure::own(format!("{words:?} ended with {status}"))),
+            false => Err(Failure::workload_command(format!(
+                "{words:?} ended with {status}"
+            ))),
         }
     }
 
@@ -202,8 +204,8 @@ impl Bench {
         let call = |name: &String| -> Result<f64, Failure> {
             let mut words = vec![own_program()?];
             words.extend(program(["run", "--stay", "--on", name, "--"]));
-            words.extend(own(Name::Null)?);
-            let mut command = command(&self.limits[0].around(&words));
+            words.extend(workload_command(Name::Null)?);
+            let mut command = command(&self.limits[0].wrap_command(&words));
             self.far.enter(&mut command);
             Ok(1e9 / report_of_command(command)?)
         };
@@ -212,7 +214,7 @@ impl Bench {
             let threads: Vec<_> = callers.map(|name| scope.spawn(move || call(name))).collect();
             let rates = threads.into_iter().map(|thread| match thread.join() {
                 Ok(rate) => rate,
-                Err(_) => Err(Failure::own("a caller has failed")),
+                Err(_) => Err(Failure::workload_command("a caller has failed")),
             });
             rates.sum()
         })

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Limit;
 use crate::cluster::Program;
-use crate::delay::Line;
+use crate::delay::LinkProfile;
 use crate::{Failure, command, program};
 
 /// Timeout for a distcc daemon to start listening, and for the icecc daemons to find their scheduler.
@@ -57,9 +57,9 @@ impl Drop for Daemon {
 #[derive(Default)]
 pub struct Farm {
     /// Extra arguments for `make`.
-    pub words: Vec<OsString>,
+    pub make_arguments: Vec<OsString>,
     /// Command prefix for `make`, used to enter home's network namespace.
-    pub within: Vec<OsString>,
+    pub command_prefix: Vec<OsString>,
     daemons: Vec<Daemon>,
     _relays: Vec<Program>,
     network: Option<Network>,
@@ -80,14 +80,14 @@ impl Drop for Directory {
 /// Returns a currently free ephemeral port, which other programs do not bind explicitly.
 fn free_port() -> Result<u16, Failure> {
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
-    Ok(free.map_err(Failure::own)?.port())
+    Ok(free.map_err(Failure::workload_command)?.port())
 }
 
 fn await_listener(port: u16, what: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + START_TIME_MAX;
     while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
         if Instant::now() > deadline {
-            return Err(Failure::own(format!("{what} is not listening")));
+            return Err(Failure::workload_command(format!("{what} is not listening")));
         }
         sleep(Duration::from_millis(10));
     }
@@ -96,7 +96,7 @@ fn await_listener(port: u16, what: &str) -> Result<(), Failure> {
 
 impl Peer {
     /// Returns whether this distributed compiler is installed.
-    pub fn is_there(self) -> bool {
+    pub fn is_installed(self) -> bool {
         let runs = |name| {
             let mut command = Command::new(name);
             let command = command
@@ -112,7 +112,7 @@ impl Peer {
     }
 
     /// Starts this compiler's daemons under the CPU limits of home and the nodes.
-    pub fn start(self, home: &Limit, nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
+    pub fn start(self, home: &Limit, nodes: &[Limit], line: LinkProfile) -> Result<Farm, Failure> {
         match self {
             Self::Distcc => start_distcc(nodes, line),
             Self::Icecc => start_icecc(home, nodes),
@@ -120,7 +120,7 @@ impl Peer {
     }
 }
 
-fn start_distcc(nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
+fn start_distcc(nodes: &[Limit], line: LinkProfile) -> Result<Farm, Failure> {
     let mut hosts = format!("localhost/{JOBS}");
     let (mut daemons, mut relays) = (Vec::new(), Vec::new());
     for node in nodes {
@@ -138,7 +138,9 @@ fn start_distcc(nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
         ]);
         words.extend(["--port".into(), port.to_string().into()]);
         words.extend(["--jobs".into(), JOBS.to_string().into()]);
-        let daemon = command(&node.around(&words)).spawn().map_err(Failure::own)?;
+        let daemon = command(&node.wrap_command(&words))
+            .spawn()
+            .map_err(Failure::workload_command)?;
         daemons.push(Daemon(daemon));
         await_listener(port, "distccd")?;
         let (relay, relayed) = Program::relay(&format!("127.0.0.1:{port}"), line)?;
@@ -146,7 +148,7 @@ fn start_distcc(nodes: &[Limit], line: Line) -> Result<Farm, Failure> {
         relays.push(relay);
     }
     Ok(Farm {
-        words: vec!["CC=distcc cc".into(), format!("DISTCC_HOSTS={hosts}").into()],
+        make_arguments: vec!["CC=distcc cc".into(), format!("DISTCC_HOSTS={hosts}").into()],
         daemons,
         _relays: relays,
         ..Farm::default()
@@ -213,30 +215,33 @@ fn ip(line: &str) -> Result<(), Failure> {
     let output = Command::new("ip")
         .args(line.split(' '))
         .output()
-        .map_err(Failure::own)?;
+        .map_err(Failure::workload_command)?;
     let why = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(()),
-        false => Err(Failure::own(format!("ip {line}: {}", why.trim_end()))),
+        false => Err(Failure::workload_command(format!(
+            "ip {line}: {}",
+            why.trim_end()
+        ))),
     }
 }
 
 fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
     let directory = std::env::temp_dir().join(format!("afield-bench-icecc-{}", std::process::id()));
-    fs::create_dir(&directory).map_err(Failure::own)?;
+    fs::create_dir(&directory).map_err(Failure::workload_command)?;
     let mut farm = Farm {
         _directory: Some(Directory(directory.clone())),
         ..Farm::default()
     };
     let network = farm.network.insert(Network::new(nodes.len())?);
     let give = |path: &PathBuf| chown(path, Some(NOBODY.1), Some(NOBODY.1));
-    give(&directory).map_err(Failure::own)?;
+    give(&directory).map_err(Failure::workload_command)?;
     let daemons = &mut farm.daemons;
     let mut start = |limit: &Limit, words: Vec<OsString>, socket: &PathBuf| {
-        let mut command = command(&limit.around(&words));
+        let mut command = command(&limit.wrap_command(&words));
         // By default all daemons would use the same socket path.
         command.env("ICECC_TEST_SOCKET", socket).stderr(Stdio::null());
-        daemons.push(Daemon(command.spawn().map_err(Failure::own)?));
+        daemons.push(Daemon(command.spawn().map_err(Failure::workload_command)?));
         Ok::<_, Failure>(())
     };
     let socket = |number: usize| directory.join(format!("socket{number}"));
@@ -255,7 +260,7 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
         let environments = directory.join(format!("environments{number}"));
         fs::create_dir(&environments)
             .and_then(|()| give(&environments))
-            .map_err(Failure::own)?;
+            .map_err(Failure::workload_command)?;
         let mut words = network.on(
             number,
             &["iceccd", "-u", NOBODY.0, "-n", "afield-bench", "-s", &address],
@@ -271,25 +276,27 @@ fn start_icecc(home: &Limit, nodes: &[Limit]) -> Result<Farm, Failure> {
         words.extend(["-l".into(), directory.join(format!("{number}.log")).into()]);
         start(limit, words, &socket(number))?;
     }
-    farm.within = network.on(0, &[]);
-    farm.words = vec!["CC=icecc cc".into(), OsString::from("ICECC_TEST_SOCKET=")];
-    farm.words[1].push(socket(0));
+    farm.command_prefix = network.on(0, &[]);
+    farm.make_arguments = vec!["CC=icecc cc".into(), OsString::from("ICECC_TEST_SOCKET=")];
+    farm.make_arguments[1].push(socket(0));
     // Warm up: wait for the daemons to find the scheduler, then compile once, since icecc packages the
     // compiler on first use.
-    fs::write(directory.join("first.c"), "int first;\n").map_err(Failure::own)?;
+    fs::write(directory.join("first.c"), "int first;\n").map_err(Failure::workload_command)?;
     let deadline = Instant::now() + START_TIME_MAX;
     let log = |number: usize| fs::read_to_string(directory.join(format!("{number}.log"))).unwrap_or_default();
     let is_connected = |number| log(number).contains("Connected to scheduler");
     while !(0..=nodes.len()).all(is_connected) {
         if Instant::now() > deadline {
-            return Err(Failure::own("icecc's daemons cannot find their scheduler"));
+            return Err(Failure::workload_command(
+                "icecc's daemons cannot find their scheduler",
+            ));
         }
         sleep(Duration::from_millis(100));
     }
     let mut first = command(&network.on(0, &["icecc", "cc", "-c", "first.c"]));
     first.current_dir(&directory).env("ICECC_TEST_SOCKET", socket(0));
-    match first.status().map_err(Failure::own)?.success() {
+    match first.status().map_err(Failure::workload_command)?.success() {
         true => Ok(farm),
-        false => Err(Failure::own("icecc does not compile")),
+        false => Err(Failure::workload_command("icecc does not compile")),
     }
 }

@@ -2,6 +2,25 @@
 //!
 //! The main thread decides when the agent exits. It also starts embedded nodes, because a node dies with the
 //! thread that started it. One thread accepts clients, and each session has its own threads ([`session`]).
+//!
+//! # Lock order
+//!
+//! Where these locks are nested, they are taken from left to right:
+//!
+//! - A deputy's `incoming`, the session's deputy table, a job's totals, a deputy's `status`, its `tally`.
+//! - The deputy table, then any one of: the end state, the ended jobs, the stream table, the event journal.
+//! - The table of spare deputies, a deputy's `status`.
+//! - A deputy's `status`, then any one of: its `outgoing`, the pending unlocks, the killed deputies.
+//! - The `status` of a child that is not registered yet, its parent's `status`.
+//! - The pending requests, the id of a thread that waits for a file lock.
+//! - The job queue's dispatcher, a queued job's status, the list of unavailable nodes.
+//! - The instances that are starting, the idle instances, the table of session slots, one slot, that
+//!   session's deputy table. A slot stays locked while its session connects, so code that scans the slots
+//!   uses `try_lock`.
+//!
+//! The announced mounts, the load cache and the table of spare deputies stay locked during calls to the node.
+//! The link's writer locks the stream table, the watched processes and the file coherence state to collect
+//! updates, so nothing may be written to the link while one of those three is held.
 
 mod connect;
 mod coordination;
@@ -29,24 +48,24 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_dial::incarnation::Incarnation;
 use afield_dial::login::waiters::{Logins, Requester, Turn};
-use afield_dial::login::{self, Copying, Login};
+use afield_dial::login::{self, Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, EmbeddedLink, NodeError};
-use afield_dial::pending_sessions::Makings;
+use afield_dial::pending_sessions::PendingSessions;
 use afield_export::coherence::Coherence;
-use afield_export::files::prefetch::Generosity;
+use afield_export::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::{lock, spawn};
 use afield_home_sys::{daemon, interrupt, signals};
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
-use afield_proto::messages::WORLDS_MAX;
+use afield_proto::messages::SANDBOXES_MAX;
 use afield_proto::place::Place;
 use afield_proto::runtime::{RuntimeDir, RuntimeError};
-use afield_proto::runtime_lock::Presence;
+use afield_proto::runtime_lock::RuntimeLock;
 use afield_sched::Pins;
 use thiserror::Error;
 
 use connect::instances::Instances;
-use coordination::{Holdings, Journal, Service};
+use coordination::{CoordinationUsage, Journal, Service};
 use migration::vacate::KnownNodes;
 use migration::{cpu, returned};
 use placement::{queue, spread};
@@ -71,9 +90,9 @@ pub struct Options {
     /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
     /// Prefetch policy for nodes on other machines.
-    pub generosity: Generosity,
+    pub prefetch_policy: PrefetchBudget,
     /// Path of the file that records programs' file accesses, for prefetching.
-    pub asked: PathBuf,
+    pub access_history: PathBuf,
     /// Directory for state that must survive a reboot.
     pub state: PathBuf,
     /// Nodes to which guests can migrate when their node shuts down.
@@ -119,7 +138,7 @@ enum Event {
     /// Starts an embedded node with this end of its link, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
     /// Starts a login command, and replies with its pid and connection.
-    StartLogin(Box<Login>, Sender<io::Result<(u32, Copying)>>),
+    StartLogin(Box<Login>, Sender<io::Result<(u32, Bootstrap)>>),
     /// A session has ended. Carries the pid of its embedded node, if any.
     SessionOver(Option<u32>),
     /// Terminates the login command with this pid.
@@ -148,19 +167,19 @@ struct Agent {
     state: Mutex<AgentState>,
     /// Tracks the files that nodes cache. Created for the first session; `None` if caching is unavailable.
     coherence: OnceLock<Option<Arc<Coherence>>>,
-    makings: Arc<Makings>,
+    pending_sessions: Arc<PendingSessions>,
     /// Queue of process events for the event log.
     journal: Arc<Journal>,
     /// Programs' current use of locks, mailboxes and names.
-    holdings: Arc<Holdings>,
+    coordination_usage: Arc<CoordinationUsage>,
     /// Jobs queued until capacity is available.
-    waiting: queue::Waiting,
+    job_queue: queue::JobQueue,
     /// Number of additions to the file access history when it was last saved.
-    kept_asked: Mutex<u64>,
+    saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
     /// Processes that are currently migrating.
-    movers: migration::in_progress::Movers,
+    movers: migration::in_progress::ActiveMigrations,
     faults: cpu::Faults,
 }
 
@@ -175,11 +194,11 @@ struct AgentState {
     used_ms: u64,
     /// Supervisors of `--spread` jobs, by pid.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_of), to the pid of
+    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_time), to the pid of
     /// their supervisor, which is not their ancestor.
-    guarded: HashMap<(u32, u64), u32>,
+    supervised: HashMap<(u32, u64), u32>,
     /// Connections of stop requests, held open so that EOF signals the agent's exit.
-    farewells: Vec<UnixStream>,
+    stop_clients: Vec<UnixStream>,
 }
 
 /// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
@@ -190,7 +209,7 @@ pub fn serve(options: Options) -> Result<(), AgentError> {
         what: "the agent's thread".to_owned(),
         source,
     };
-    daemon::out_of_sight(|| serve_here(options)).map_err(failed)?
+    daemon::with_private_fd_table(|| serve_here(options)).map_err(failed)?
 }
 
 fn serve_here(options: Options) -> Result<(), AgentError> {
@@ -200,14 +219,14 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     };
     let runtime = options.runtime.clone();
     runtime.prepare()?;
-    afield_home_sys::process::frugal_memory();
-    daemon::free_of_its_starter();
+    afield_home_sys::process::tune_allocator();
+    daemon::reset_inherited_state();
     let files = daemon::files_max();
     if files < FILES_MIN {
         return Err(AgentError::Files(files));
     }
     let lock_path = runtime.lock();
-    let taken = Presence::take(&runtime).map_err(failed(&lock_path.display().to_string()))?;
+    let taken = RuntimeLock::take(&runtime).map_err(failed(&lock_path.display().to_string()))?;
     let Some(presence) = taken else {
         // Another agent may be starting whose launcher has died. If so, use that agent.
         if afield_proto::start::await_other(&runtime) {
@@ -219,7 +238,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     Incarnation::become_next(runtime.path()).map_err(failed("the file with this home's incarnation"))?;
     runtime.remove_dumps();
     runtime
-        .keep_view()
+        .record_view()
         .map_err(failed("recording its file system view"))?;
     let listener = presence
         .listen()
@@ -241,19 +260,19 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
             ..AgentState::default()
         }),
         coherence: OnceLock::new(),
-        makings: Arc::default(),
+        pending_sessions: Arc::default(),
         journal: Arc::new(Journal::new().map_err(failed("eventfd"))?),
-        holdings: Arc::default(),
-        waiting: queue::Waiting::default(),
-        kept_asked: Mutex::default(),
+        coordination_usage: Arc::default(),
+        job_queue: queue::JobQueue::default(),
+        saved_history_count: Mutex::default(),
         returned: returned::Returned::default(),
-        movers: migration::in_progress::Movers::default(),
+        movers: migration::in_progress::ActiveMigrations::default(),
         faults: cpu::Faults::default(),
     });
     agent.start_monitor().map_err(failed("thread"))?;
-    let asked = agent.options.asked.clone();
-    if agent.options.generosity != Generosity::NONE
-        && let Err(error) = afield_export::files::prefetch::recall(&asked)
+    let asked = agent.options.access_history.clone();
+    if agent.options.prefetch_policy != PrefetchBudget::NONE
+        && let Err(error) = afield_export::files::prefetch::load_traces(&asked)
     {
         tracing::warn!("{}: {error}", asked.display());
     }
@@ -265,14 +284,14 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     spawn("clients", move || acceptor.accept(&listener)).map_err(failed("thread"))?;
     afield_proto::start::report_ready();
     tracing::info!(directory = %runtime.path().display(), "agent ready");
-    let (mut nodes, presence) = agent.rule(&received, presence);
+    let (mut nodes, presence) = agent.run_main_loop(&received, presence);
     presence.leave();
     coordination::remove_sockets(agent.options.runtime.path());
     // Unblock threads that wait for the main thread to start a process.
     drop(received);
     agent.logins.stop();
-    let deadline = Instant::now() + 2 * event_loop::FAREWELL_MAX;
-    agent.makings.end(deadline);
+    let deadline = Instant::now() + 2 * event_loop::SHUTDOWN_TIMEOUT;
+    agent.pending_sessions.end(deadline);
     let sessions = agent.sessions();
     for session in &sessions {
         session.end(&SessionError::Stopped);
@@ -285,7 +304,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     for session in &sessions {
         session.writer.finish();
     }
-    agent.keep_asked();
+    agent.save_access_history();
     // Kill the children only now: the final messages to remote nodes may travel over ssh.
     nodes.values_mut().for_each(end_node);
     agent
@@ -293,9 +312,9 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
         .runtime
         .ssh_connections()
         .iter()
-        .for_each(|path| login::ssh::let_go(path));
-    lock(&agent.state).farewells.clear();
-    runtime.remove_if_of_view();
+        .for_each(|path| login::ssh::close_master(path));
+    lock(&agent.state).stop_clients.clear();
+    runtime.remove_if_view_specific();
     drop(presence);
     Ok(())
 }
@@ -314,14 +333,14 @@ fn watch_signals(set: signals::Set, events: Sender<Event>) -> io::Result<()> {
 impl Agent {
     /// Runs the main loop until shutdown. Returns the remaining children (embedded nodes and login commands)
     /// and the runtime directory lock.
-    fn rule(
+    fn run_main_loop(
         self: &Arc<Self>,
         events: &Receiver<Event>,
-        mut presence: Presence,
-    ) -> (HashMap<u32, Child>, Presence) {
+        mut presence: RuntimeLock,
+    ) -> (HashMap<u32, Child>, RuntimeLock) {
         let mut nodes: HashMap<u32, Child> = HashMap::new();
         loop {
-            self.stay_reachable(&mut presence);
+            self.restore_socket(&mut presence);
             let next_look = self.instances.end_idle(&self.slots);
             let event = match (self.idle_left(), next_look) {
                 (Some(Duration::ZERO), _) => {
@@ -354,7 +373,7 @@ impl Agent {
                     let _ = answer.send(started);
                 }
                 Ok(Event::SessionOver(pid)) => {
-                    self.keep_asked();
+                    self.save_access_history();
                     lock(&self.state).used_ms = now_ms();
                     if let Some(mut node) = pid.and_then(|pid| nodes.remove(&pid)) {
                         end_node(&mut node);
@@ -373,7 +392,7 @@ impl Agent {
     }
 
     /// Recreates the runtime directory and socket if they were removed, so that clients still find the agent.
-    fn stay_reachable(self: &Arc<Self>, presence: &mut Presence) {
+    fn restore_socket(self: &Arc<Self>, presence: &mut RuntimeLock) {
         let listener = match presence.restore() {
             Ok(Some(listener)) => listener,
             Ok(None) => return,
@@ -385,11 +404,11 @@ impl Agent {
     }
 
     /// Saves the programs' file access history for the next agent.
-    fn keep_asked(&self) {
-        let mut kept = lock(&self.kept_asked);
-        match afield_export::files::prefetch::keep(&self.options.asked, *kept) {
+    fn save_access_history(&self) {
+        let mut kept = lock(&self.saved_history_count);
+        match afield_export::files::prefetch::save_traces(&self.options.access_history, *kept) {
             Ok(additions) => *kept = additions,
-            Err(error) => tracing::warn!("{}: {error}", self.options.asked.display()),
+            Err(error) => tracing::warn!("{}: {error}", self.options.access_history.display()),
         }
     }
 
@@ -405,7 +424,7 @@ impl Agent {
         if processes > 0
             || afield_image::monitor::is_active()
             || is_starting
-            || self.holdings.in_use.load(Ordering::Relaxed)
+            || self.coordination_usage.in_use.load(Ordering::Relaxed)
         {
             state.used_ms = now_ms();
             // The agent is busy. Check again later; precision is not needed.
@@ -428,11 +447,11 @@ impl Agent {
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
-        let key = (place.clone(), world.min(WORLDS_MAX - 1));
+        let key = (place.clone(), world.min(SANDBOXES_MAX - 1));
         let abandoned = |why| NodeError::Login {
             node: name.to_owned(),
             why,
-            asks: false,
+            needs_prompt: false,
         };
         let turn = matches!(place, Place::Ssh(_) | Place::Shell(_))
             .then(|| self.logins.take_turn(key.clone(), client));
@@ -454,7 +473,8 @@ impl Agent {
             Place::Tcp { address, key } => {
                 let identity = Identity::load_or_make(&self.options.key)?;
                 let reach = nodes::by_address(address, name, Some(*key));
-                let connected = nodes::connect(reach, name, identity, self.options.grace, &self.makings);
+                let connected =
+                    nodes::connect(reach, name, identity, self.options.grace, &self.pending_sessions);
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
@@ -462,7 +482,8 @@ impl Agent {
                 let identity = Identity::load_or_make(&self.options.key)?;
                 let waiters = turn.as_ref().map(Turn::waiters).unwrap_or_default();
                 let reach = self.by_login(place, name, environment, identity.fingerprint(), waiters);
-                let connected = nodes::connect(reach, name, identity, self.options.grace, &self.makings);
+                let connected =
+                    nodes::connect(reach, name, identity, self.options.grace, &self.pending_sessions);
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
@@ -501,7 +522,7 @@ impl Agent {
             .recv()
             .map_err(|_| gone())?
             .map_err(NodeError::Embedded)?;
-        nodes::greet(Socket::Unix(ours), name)
+        nodes::handshake(Socket::Unix(ours), name)
             .map(|connection| {
                 (
                     connection,
@@ -515,7 +536,7 @@ impl Agent {
             .map_err(|error| {
                 let _ = self.events.send(Event::SessionOver(Some(pid)));
                 match error {
-                    NodeError::Strange {
+                    NodeError::Protocol {
                         source: LinkError::Closed | LinkError::Unsendable | LinkError::Io(_),
                         ..
                     } => NodeError::EmbeddedEnded {
@@ -549,7 +570,7 @@ impl Agent {
                 self.options.runtime.clone(),
                 connection,
                 embedded,
-                (self.coherence(), self.options.generosity),
+                (self.coherence(), self.options.prefetch_policy),
                 Arc::clone(&self.journal),
             )
             .map_err(io::Error::other)?,
@@ -565,7 +586,7 @@ impl Agent {
         let listening = Arc::clone(&session);
         let events = self.events.clone();
         spawn("switchboard", move || {
-            listening.listen();
+            listening.run_event_loop();
             tracing::info!(node = listening.name, "session is over");
             let _ = events.send(Event::SessionOver(listening.embedded_pid));
         })?;

@@ -17,10 +17,10 @@ use afield_proto::reports::{NodeStatus, Status};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
-use crate::migration::{Destination, Patience, Watcher, Why};
+use crate::migration::{Destination, RetryPolicy, Watcher, Why};
 use crate::placement::local_start::program_of;
-use crate::placement::return_supervisor::Guardian;
-use crate::placement::returning::Sent;
+use crate::placement::return_supervisor::ReturnSupervisor;
+use crate::placement::returning::MonitoredJob;
 use crate::session::Session;
 use crate::stats::explain::Job;
 use crate::{Agent, Event, now_ms};
@@ -93,7 +93,7 @@ impl Agent {
         let mut incoming = Incoming::default();
         let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
         channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;
-        if !greeting.fits() {
+        if !greeting.is_compatible() {
             // `Stop` must work across versions.
             let frame = incoming.wait_frame(socket.as_fd())?;
             if let Ok(Request::Stop { force }) = wire::decode(&frame.payload) {
@@ -111,7 +111,7 @@ impl Agent {
                 let guardian = match &request.parent {
                     Some(parent) => {
                         incoming.wait_frame(socket.as_fd())?;
-                        Some(Guardian::of_parent(*parent, incoming.take_descriptor()?))
+                        Some(ReturnSupervisor::of_parent(*parent, incoming.take_descriptor()?))
                     }
                     None => None,
                 };
@@ -129,7 +129,7 @@ impl Agent {
                 channel::send_control(socket.as_fd(), 0, &Answer::Processes(processes), None)
             }
             Request::Explain { pid } => {
-                let pid = self.meant(pid);
+                let pid = self.resolve_pid(pid);
                 // A process may have run on several nodes. Use its current or most recent one.
                 let of_session = || {
                     let sessions = self.sessions();
@@ -190,8 +190,8 @@ impl Agent {
                     let told = channel::send_control(socket.as_fd(), 0, &Answer::Moving(progress), None);
                     told.map_err(|error| error.to_string())
                 };
-                let how = (Patience::for_one(), &mut watcher as &mut Watcher<'_>);
-                let pid = self.meant(pid);
+                let how = (RetryPolicy::for_one(), &mut watcher as &mut Watcher<'_>);
+                let pid = self.resolve_pid(pid);
                 let moved = match &place {
                     Some(place) => self
                         .await_allocation(pid, (place, &place_name), &environment, &socket)
@@ -235,11 +235,11 @@ impl Agent {
         }
         let held = self.await_holdings();
         if held > 0 && !force {
-            return channel::send_control(socket.as_fd(), 0, &Answer::Holds(held as u32), None);
+            return channel::send_control(socket.as_fd(), 0, &Answer::HoldsState(held as u32), None);
         }
         channel::send_control(socket.as_fd(), 0, &Answer::Ending, None)?;
         // Keep the connection open, so that the client sees EOF when the agent exits.
-        lock(&self.state).farewells.push(socket);
+        lock(&self.state).stop_clients.push(socket);
         let _ = self.events.send(Event::Stop);
         Ok(())
     }
@@ -249,7 +249,7 @@ impl Agent {
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {
-            let held = self.holdings.count.load(Ordering::Relaxed);
+            let held = self.coordination_usage.count.load(Ordering::Relaxed);
             if held == 0 || Instant::now() >= deadline {
                 return held;
             }
@@ -299,7 +299,7 @@ impl Agent {
     fn start_job(
         self: &Arc<Self>,
         pid: u32,
-        (mut request, directory, guardian): (RunRequest, Option<OwnedFd>, Option<Guardian>),
+        (mut request, directory, guardian): (RunRequest, Option<OwnedFd>, Option<ReturnSupervisor>),
         channel: OwnedFd,
         incoming: Incoming,
     ) {
@@ -318,28 +318,35 @@ impl Agent {
                     session.name, request.place_name
                 ));
             }
-            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Here, None);
+            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::ExecDirectly, None);
             return;
         }
         if let Some(lost) = self.begins_here(pid, &request) {
-            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::BeginHere { lost }, None);
+            let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::StartAtHome { lost }, None);
             return;
         }
         lock(&self.state).starting += 1;
         // The reservation counts toward the node's load until the job appears among the session's processes.
         let _chosen = self.instances.choose(&mut request, &self.slots);
         let RunRequest {
-            place, world, spawn, ..
+            place,
+            sandbox: world,
+            spawn,
+            ..
         } = &request;
         let client = Client::of_job(channel.as_fd());
         match self.session(place, *world, &request.place_name, &spawn.environment, client) {
-            Err(error @ NodeError::Login { asks: true, .. }) => {
-                let asks = ToDeputy::Asks(error.to_string());
+            Err(
+                error @ NodeError::Login {
+                    needs_prompt: true, ..
+                },
+            ) => {
+                let asks = ToDeputy::NeedsPrompt(error.to_string());
                 let _ = channel::send_control(channel.as_fd(), 0, &asks, None);
             }
             Err(error) => refuse(error.to_string()),
             Ok(session) if self.needs_parent(pid, &request, &session) => {
-                let below = ToDeputy::BeginBelow {
+                let below = ToDeputy::StartSupervised {
                     place: request.place,
                     place_name: request.place_name,
                 };
@@ -348,14 +355,14 @@ impl Agent {
             Ok(session) => {
                 let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
                 let job = Job::new(pid, supervisor);
-                let sent = (!request.stay).then(|| Sent {
+                let sent = (!request.stay).then(|| MonitoredJob {
                     job: Arc::clone(&job),
                     place: place.clone(),
                     name: request.place_name.clone(),
                     program: job.supervisor.is_none().then(|| program_of(spawn)),
                     environment: spawn.environment.clone(),
                     returns: 0,
-                    guardian,
+                    return_supervisor: guardian,
                 });
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 match session.start_job(job, request, directory, channel, incoming) {

@@ -14,9 +14,9 @@ use afield_link::wire::{self, CallHeader, NODE_HANDLE, WireError};
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{Mode, OFlags};
 
-use crate::operations::never_waits;
+use crate::operations::is_nonblocking;
 use crate::workers::Worker;
-use crate::{Deputy, out_of_the_way};
+use crate::{Deputy, move_to_high_fd};
 
 const EINTR: i64 = -(libc::EINTR as i64);
 
@@ -29,7 +29,7 @@ impl Deputy {
         let arguments = header.arguments.map(|argument| argument.get());
         let object = |handle| lock(&self.handles).get(handle).map(|handle| handle.file);
         let call = match Prepared::new(number, arguments, &buffers, object) {
-            Ok(call) if call.opens() && !self.may_become(header.result.get()) => {
+            Ok(call) if call.opens() && !self.is_valid_new_handle(header.result.get()) => {
                 self.fail_call(id, libc::EINVAL);
                 return Ok(());
             }
@@ -41,8 +41,8 @@ impl Deputy {
             }
         };
         match number {
-            nr::SETRLIMIT if call.register(0) == libc::RLIMIT_NPROC.into() => self.keep_worker(),
-            nr::PRLIMIT64 if call.register(1) == libc::RLIMIT_NPROC.into() => self.keep_worker(),
+            nr::SETRLIMIT if call.register(0) == libc::RLIMIT_NPROC.into() => self.reserve_worker(),
+            nr::PRLIMIT64 if call.register(1) == libc::RLIMIT_NPROC.into() => self.reserve_worker(),
             _ => {}
         }
         let object = match number {
@@ -51,12 +51,12 @@ impl Deputy {
         };
         match number {
             nr::WAIT4 | nr::WAITID => self.begin_wait(id, call),
-            _ if call.blocks() && !call.file().is_some_and(never_waits) => {
+            _ if call.blocks() && !call.file().is_some_and(is_nonblocking) => {
                 self.call_in_worker(id, call, object);
             }
             _ => {
                 let mut call = call;
-                let result = self.make_at_once(&mut call);
+                let result = self.execute_inline(&mut call);
                 let result = self.adopt_result(&mut call, result, object);
                 self.answer_call(id, result, &call);
             }
@@ -65,7 +65,7 @@ impl Deputy {
     }
 
     /// Returns whether `handle` is valid for a new object: node-allocated and not in use.
-    pub(crate) fn may_become(&self, handle: u64) -> bool {
+    pub(crate) fn is_valid_new_handle(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
 
@@ -74,14 +74,14 @@ impl Deputy {
     fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
         match call.take_descriptor() {
             Some(file) => {
-                self.tell_of_connection(handle, file.as_fd(), true);
-                lock(&self.handles).insert_own(handle, file);
+                self.report_connection(handle, file.as_fd(), true);
+                lock(&self.handles).insert_guest_created(handle, file);
                 0
             }
             None if call.number() == nr::CONNECT && [0, -i64::from(libc::EINPROGRESS)].contains(&result) => {
                 let object = lock(&self.handles).get(handle);
                 if let Some(object) = object {
-                    self.tell_of_connection(handle, object.file.as_fd(), object.own);
+                    self.report_connection(handle, object.file.as_fd(), object.guest_created);
                 }
                 result
             }
@@ -90,27 +90,27 @@ impl Deputy {
     }
 
     /// Reports the job's inherited connections, pipes and writable files to the agent.
-    pub fn tell_of_inherited(&self) {
+    pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
-            if object.is_told_ahead() {
-                self.tell(0, &FromDeputy::Inherited { handle });
+            if object.is_streamable() {
+                self.send_message(0, &FromDeputy::Inherited { handle });
             } else {
-                self.tell_of_connection(handle, object.file.as_fd(), false);
+                self.report_connection(handle, object.file.as_fd(), false);
             }
         }
     }
 
     /// Reports `file` to the agent if it is a connection eligible for read-ahead. The agent must learn of it
     /// before the guest does.
-    pub(crate) fn tell_of_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
+    pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
         use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
         if sockopt::socket_type(file) != Ok(SocketType::STREAM) {
             return;
         }
         if sockopt::socket_domain(file) == Ok(AddressFamily::UNIX) {
             if own && rustix::net::getpeername(file).is_ok() {
-                self.tell(
+                self.send_message(
                     0,
                     &FromDeputy::Connected {
                         handle,
@@ -129,12 +129,12 @@ impl Deputy {
             && local.port() != 0
         {
             let local = Some(local);
-            self.tell(0, &FromDeputy::Connected { handle, local, own });
+            self.send_message(0, &FromDeputy::Connected { handle, local, own });
         }
     }
 
     /// Executes a non-blocking system call on the current thread.
-    fn make_at_once(&self, call: &mut Prepared) -> i64 {
+    fn execute_inline(&self, call: &mut Prepared) -> i64 {
         match call.number() {
             nr::RT_SIGACTION => {
                 let signal = call.register(0) as i32;
@@ -150,14 +150,14 @@ impl Deputy {
                 }
             }
             nr::GETRUSAGE => {
-                let result = call.make(&Flag::default());
+                let result = call.execute(&Flag::default());
                 if let (0, Some(usage)) = (result, call.memory(1)) {
                     self.children.add_reaped_usage(usage);
                 }
                 result
             }
             nr::TIMES => {
-                let result = call.make(&Flag::default());
+                let result = call.execute(&Flag::default());
                 if let Some(times) = call.memory(0) {
                     self.children.put_reaped_times(times);
                 }
@@ -170,37 +170,37 @@ impl Deputy {
             | nr::SETRESUID
             | nr::SETRESGID
             | nr::SETGROUPS
-                if !self.raw =>
+                if !self.raw_forked =>
             {
                 let registers = *call.registers();
                 let number = i64::from(call.number());
                 let groups = call.memory(1).map_or(&[][..], |groups| groups);
                 process::set_identity(number, &registers, groups)
-                    .unwrap_or_else(|| call.make(&Flag::default()))
+                    .unwrap_or_else(|| call.execute(&Flag::default()))
             }
             // These calls return the previous id and never report failure, so read the id back.
             nr::SETFSUID | nr::SETFSGID => {
                 let wanted = call.register(0);
-                let before = call.make(&Flag::default());
+                let before = call.execute(&Flag::default());
                 call.set_register(0, u32::MAX.into());
-                match call.make(&Flag::default()) == i64::from(wanted as u32) {
+                match call.execute(&Flag::default()) == i64::from(wanted as u32) {
                     true => before,
                     false => -i64::from(libc::EPERM),
                 }
             }
             nr::CHROOT => {
-                if let Err(error) = afield_home_sys::proc::keep(out_of_the_way) {
+                if let Err(error) = afield_home_sys::proc::save_dir(move_to_high_fd) {
                     return -i64::from(error.raw_os_error().unwrap_or(libc::EIO));
                 }
-                call.make(&Flag::default())
+                call.execute(&Flag::default())
             }
             nr::IOCTL if !call.opens() => set_file_flags(call).unwrap_or_else(|errno| -i64::from(errno)),
             // The filter is installed in the guest. Home only checks the permission.
-            nr::SECCOMP => may_filter(),
-            nr::PRCTL if call.register(0) == libc::PR_SET_SECCOMP as u64 => may_filter(),
+            nr::SECCOMP => check_seccomp_permission(),
+            nr::PRCTL if call.register(0) == libc::PR_SET_SECCOMP as u64 => check_seccomp_permission(),
             // Retry on `EINTR`: this thread receives the signals for the whole process.
             _ => loop {
-                let result = call.make(&Flag::default());
+                let result = call.execute(&Flag::default());
                 if result != EINTR {
                     return result;
                 }
@@ -212,7 +212,7 @@ impl Deputy {
     fn call_in_worker(self: &Arc<Self>, id: u64, mut call: Prepared, handle: u64) {
         let work = move |worker: &mut Worker<'_>| {
             let result = loop {
-                let result = worker.wait(|flag| call.make(flag));
+                let result = worker.wait(|flag| call.execute(flag));
                 if result != EINTR || worker.cancelled() {
                     break result;
                 }
@@ -220,7 +220,7 @@ impl Deputy {
             let result = worker.deputy.adopt_result(&mut call, result, handle);
             worker.deputy.answer_call(id, result, &call);
         };
-        if let Err(errno) = self.employ(id, Box::new(work)) {
+        if let Err(errno) = self.submit(id, Box::new(work)) {
             self.fail_call(id, errno);
         }
     }
@@ -275,7 +275,7 @@ fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
 }
 
 /// Returns 0 if the kernel's rules allow this process to install a seccomp filter, otherwise a negated errno.
-fn may_filter() -> i64 {
+fn check_seccomp_permission() -> i64 {
     let gains_nothing = rustix::thread::no_new_privs().unwrap_or(false);
     let is_privileged = rustix::thread::capabilities(None)
         .is_ok_and(|sets| sets.effective.contains(rustix::thread::CapabilitySet::SYS_ADMIN));

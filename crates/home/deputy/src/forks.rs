@@ -9,29 +9,35 @@ use afield_home_sys::thread::lock;
 use afield_proto::channel::{self, ChannelError};
 use afield_proto::messages::FromDeputy;
 
-use crate::main_loop::{Lead, Next};
-use crate::waits::news_of_child;
-use crate::{Deputy, Handles, Parts, out_of_the_way};
+use crate::main_loop::{MainLoop, Next};
+use crate::waits::parse_sigchld;
+use crate::{Deputy, DeputyConfig, Handles, move_to_high_fd};
 
 impl Deputy {
     /// Forks the deputy and reports the result to the agent.
-    pub(crate) fn fork(self: &Arc<Self>, lead: &mut Lead, id: u64, exit_signal: u32, sibling: bool) -> Next {
+    pub(crate) fn fork(
+        self: &Arc<Self>,
+        lead: &mut MainLoop,
+        id: u64,
+        exit_signal: u32,
+        sibling: bool,
+    ) -> Next {
         let (agents, childs) = match UnixStream::pair() {
-            Ok((agents, childs)) => (agents, out_of_the_way(childs.into())),
+            Ok((agents, childs)) => (agents, move_to_high_fd(childs.into())),
             Err(error) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
-                self.tell(id, &FromDeputy::Forked(Err(errno)));
+                self.send_message(id, &FromDeputy::Forked(Err(errno)));
                 return Next::Same;
             }
         };
         let inventory = lock(&self.handles).inventory();
         let dispositions = *lock(&self.dispositions);
         let area = lock(&self.area).clone();
-        let left = self.readiness.left();
+        let left = self.readiness.delegated();
         let raw = sibling || exit_signal != libc::SIGCHLD as u32;
         self.await_starting();
-        let alone = raw.then(|| (self.gate.write(), self.workers.hold()));
-        let sending = lock(&self.sending);
+        let alone = raw.then(|| (self.quiesce_lock.write(), self.workers.hold()));
+        let sending = lock(&self.send_lock);
         let fork = || match raw {
             true => process::fork_raw(exit_signal, sibling),
             false => process::fork(),
@@ -39,7 +45,7 @@ impl Deputy {
         let forked = match fork() {
             // Spare deputies may have exhausted the process limit.
             Err(libc::EAGAIN) if self.has_spares() => {
-                self.end_spares_in_order();
+                self.end_spares_locked();
                 fork()
             }
             forked => forked,
@@ -58,7 +64,7 @@ impl Deputy {
             }
             Ok(Forked::Parent(pid)) => {
                 if !sibling {
-                    self.children.born(pid);
+                    self.children.register(pid);
                 }
                 answer(Ok(pid), Some(agents.as_fd()));
                 Next::Same
@@ -69,11 +75,11 @@ impl Deputy {
                 let channel = process::adopt(childs.as_raw_fd());
                 let mut keep: Vec<_> = inventory.iter().map(|&(_, number, ..)| number).collect();
                 keep.push(channel.as_raw_fd());
-                keep.extend(afield_home_sys::proc::kept());
+                keep.extend(afield_home_sys::proc::saved_dir());
                 keep.sort_unstable();
                 process::close_all_but(&keep);
                 std::mem::forget((agents, childs));
-                let parts = Parts {
+                let parts = DeputyConfig {
                     channel,
                     handles: Handles::from_inventory(&inventory),
                     ignored: 0,
@@ -81,12 +87,12 @@ impl Deputy {
                     terminal: self.terminal.clone(),
                     dump_directory: Arc::clone(&self.dump_directory),
                 };
-                match Self::build(parts, dispositions, raw || self.raw) {
+                match Self::build(parts, dispositions, raw || self.raw_forked) {
                     Ok(child) => {
                         // The child inherits the shared mapping.
                         *lock(&child.area) = area;
                         child.readiness.inherit(left);
-                        Next::Child(child, Box::new(lead.of_child()))
+                        Next::Child(child, Box::new(lead.for_child()))
                     }
                     // The agent sees the channel close and kills the guest.
                     Err(_) => process::exit(process::EXIT_OWN_FAILURE.into()),
@@ -102,46 +108,46 @@ impl Deputy {
             let _ = process::kill(pid, libc::SIGKILL);
             return;
         }
-        let sending = lock(&self.sending);
+        let sending = lock(&self.send_lock);
         let _ = self.forward_signals();
         process::kill_and_reap(pid);
-        self.swallow_ends(&[pid]);
+        self.suppress_exit_signals(&[pid]);
         drop(sending);
     }
 
     /// Forwards pending signals, except those that report the exit of the children in `pids`. The caller must
     /// hold `sending`.
-    pub(crate) fn swallow_ends(&self, pids: &[u32]) {
-        let hidden = |info: &_| news_of_child(info).is_some_and(|(pid, _)| pids.contains(&pid));
-        let _ = self.with_announcement(|| {
+    pub(crate) fn suppress_exit_signals(&self, pids: &[u32]) {
+        let hidden = |info: &_| parse_sigchld(info).is_some_and(|(pid, _)| pids.contains(&pid));
+        let _ = self.with_events_in_flight(|| {
             let mut swallowed = false;
             self.signals.take(|info| {
-                if hidden(info) || self.is_of_spare(info) {
+                if hidden(info) || self.consume_spare_signal(info) {
                     swallowed = true;
                     return Ok(());
                 }
                 self.forward(info)
             })?;
-            self.replace_swallowed(swallowed)
+            self.restore_coalesced_sigchld(swallowed)
         });
     }
 
     /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with the
     /// suppressed `SIGCHLD` of a hidden child.
-    pub(crate) fn replace_swallowed(&self, swallowed: bool) -> Result<(), ChannelError> {
+    pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());
         }
         // Spares that exit together produce only one signal.
-        let stops = lock(&self.dispositions).hears_stops();
+        let stops = lock(&self.dispositions).wants_stop_signals();
         let mut first = process::waitable_child(stops);
         while first.is_some_and(|pid| self.reap_spare(pid)) {
             first = process::waitable_child(stops);
         }
-        let others = first.into_iter().chain(self.children.known());
-        let mut news = others.filter_map(|pid| process::news_of(pid, stops));
-        match news.find(|info| self.children.replaces(info)) {
-            Some(info) => self.pass_on(&info),
+        let others = first.into_iter().chain(self.children.pids());
+        let mut news = others.filter_map(|pid| process::child_siginfo(pid, stops));
+        match news.find(|info| self.children.should_synthesize(info)) {
+            Some(info) => self.send_signal(&info),
             None => Ok(()),
         }
     }

@@ -5,14 +5,14 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
-use afield_abi::sockets::is_told_once;
+use afield_abi::sockets::is_reported_once;
 use afield_home_sys::{proc, process};
 use rustix::fs::{FileType, OFlags};
 use serde::{Deserialize, Serialize};
 
 /// The kind of an open file, which determines how I/O on it is performed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sort {
+pub enum FileKind {
     /// A regular file: it has an offset, and reads never wait for another process.
     Regular,
     /// A pipe or socket, on which I/O can be attempted without blocking.
@@ -29,11 +29,11 @@ pub struct Handle {
     /// The descriptor, shared so that operations in progress keep it open.
     pub file: Arc<OwnedFd>,
     /// The kind of file.
-    pub sort: Sort,
+    pub kind: FileKind,
     /// Whether the guest created the object, in which case only guests have it open.
-    pub own: bool,
+    pub guest_created: bool,
     /// A connection error that the kernel has reported but the guest has not received yet, or 0.
-    untold: Arc<AtomicI32>,
+    pending_error: Arc<AtomicI32>,
 }
 
 impl Handle {
@@ -41,48 +41,49 @@ impl Handle {
     pub fn new(file: OwnedFd) -> Self {
         let sort = match rustix::fs::fstat(&file) {
             Ok(status) => match FileType::from_raw_mode(status.st_mode) {
-                FileType::RegularFile => Sort::Regular,
-                FileType::Fifo | FileType::Socket => Sort::Stream,
-                FileType::CharacterDevice if rustix::termios::isatty(&file) => Sort::Terminal,
-                _ => Sort::Other,
+                FileType::RegularFile => FileKind::Regular,
+                FileType::Fifo | FileType::Socket => FileKind::Stream,
+                FileType::CharacterDevice if rustix::termios::isatty(&file) => FileKind::Terminal,
+                _ => FileKind::Other,
             },
-            Err(_) => Sort::Other,
+            Err(_) => FileKind::Other,
         };
         Self {
             file: Arc::new(file),
-            sort,
-            own: false,
-            untold: Arc::default(),
+            kind: sort,
+            guest_created: false,
+            pending_error: Arc::default(),
         }
     }
 
     /// Returns whether the file is eligible for write-behind or read-ahead: a writable pipe, terminal or
     /// regular file, or the read end of an anonymous pipe, which others cannot open by name.
-    pub fn is_told_ahead(&self) -> bool {
+    pub fn is_streamable(&self) -> bool {
         let is_nameless = || {
             let name = proc::link(&format!("self/fd/{}", self.file.as_raw_fd()));
             name.is_ok_and(|name| name.starts_with(b"pipe:["))
         };
-        self.sort != Sort::Other && (self.is_written() || self.sort == Sort::Stream && is_nameless())
+        self.kind != FileKind::Other
+            && (self.is_writable_non_socket() || self.kind == FileKind::Stream && is_nameless())
     }
 
     /// Returns whether the file is open for writing and is not a socket.
-    pub fn is_written(&self) -> bool {
+    pub fn is_writable_non_socket(&self) -> bool {
         let flags = rustix::fs::fcntl_getfl(&self.file);
         !is_socket(self.file.as_fd()) && flags.is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::RDONLY)
     }
 
     /// Saves an error that followed a partial transfer, so that the next operation returns it. Only errors
     /// that the kernel reports just once are saved.
-    pub fn keep_failure(&self, errno: i32) {
-        if is_told_once(errno) {
-            self.untold.store(errno, Ordering::SeqCst);
+    pub fn save_error(&self, errno: i32) {
+        if is_reported_once(errno) {
+            self.pending_error.store(errno, Ordering::SeqCst);
         }
     }
 
     /// Takes the saved errno that has not yet been reported to the guest.
-    pub fn take_failure(&self) -> Option<i32> {
-        Some(self.untold.swap(0, Ordering::SeqCst)).filter(|errno| *errno != 0)
+    pub fn take_error(&self) -> Option<i32> {
+        Some(self.pending_error.swap(0, Ordering::SeqCst)).filter(|errno| *errno != 0)
     }
 }
 
@@ -115,9 +116,9 @@ impl Handles {
     }
 
     /// Adds an open file that a guest has just created.
-    pub fn insert_own(&mut self, handle: u64, file: OwnedFd) {
+    pub fn insert_guest_created(&mut self, handle: u64, file: OwnedFd) {
         let object = Handle {
-            own: true,
+            guest_created: true,
             ..Handle::new(file)
         };
         self.open.insert(handle, object);
@@ -140,7 +141,10 @@ impl Handles {
 
     /// All descriptors of regular files, including the pinned ones.
     pub fn regular_files(&self) -> impl Iterator<Item = &Arc<OwnedFd>> {
-        let regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        let regular = self
+            .open
+            .values()
+            .filter(|object| object.kind == FileKind::Regular);
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
@@ -160,7 +164,10 @@ impl Handles {
 
     /// Returns whether any handle refers to the same regular file as `file`.
     pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
-        let mut regular = self.open.values().filter(|object| object.sort == Sort::Regular);
+        let mut regular = self
+            .open
+            .values()
+            .filter(|object| object.kind == FileKind::Regular);
         regular.any(|object| identity(object.file.as_fd()) == identity(file))
     }
 
@@ -178,15 +185,22 @@ impl Handles {
 
     /// Snapshots the table for a forked child. Take the snapshot before the fork and use it only in the
     /// child.
-    pub fn inventory(&self) -> Vec<(u64, RawFd, Sort, bool)> {
+    pub fn inventory(&self) -> Vec<(u64, RawFd, FileKind, bool)> {
         self.open
             .iter()
-            .map(|(&id, handle)| (id, handle.file.as_fd().as_raw_fd(), handle.sort, handle.own))
+            .map(|(&id, handle)| {
+                (
+                    id,
+                    handle.file.as_fd().as_raw_fd(),
+                    handle.kind,
+                    handle.guest_created,
+                )
+            })
             .collect()
     }
 
     /// Rebuilds the table in a forked child, taking ownership of the inherited descriptors.
-    pub fn from_inventory(inventory: &[(u64, RawFd, Sort, bool)]) -> Self {
+    pub fn from_inventory(inventory: &[(u64, RawFd, FileKind, bool)]) -> Self {
         let open = inventory
             .iter()
             .map(|&(id, number, sort, own)| {
@@ -195,9 +209,9 @@ impl Handles {
                     id,
                     Handle {
                         file,
-                        sort,
-                        own,
-                        untold: Arc::default(),
+                        kind: sort,
+                        guest_created: own,
+                        pending_error: Arc::default(),
                     },
                 )
             })

@@ -12,12 +12,12 @@ const FIRST: u64 = 220;
 const COUNT_MAX: u64 = 24;
 
 /// Moves a descriptor to the high-numbered internal range, close-on-exec. Returns the original on failure.
-pub fn out_of_the_way(descriptor: OwnedFd) -> OwnedFd {
-    copy_out_of_the_way(&descriptor).unwrap_or(descriptor)
+pub fn move_to_high_fd(descriptor: OwnedFd) -> OwnedFd {
+    dup_to_high_fd(&descriptor).unwrap_or(descriptor)
 }
 
 /// Duplicates a descriptor into the high-numbered internal range, close-on-exec.
-pub fn copy_out_of_the_way(descriptor: impl AsFd) -> Option<OwnedFd> {
+pub fn dup_to_high_fd(descriptor: impl AsFd) -> Option<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(descriptor, first()).ok()
 }
 

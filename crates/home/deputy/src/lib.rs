@@ -22,6 +22,18 @@
 //! | [`mirror`] | making the guest's open files visible at home |
 //! | [`forks`], [`spares`] | child deputies, including pre-forked ones |
 //! | [`restore`] | turning into the program when the guest migrates home |
+//!
+//! # Lock order
+//!
+//! Where these locks are nested, they are taken from left to right:
+//!
+//! - The `gate` that workers hold for reading, the worker queue, `sending`. A fork that bypasses the C
+//!   library holds all three, so that no worker is running when the process is copied.
+//! - The table of files with record locks, `sending`.
+//! - `sending`, then any one of: the handle table, the watched descriptors, the spare deputies, the children.
+//!
+//! Sending to the agent first forwards pending signals and readiness events, so the caller must not hold the
+//! handle table or the watched descriptors.
 
 mod calls;
 mod forks;
@@ -61,10 +73,10 @@ use rustix::event::{EventfdFlags, eventfd};
 use zerocopy::IntoBytes;
 
 pub use handles::Handles;
-pub use high_fds::out_of_the_way;
+pub use high_fds::move_to_high_fd;
 use locks::LockFiles;
-pub use main_loop::Lead;
-use readiness::{Known, Readiness};
+pub use main_loop::MainLoop;
+use readiness::{Readiness, ReadinessSample};
 use signals::{Dispositions, SignalDescriptor};
 use spares::Spares;
 pub use terminal::Terminal;
@@ -74,7 +86,7 @@ use workers::Workers;
 
 /// Job information from `afield run`, used for messages to the user.
 #[derive(Debug)]
-pub struct Root {
+pub struct RootJob {
     /// The command's name.
     pub name: String,
     /// The handle of the job's standard error, if the deputy holds it.
@@ -89,12 +101,12 @@ pub struct Deputy {
     channel: OwnedFd,
     /// Held while writing frames, so that they do not interleave and so that a dequeued signal is sent before
     /// any pending reply.
-    sending: Mutex<()>,
+    send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
     /// An eventfd incremented before signals or readiness events are dequeued, so that the agent knows that
     /// some are in flight.
-    announced: OwnedFd,
+    events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
     readiness: Readiness,
@@ -106,12 +118,12 @@ pub struct Deputy {
     area: Mutex<Option<Arc<Area>>>,
     /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
     /// no other thread is running deputy code.
-    gate: RwLock<()>,
+    quiesce_lock: RwLock<()>,
     /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
     /// incomplete.
-    raw: bool,
+    raw_forked: bool,
     /// Job information, set only in the job's first process.
-    root: Option<Root>,
+    root: Option<RootJob>,
     closed_stderr: ClosedStderr,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
@@ -121,7 +133,7 @@ pub struct Deputy {
 
 /// The inputs for constructing a deputy.
 #[derive(Debug)]
-pub struct Parts {
+pub struct DeputyConfig {
     /// The socket connected to the agent.
     pub channel: OwnedFd,
     /// The open files that the guest inherits from home.
@@ -129,7 +141,7 @@ pub struct Parts {
     /// The mask of signals that the process ignores.
     pub ignored: u64,
     /// Job information, set only in the job's first process.
-    pub root: Option<Root>,
+    pub root: Option<RootJob>,
     /// The job's terminal with its initial settings.
     pub terminal: Option<Arc<Terminal>>,
     /// A directory in which the deputy's own core dump cannot overwrite the guest's.
@@ -138,19 +150,19 @@ pub struct Parts {
 
 impl Deputy {
     /// Creates a deputy. The process must be single-threaded and have all signals blocked.
-    pub fn new(parts: Parts) -> std::io::Result<Arc<Self>> {
+    pub fn new(parts: DeputyConfig) -> std::io::Result<Arc<Self>> {
         Self::build(parts, Dispositions::default(), false)
     }
 
-    fn build(parts: Parts, mut dispositions: Dispositions, raw: bool) -> std::io::Result<Arc<Self>> {
+    fn build(parts: DeputyConfig, mut dispositions: Dispositions, raw: bool) -> std::io::Result<Arc<Self>> {
         dispositions.add_ignored(parts.ignored);
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK | EventfdFlags::SEMAPHORE;
         let deputy = Arc::new(Self {
             pid: std::process::id(),
             channel: parts.channel,
-            sending: Mutex::new(()),
+            send_lock: Mutex::new(()),
             signals: SignalDescriptor::new()?,
-            announced: out_of_the_way(eventfd(0, flags)?),
+            events_in_flight: move_to_high_fd(eventfd(0, flags)?),
             dispositions: Mutex::new(dispositions),
             handles: Mutex::new(parts.handles),
             readiness: Readiness::default(),
@@ -159,58 +171,58 @@ impl Deputy {
             spares: Spares::default(),
             locks: Mutex::new(LockFiles::default()),
             area: Mutex::default(),
-            gate: RwLock::new(()),
-            raw,
+            quiesce_lock: RwLock::new(()),
+            raw_forked: raw,
             root: parts.root,
             closed_stderr: ClosedStderr::default(),
             terminal: parts.terminal,
             dump_directory: parts.dump_directory,
         });
         // The agent needs the eventfd before the first signal. The main loop detects send errors.
-        let announced = Some(deputy.announced.as_fd());
-        let _ = channel::send_control(deputy.channel.as_fd(), 0, &FromDeputy::Announces, announced);
+        let announced = Some(deputy.events_in_flight.as_fd());
+        let _ = channel::send_control(deputy.channel.as_fd(), 0, &FromDeputy::EventCounter, announced);
         Ok(deputy)
     }
 
     /// Sends a frame after forwarding pending signals and readiness events. Errors are ignored, because the
     /// main thread sees the channel close.
     fn send(&self, kind: Kind, id: u64, parts: &[&[u8]]) {
-        let _sending = lock(&self.sending);
-        let _ = self.forward_news();
+        let _sending = lock(&self.send_lock);
+        let _ = self.forward_events();
         let _ = channel::send(self.channel.as_fd(), kind, id, parts, None);
     }
 
-    fn tell(&self, id: u64, message: &FromDeputy) {
-        self.tell_with(id, message, None);
+    fn send_message(&self, id: u64, message: &FromDeputy) {
+        self.send_message_with_fd(id, message, None);
     }
 
-    fn tell_with(&self, id: u64, message: &FromDeputy, descriptor: Option<&OwnedFd>) {
-        self.tell_made(id, || message, descriptor);
+    fn send_message_with_fd(&self, id: u64, message: &FromDeputy, descriptor: Option<&OwnedFd>) {
+        self.build_and_send(id, || message, descriptor);
     }
 
     /// Builds and sends a message under the send lock, so that no other thread's message can make it stale in
     /// between.
-    fn tell_made<T: Borrow<FromDeputy>>(
+    fn build_and_send<T: Borrow<FromDeputy>>(
         &self,
         id: u64,
         make: impl FnOnce() -> T,
         descriptor: Option<&OwnedFd>,
     ) {
-        let _sending = lock(&self.sending);
-        let _ = self.forward_news();
+        let _sending = lock(&self.send_lock);
+        let _ = self.forward_events();
         let descriptor = descriptor.map(AsFd::as_fd);
         let _ = channel::send_control(self.channel.as_fd(), id, make().borrow(), descriptor);
     }
 
     /// Forwards pending signals and readiness events, so that a guest that receives data from a process at
     /// home also observes that process's earlier actions. The caller must hold `sending`.
-    fn forward_news(&self) -> Result<(), ChannelError> {
+    fn forward_events(&self) -> Result<(), ChannelError> {
         self.forward_signals()?;
-        if !self.readiness.has_news() {
+        if !self.readiness.has_events() {
             return Ok(());
         }
         let file = |handle| lock(&self.handles).get(handle).map(|handle| handle.file);
-        self.with_announcement(|| {
+        self.with_events_in_flight(|| {
             let mut news = self.readiness.take(file).into_iter();
             news.try_for_each(|news| channel::send_control(self.channel.as_fd(), 0, &news, None))
         })
@@ -218,48 +230,48 @@ impl Deputy {
 
     /// Forwards pending signals to the agent. The caller must hold `sending`.
     fn forward_signals(&self) -> Result<(), ChannelError> {
-        if !self.signals.are_there() {
+        if !self.signals.has_pending() {
             return Ok(());
         }
         let mut swallowed = false;
-        self.with_announcement(|| {
+        self.with_events_in_flight(|| {
             self.signals.take(|info| {
-                if self.is_of_spare(info) {
+                if self.consume_spare_signal(info) {
                     swallowed = true;
                     return Ok(());
                 }
                 self.forward(info)
             })?;
-            self.replace_swallowed(swallowed)
+            self.restore_coalesced_sigchld(swallowed)
         })
     }
 
-    /// Runs `pass_on`, which dequeues and forwards events, while flagging them to the agent as in flight, so
+    /// Runs `send_signal`, which dequeues and forwards events, while flagging them to the agent as in flight, so
     /// that later events at home cannot overtake them.
-    fn with_announcement(
+    fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,
     ) -> Result<(), ChannelError> {
-        rustix::io::write(&self.announced, &1u64.to_ne_bytes())?;
+        rustix::io::write(&self.events_in_flight, &1u64.to_ne_bytes())?;
         pass_on()?;
-        channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Told, None)
+        channel::send_control(self.channel.as_fd(), 0, &FromDeputy::EventsFlushed, None)
     }
 
     /// Forwards one signal unless it is a redundant child notification. The caller must hold `sending`.
     fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
-        match self.children.is_news(info) {
-            true => self.pass_on(info),
+        match self.children.record_signal(info) {
+            true => self.send_signal(info),
             false => Ok(()),
         }
     }
 
-    fn pass_on(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
+    fn send_signal(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
         let message = FromDeputy::Signal(info.to_vec());
         channel::send_control(self.channel.as_fd(), 0, &message, None)
     }
 
     fn log(&self, text: String) {
-        self.tell(0, &FromDeputy::Log(text));
+        self.send_message(0, &FromDeputy::Log(text));
     }
 
     /// Sends the reply to a forwarded system call.
@@ -284,11 +296,11 @@ impl Deputy {
 
     /// Sends the reply to an operation on a handle.
     fn answer_operation(&self, id: u64, result: Result<i64, i32>, data: &[u8]) {
-        self.answer_operation_with(id, result, data, Known::default());
+        self.answer_operation_with(id, result, data, ReadinessSample::default());
     }
 
     /// Sends the reply to an operation on a handle, including the file's current readiness.
-    fn answer_operation_with(&self, id: u64, result: Result<i64, i32>, data: &[u8], known: Known) {
+    fn answer_operation_with(&self, id: u64, result: Result<i64, i32>, data: &[u8], known: ReadinessSample) {
         let (result, data) = match result {
             Ok(value) => (value, data),
             Err(errno) => (-i64::from(errno), &[][..]),
@@ -297,7 +309,7 @@ impl Deputy {
             result: result.into(),
             ready: known.ready.into(),
             notes: known.notes.into(),
-            look: known.look.into(),
+            poll_sequence: known.sequence.into(),
         };
         self.send(Kind::HandleReply, id, &[head.as_bytes(), data]);
     }

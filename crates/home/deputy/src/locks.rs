@@ -64,7 +64,7 @@ impl Deputy {
                     let is_known = locks.files.keys().any(|&(node, _)| node == request.node);
                     let file = Arc::new(match is_known || is_object {
                         true => file,
-                        false => super::out_of_the_way(file),
+                        false => super::move_to_high_fd(file),
                     });
                     if let Some(old) = locks.files.insert(key, Arc::clone(&file)) {
                         // Should not happen: the agent sends one descriptor per key. Closing the old one
@@ -75,7 +75,7 @@ impl Deputy {
                 }
                 None => match locks.files.get(&key) {
                     Some(file) => Arc::clone(file),
-                    None => return self.tell(id, &FromDeputy::Locked(Err(libc::EBADF))),
+                    None => return self.send_message(id, &FromDeputy::Locked(Err(libc::EBADF))),
                 },
             }
         };
@@ -100,13 +100,13 @@ impl Deputy {
             };
             worker.deputy.answer_lock(id, outcome, &record);
         };
-        if let Err(errno) = self.employ(id, Box::new(work)) {
-            self.tell(id, &FromDeputy::Locked(Err(errno)));
+        if let Err(errno) = self.submit(id, Box::new(work)) {
+            self.send_message(id, &FromDeputy::Locked(Err(errno)));
         }
     }
 
     fn answer_lock(&self, id: u64, outcome: Result<i64, i32>, record: &libc::flock) {
         let found = outcome.map(|_| LockRecord::from_kernel(record));
-        self.tell(id, &FromDeputy::Locked(found));
+        self.send_message(id, &FromDeputy::Locked(found));
     }
 }

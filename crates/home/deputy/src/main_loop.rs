@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use afield_export::files::rights;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Title};
-use afield_home_sys::stream::{Course, course_of};
+use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, signals};
 use afield_link::frame::{Frame, Kind};
@@ -19,17 +19,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::mirror::Mirror;
-use crate::restore::Homecoming;
+use crate::restore::Restore;
 use crate::{Deputy, terminal};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
-pub struct Lead {
+pub struct MainLoop {
     pub(crate) incoming: Incoming,
     title: Option<Title>,
     pub(crate) mirror: Mirror,
     /// The state of a migration to home, if one is in progress.
-    homecoming: Homecoming,
+    restore: Restore,
 }
 
 /// How the main loop continues after handling a message.
@@ -37,35 +37,35 @@ pub(crate) enum Next {
     /// Continue as the same deputy.
     Same,
     /// Continue as a newly forked child deputy.
-    Child(Arc<Deputy>, Box<Lead>),
+    Child(Arc<Deputy>, Box<MainLoop>),
 }
 
-impl Lead {
+impl MainLoop {
     /// Creates the main loop's state. `incoming` is the channel's receiver and may already hold data.
     pub fn new(incoming: Incoming) -> Self {
         Self {
             incoming,
             title: Title::of_this_process(),
             mirror: Mirror::default(),
-            homecoming: Homecoming::default(),
+            restore: Restore::default(),
         }
     }
 
     /// Returns the main loop's state for a forked child.
-    pub(crate) fn of_child(&mut self) -> Self {
+    pub(crate) fn for_child(&mut self) -> Self {
         Self {
             incoming: Incoming::default(),
             title: self.title.take(),
             // The node reports a child's descriptors from scratch, as for a new process.
             mirror: Mirror::default(),
-            homecoming: Homecoming::default(),
+            restore: Restore::default(),
         }
     }
 
     /// Runs the main loop until the guest terminates, which also terminates this process.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> ! {
         loop {
-            match self.turn(&deputy) {
+            match self.step(&deputy) {
                 Ok(Next::Same) => {}
                 Ok(Next::Child(child, lead)) => {
                     // Leak the state copied from the parent: its destructors must not close descriptors here.
@@ -73,7 +73,7 @@ impl Lead {
                     std::mem::forget(std::mem::replace(&mut self, *lead));
                 }
                 Err(error) => {
-                    let text = self.last_words(&deputy).unwrap_or_else(|| {
+                    let text = self.close_reason(&deputy).unwrap_or_else(|| {
                         let why = match error {
                             ChannelError::Closed => "the agent died".to_owned(),
                             error => error.to_string(),
@@ -81,7 +81,7 @@ impl Lead {
                         let name = deputy.root.as_ref().map_or("job", |root| &root.name);
                         format!("{why}; {name} ({}) cannot continue", deputy.pid)
                     });
-                    deputy.give_up(&text);
+                    deputy.report_fatal(&text);
                     process::exit(EXIT_OWN_FAILURE.into());
                 }
             }
@@ -90,23 +90,24 @@ impl Lead {
 
     /// Returns the agent's stated reason for closing the channel, if any. A send may fail before that message
     /// has been read.
-    fn last_words(&mut self, deputy: &Deputy) -> Option<String> {
+    fn close_reason(&mut self, deputy: &Deputy) -> Option<String> {
         loop {
             while let Ok(Some(frame)) = self.incoming.next_frame() {
-                if let (Kind::Control, Ok(ToDeputy::Gone(text))) = (frame.kind, wire::decode(&frame.payload))
+                if let (Kind::Control, Ok(ToDeputy::SessionEnded(text))) =
+                    (frame.kind, wire::decode(&frame.payload))
                 {
                     return Some(text);
                 }
             }
             match self.incoming.receive(deputy.channel.as_fd(), false) {
-                Ok(Received::Some) => {}
+                Ok(Received::Data) => {}
                 _ => return None,
             }
         }
     }
 
     /// Runs one iteration of the main loop: handles one frame or polls once.
-    fn turn(&mut self, deputy: &Arc<Deputy>) -> Result<Next, ChannelError> {
+    fn step(&mut self, deputy: &Arc<Deputy>) -> Result<Next, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             return self.handle(deputy, frame);
         }
@@ -118,7 +119,7 @@ impl Lead {
             PollFd::from_borrowed_fd(watched, PollFlags::IN),
         ];
         let time = deputy
-            .keeps_stderr_for()
+            .stderr_linger_remaining()
             .and_then(|time| Timespec::try_from(time).ok());
         match poll(&mut polls, time.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
@@ -126,8 +127,8 @@ impl Lead {
         }
         let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
         if signal || ready {
-            let _sending = lock(&deputy.sending);
-            deputy.forward_news()?;
+            let _sending = lock(&deputy.send_lock);
+            deputy.forward_events()?;
         }
         if channel && self.incoming.receive(deputy.channel.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);
@@ -155,7 +156,7 @@ impl Lead {
             ToDeputy::Activate { pid } => deputy.activate(pid),
             ToDeputy::EndSpare { pid } => deputy.end_spare(pid),
             ToDeputy::EndSpares => deputy.end_spares(),
-            ToDeputy::Born { pid } => deputy.children.born(pid),
+            ToDeputy::SiblingForked { pid } => deputy.children.register(pid),
             ToDeputy::Unfork { pid } => deputy.unfork(pid),
             ToDeputy::Exec {
                 name,
@@ -166,17 +167,17 @@ impl Lead {
                 if let Some(Err(errno)) = capabilities.map(rights::set_capabilities) {
                     deputy.log(format!("capabilities of a new program: {errno}"));
                 }
-                self.show(deputy, &name, &arguments);
+                self.set_title(deputy, &name, &arguments);
             }
             ToDeputy::Ignores { signal, ignored } => {
                 if let Err(error) = lock(&deputy.dispositions).set_ignored(signal as i32, ignored, 0) {
                     deputy.log(format!("disposition of signal {signal}: {error}"));
                 }
             }
-            ToDeputy::Name(name) => show_name(&name),
-            ToDeputy::Title(arguments) => self.show_arguments(deputy, &arguments),
-            ToDeputy::Deserted => {
-                if let Err(error) = signals::tell_of_parents_end() {
+            ToDeputy::Name(name) => set_comm(&name),
+            ToDeputy::Title(arguments) => self.set_cmdline(deputy, &arguments),
+            ToDeputy::ParentThreadExited => {
+                if let Err(error) = signals::raise_parent_death_signal() {
                     deputy.log(format!("parent-death signal: {error}"));
                 }
             }
@@ -189,7 +190,7 @@ impl Lead {
                 deputy.stop(signal);
             }
             ToDeputy::ChildUsage { pid, usage } => deputy.children.ended(pid, usage),
-            ToDeputy::ChildIsHome { pid } => deputy.children.is_home(pid),
+            ToDeputy::ChildIsHome { pid } => deputy.children.mark_migrated_home(pid),
             ToDeputy::Reap { pid } => deputy.reap(pid),
             ToDeputy::Open {
                 handle,
@@ -228,23 +229,25 @@ impl Lead {
             ToDeputy::Share { handle } => {
                 let file = lock(&deputy.handles).get(handle).map(|handle| handle.file);
                 let answer = FromDeputy::Shared(file.as_ref().map(|_| ()).ok_or(libc::EBADF));
-                deputy.tell_with(id, &answer, file.as_deref());
+                deputy.send_message_with_fd(id, &answer, file.as_deref());
             }
             ToDeputy::ReadAhead { handle } => {
                 let object = lock(&deputy.handles).get(handle);
-                // The agent reports events after this sample, and `tell_made` flushes the pending ones. In
+                // The agent reports events after this sample, and `build_and_send` flushes the pending ones. In
                 // the opposite order an edge could be lost between the two.
-                let course = object.as_ref().map(|object| course_of(object.file.as_fd()));
+                let course = object.as_ref().map(|object| snapshot_of(object.file.as_fd()));
                 let answer = || match &object {
                     // For writable non-sockets, the deputy remains the only source of readiness events.
-                    Some(object) if object.is_written() => FromDeputy::ReadAhead(Course::default()),
+                    Some(object) if object.is_writable_non_socket() => {
+                        FromDeputy::ReadAhead(ConnectionSnapshot::default())
+                    }
                     Some(object) => {
-                        deputy.readiness.leave(handle, object.file.as_fd());
+                        deputy.readiness.delegate(handle, object.file.as_fd());
                         FromDeputy::ReadAhead(course.unwrap_or_default())
                     }
                     None => FromDeputy::Shared(Err(libc::EBADF)),
                 };
-                deputy.tell_made(id, answer, object.as_ref().map(|object| &*object.file));
+                deputy.build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
             }
             ToDeputy::Take { handle } => {
                 let file = self.incoming.take_descriptor()?;
@@ -258,7 +261,7 @@ impl Lead {
             }
             ToDeputy::Unlock { node } => {
                 lock(&deputy.locks).remove(node);
-                deputy.tell(id, &FromDeputy::Unlocked);
+                deputy.send_message(id, &FromDeputy::Unlocked);
             }
             ToDeputy::LocksMoved(nodes) => {
                 let unknown = lock(&deputy.locks).renumber(&nodes);
@@ -266,42 +269,42 @@ impl Lead {
                     lock(&deputy.handles).pin(file);
                 }
             }
-            ToDeputy::Finish => deputy.tell(id, &FromDeputy::Done),
+            ToDeputy::Barrier => deputy.send_message(id, &FromDeputy::Done),
             ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
-            ToDeputy::Reached(found) => {
+            ToDeputy::PathFd(found) => {
                 let way = match found {
                     true => Some(self.incoming.take_descriptor()?),
                     false => None,
                 };
-                self.mirror.reached(deputy, way);
+                self.mirror.handle_path_reply(deputy, way);
             }
-            ToDeputy::ReturnFile => self.homecoming.files.push(self.incoming.take_descriptor()?),
-            ToDeputy::Return(luggage) => {
-                let (answer, channel) = match self.homecoming.prepare(deputy, *luggage) {
+            ToDeputy::RestoreFile => self.restore.files.push(self.incoming.take_descriptor()?),
+            ToDeputy::PrepareRestore(luggage) => {
+                let (answer, channel) = match self.restore.prepare(deputy, *luggage) {
                     Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
                     Err(why) => (Err(why), None),
                 };
-                deputy.tell_with(0, &FromDeputy::Prepared(answer), channel.as_ref());
+                deputy.send_message_with_fd(0, &FromDeputy::Prepared(answer), channel.as_ref());
             }
-            ToDeputy::Remain => std::mem::take(&mut self.homecoming).end_trial(),
-            ToDeputy::Become => {
-                std::mem::take(&mut self.homecoming).go();
+            ToDeputy::AbortRestore => std::mem::take(&mut self.restore).end_trial(),
+            ToDeputy::CommitRestore => {
+                std::mem::take(&mut self.restore).exec();
                 process::exit(EXIT_OWN_FAILURE.into());
             }
-            ToDeputy::Notice(text) => deputy.tell_user(&text),
-            ToDeputy::Contact(text) => terminal::say(&text),
-            ToDeputy::Gone(text) => {
-                deputy.give_up(&text);
+            ToDeputy::Notice(text) => deputy.print_to_user(&text),
+            ToDeputy::TerminalNotice(text) => terminal::print(&text),
+            ToDeputy::SessionEnded(text) => {
+                deputy.report_fatal(&text);
                 process::exit(EXIT_OWN_FAILURE.into());
             }
             ToDeputy::Begin
             | ToDeputy::Copying { .. }
             | ToDeputy::Accepted { .. }
             | ToDeputy::Refused(_)
-            | ToDeputy::Asks(_)
-            | ToDeputy::Here
-            | ToDeputy::BeginHere { .. }
-            | ToDeputy::BeginBelow { .. }
+            | ToDeputy::NeedsPrompt(_)
+            | ToDeputy::ExecDirectly
+            | ToDeputy::StartAtHome { .. }
+            | ToDeputy::StartSupervised { .. }
             | ToDeputy::Spawned(_) => {
                 deputy.log("a job start message was sent to a deputy".to_owned());
             }
@@ -310,23 +313,23 @@ impl Lead {
     }
 
     /// Sets this process's command name and command line to the guest's.
-    pub fn show(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
-        self.show_arguments(deputy, arguments);
-        show_name(name);
+    pub fn set_title(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
+        self.set_cmdline(deputy, arguments);
+        set_comm(name);
     }
 
     /// Sets the visible command line without locking. The process must be single-threaded.
-    pub(crate) fn show_arguments_alone(&mut self, arguments: &[u8]) {
+    pub(crate) fn set_cmdline_unlocked(&mut self, arguments: &[u8]) {
         if let Some(title) = &mut self.title {
             title.show(arguments);
         }
     }
 
-    fn show_arguments(&mut self, deputy: &Deputy, arguments: &[u8]) {
+    fn set_cmdline(&mut self, deputy: &Deputy, arguments: &[u8]) {
         if let Some(title) = &mut self.title {
             // No other thread may change the program break in the meantime.
             deputy.await_starting();
-            let _alone = deputy.gate.write();
+            let _alone = deputy.quiesce_lock.write();
             let _queue = deputy.workers.hold();
             title.show(arguments);
         }
@@ -334,14 +337,14 @@ impl Lead {
 }
 
 /// Sets the main thread's command name.
-pub(crate) fn show_name(name: &[u8]) {
+pub(crate) fn set_comm(name: &[u8]) {
     let name = name.split(|&byte| byte == 0).next().unwrap_or_default();
     let _ = proc::write("self/comm", &name[..name.len().min(15)]);
 }
 
 /// Chroots into `place` if `core_pattern` is an absolute path, so that the deputy's core dump does not
 /// overwrite the guest's. Works only for root.
-fn leave_dump_below(place: &Path) {
+fn chroot_for_core_dump(place: &Path) {
     let pattern = proc::read("sys/kernel/core_pattern").unwrap_or_default();
     if let Some(name) = pattern.trim_end().strip_prefix('/')
         && let Some(directory) = Path::new(name).parent()
@@ -359,7 +362,7 @@ impl Deputy {
             let place = RuntimeDir::at(&**self.dump_directory).dump_of(self.pid);
             let _ = std::fs::create_dir(&place);
             let _ = std::env::set_current_dir(&place);
-            leave_dump_below(&place);
+            chroot_for_core_dump(&place);
         }
         process::die(status)
     }
@@ -371,6 +374,6 @@ impl Deputy {
             let ignored = lock(&self.dispositions).ignores(signal);
             process::stop(signal, ignored);
         }
-        self.tell(0, &FromDeputy::Released);
+        self.send_message(0, &FromDeputy::Continued);
     }
 }

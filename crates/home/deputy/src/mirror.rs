@@ -15,46 +15,46 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use afield_home_sys::thread::lock;
 use afield_home_sys::{proc, process};
-use afield_link::control::{DESCRIPTORS_TOLD, DescriptorChange, Held};
+use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget};
 use afield_proto::messages::FromDeputy;
 use rustix::fs::{Mode, OFlags};
 
-use crate::handles::Sort;
-use crate::high_fds::copy_out_of_the_way;
+use crate::handles::FileKind;
+use crate::high_fds::dup_to_high_fd;
 use crate::run::device_named;
-use crate::{Deputy, out_of_the_way};
+use crate::{Deputy, move_to_high_fd};
 
 /// Number of descriptors that the mirror leaves free for new handles.
-const SPARE: usize = 64;
+const RESERVED_DESCRIPTORS: usize = 64;
 
 /// The guest's descriptor table as reported by the node, and the placeholders that mirror it.
 #[derive(Debug, Default)]
 pub struct Mirror {
-    guest: BTreeMap<u32, Held>,
+    guest: BTreeMap<u32, DescriptorTarget>,
     /// Placeholders, keyed by the guest's descriptor number. A placeholder's own number may differ.
-    shown: BTreeMap<u32, (Held, OwnedFd)>,
+    placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
     /// Guest descriptors whose files have no placeholder yet.
     missing: BTreeSet<u32>,
     /// The guest descriptor whose placeholder is currently being requested from the agent.
-    asked: Option<(u32, Held)>,
+    requested: Option<(u32, DescriptorTarget)>,
 }
 
 impl Mirror {
     /// Applies changes in the guest's descriptor table to the mirror.
     pub fn change(&mut self, deputy: &Deputy, changes: &[DescriptorChange]) {
-        for &DescriptorChange { number, now } in changes {
+        for &DescriptorChange { number, target: now } in changes {
             match now {
-                Held::Nothing => self.guest.remove(&number),
+                DescriptorTarget::Nothing => self.guest.remove(&number),
                 _ => self.guest.insert(number, now),
             };
         }
         let guest = &self.guest;
-        self.shown
+        self.placeholders
             .retain(|number, (held, _)| guest.get(number) == Some(held));
         self.move_objects(deputy);
-        for (&number, (_, file)) in &mut self.shown {
+        for (&number, (_, file)) in &mut self.placeholders {
             if file.as_raw_fd() != number as i32
-                && let Some(moved) = exactly(&*file, number)
+                && let Some(moved) = dup_if_free(&*file, number)
             {
                 *file = moved;
             }
@@ -62,61 +62,61 @@ impl Mirror {
         self.missing.clear();
         for (number, held) in self.guest.clone() {
             match held {
-                _ if self.shown.contains_key(&number) => {}
-                Held::Object(handle) => self.show_object(deputy, number, handle),
-                Held::Device(minor) => self.show_device(deputy, number, minor),
-                Held::File(_) | Held::Nothing => drop(self.missing.insert(number)),
+                _ if self.placeholders.contains_key(&number) => {}
+                DescriptorTarget::Object(handle) => self.show_object(deputy, number, handle),
+                DescriptorTarget::Device(minor) => self.show_device(deputy, number, minor),
+                DescriptorTarget::File(_) | DescriptorTarget::Nothing => drop(self.missing.insert(number)),
             }
         }
-        self.ask(deputy);
+        self.request_next(deputy);
     }
 
     /// Installs the placeholder that the agent returned, if it is still needed, and requests the next one.
-    pub fn reached(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
-        if let (Some((number, held)), Some(way)) = (self.asked.take(), way)
+    pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
+        if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)
-            && !self.shown.contains_key(&number)
+            && !self.placeholders.contains_key(&number)
         {
-            let way = to_number(way, number).unwrap_or_else(out_of_the_way);
-            self.shown.insert(number, (held, way));
+            let way = to_number(way, number).unwrap_or_else(move_to_high_fd);
+            self.placeholders.insert(number, (held, way));
         }
-        self.ask(deputy);
+        self.request_next(deputy);
     }
 
     /// Requests the next missing placeholder from the agent.
-    fn ask(&mut self, deputy: &Deputy) {
-        while self.asked.is_none()
-            && self.has_room(deputy)
+    fn request_next(&mut self, deputy: &Deputy) {
+        while self.requested.is_none()
+            && self.has_capacity(deputy)
             && let Some(number) = self.missing.pop_first()
         {
-            if let Some(&held @ Held::File(node)) = self.guest.get(&number) {
-                self.asked = Some((number, held));
-                deputy.tell(0, &FromDeputy::Reach { node });
+            if let Some(&held @ DescriptorTarget::File(node)) = self.guest.get(&number) {
+                self.requested = Some((number, held));
+                deputy.send_message(0, &FromDeputy::RequestPathFd { node });
             }
         }
     }
 
     /// Returns whether the descriptor limit allows another placeholder.
-    fn has_room(&self, deputy: &Deputy) -> bool {
+    fn has_capacity(&self, deputy: &Deputy) -> bool {
         let (limit, _) = process::limit(libc::RLIMIT_NOFILE);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let shown = self.shown.len();
-        let most = (DESCRIPTORS_TOLD as usize).min(limit / 8);
-        shown < most && lock(&deputy.handles).count() + shown + SPARE < limit
+        let shown = self.placeholders.len();
+        let most = (DESCRIPTORS_REPORTED_MAX as usize).min(limit / 8);
+        shown < most && lock(&deputy.handles).count() + shown + RESERVED_DESCRIPTORS < limit
     }
 
     /// Moves the handles' descriptors to the numbers that the guest uses for them.
     fn move_objects(&mut self, deputy: &Deputy) {
         let mut numbers: HashMap<u64, Vec<u32>> = HashMap::new();
         for (&number, &held) in &self.guest {
-            if let Held::Object(handle) = held {
+            if let DescriptorTarget::Object(handle) = held {
                 numbers.entry(handle).or_default().push(number);
             }
         }
         // One descriptor may occupy another's target number, so the first pass moves it aside.
         for steps_aside in [true, false] {
             for (&handle, wanted) in &numbers {
-                if self.has_room(deputy) {
+                if self.has_capacity(deputy) {
                     self.move_object(deputy, handle, wanted, steps_aside);
                 }
             }
@@ -129,19 +129,17 @@ impl Mirror {
         };
         let own = object.file.as_raw_fd() as u32;
         // Closing a descriptor of a regular file would release its record locks.
-        let stays = object.sort == Sort::Regular || deputy.signals.is_named(object.file.as_fd());
+        let stays = object.kind == FileKind::Regular || deputy.signals.is_async_fd(object.file.as_fd());
         if stays || wanted.contains(&own) {
             return;
         }
         let place = wanted.iter().find_map(|number| {
-            self.shown.remove(number);
-            exactly(&*object.file, *number)
+            self.placeholders.remove(number);
+            dup_if_free(&*object.file, *number)
         });
         let place = place.or_else(|| {
             let is_in_the_way = steps_aside && self.guest.contains_key(&own);
-            is_in_the_way
-                .then(|| copy_out_of_the_way(&*object.file))
-                .flatten()
+            is_in_the_way.then(|| dup_to_high_fd(&*object.file)).flatten()
         });
         if let Some(place) = place {
             // Operations in progress keep using the old descriptor.
@@ -162,25 +160,27 @@ impl Mirror {
             return;
         };
         let own = object.file.as_raw_fd();
-        if own == number as i32 || !self.has_room(deputy) {
+        if own == number as i32 || !self.has_capacity(deputy) {
             return;
         }
-        let (directory, path) = proc::place(&format!("self/fd/{own}"));
+        let (directory, path) = proc::resolve(&format!("self/fd/{own}"));
         let way = rustix::fs::openat(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         if let Some(way) = way.ok().and_then(|way| to_number(way, number).ok()) {
-            self.shown.insert(number, (Held::Object(handle), way));
+            self.placeholders
+                .insert(number, (DescriptorTarget::Object(handle), way));
         }
     }
 
     /// Adds a placeholder for a device that the guest opened locally on the node.
     fn show_device(&mut self, deputy: &Deputy, number: u32, minor: u32) {
-        let Some(name) = device_named(minor).filter(|_| self.has_room(deputy)) else {
+        let Some(name) = device_named(minor).filter(|_| self.has_capacity(deputy)) else {
             return;
         };
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let way = rustix::fs::open(format!("/dev/{name}"), flags, Mode::empty());
         if let Some(way) = way.ok().and_then(|way| to_number(way, number).ok()) {
-            self.shown.insert(number, (Held::Device(minor), way));
+            self.placeholders
+                .insert(number, (DescriptorTarget::Device(minor), way));
         }
     }
 }
@@ -189,13 +189,13 @@ impl Mirror {
 fn to_number(file: OwnedFd, number: u32) -> Result<OwnedFd, OwnedFd> {
     match file.as_raw_fd() == number as i32 {
         true => Ok(file),
-        false => exactly(&file, number).ok_or(file),
+        false => dup_if_free(&file, number).ok_or(file),
     }
 }
 
 /// Duplicates `file` to descriptor `number` if that is free. Never replaces a descriptor, because another
 /// thread may be allocating one concurrently.
-fn exactly(file: impl AsFd, number: u32) -> Option<OwnedFd> {
+fn dup_if_free(file: impl AsFd, number: u32) -> Option<OwnedFd> {
     let copy = rustix::io::fcntl_dupfd_cloexec(file, number as i32).ok()?;
     (copy.as_raw_fd() == number as i32).then_some(copy)
 }

@@ -12,7 +12,7 @@ use afield_home_sys::stream::ready_for;
 use afield_home_sys::thread::lock;
 use afield_home_sys::{message, proc};
 use afield_link::frame::PAYLOAD_BYTES_MAX;
-use afield_link::sys::{Area, Data, Room};
+use afield_link::sys::{Area, RawSlice, RawSliceMut};
 use afield_link::wire::{self, HandleHeader, HandleOp, WireError, reply_flags};
 use afield_proto::messages::FromDeputy;
 use rustix::event::{PollFlags, Timespec};
@@ -21,8 +21,8 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::Deputy;
-use crate::handles::{Handle, Sort, is_socket};
-use crate::readiness::Known;
+use crate::handles::{FileKind, Handle, is_socket};
+use crate::readiness::ReadinessSample;
 use crate::workers::{Work, Worker};
 
 /// Maximum size of one read: the data must fit in a frame together with the reply header.
@@ -40,7 +40,7 @@ pub(crate) struct Operation {
     /// Whether the guest's descriptor has `O_NONBLOCK` set.
     pub(crate) nonblocking: bool,
     /// For terminals: which of `SIGTTIN` and `SIGTTOU` the caller neither blocks nor ignores.
-    hears: Set,
+    tty_signals: Set,
     /// The frame payload: a header followed by the operation's data.
     payload: Vec<u8>,
     /// The area, offset and length of the data, if it is in memory shared with the node rather than in the
@@ -109,17 +109,17 @@ impl Operation {
     }
 
     /// Returns the data to write or send: the shared-memory range if there is one, otherwise `own`.
-    pub(crate) fn contents<'a>(&'a self, own: &'a [u8]) -> Data<'a> {
+    pub(crate) fn contents<'a>(&'a self, own: &'a [u8]) -> RawSlice<'a> {
         let shared = self.shared.as_ref();
         shared
-            .and_then(|(area, place, length)| area.data(*place, *length))
+            .and_then(|(area, place, length)| area.slice(*place, *length))
             .unwrap_or_else(|| own.into())
     }
 
     /// Returns the shared-memory destination buffer of a read or receive, if any.
-    pub(crate) fn room(&self) -> Option<Room<'_>> {
+    pub(crate) fn shared_buffer(&self) -> Option<RawSliceMut<'_>> {
         let (area, place, length) = self.shared.as_ref()?;
-        area.room(*place, *length)
+        area.slice_mut(*place, *length)
     }
 
     /// Returns whether the operation's data is in shared memory.
@@ -128,8 +128,8 @@ impl Operation {
     }
 
     /// Saves an error that followed a partial transfer for the next operation on the handle.
-    pub(crate) fn keep_failure(&self, errno: i32) {
-        self.handle.keep_failure(errno);
+    pub(crate) fn save_error(&self, errno: i32) {
+        self.handle.save_error(errno);
     }
 
     /// Returns the handle that the operation targets.
@@ -143,8 +143,8 @@ impl Operation {
     }
 
     /// Returns whether the target file is of kind `sort` and was created by the guest.
-    pub(crate) fn is_own(&self, sort: Sort) -> bool {
-        self.handle.own && self.handle.sort == sort
+    pub(crate) fn is_guest_created(&self, sort: FileKind) -> bool {
+        self.handle.guest_created && self.handle.kind == sort
     }
 
     fn position(&self) -> Option<i64> {
@@ -154,8 +154,8 @@ impl Operation {
     /// Runs a blocking read, write or sync. On a regular file the call is uninterruptible, because programs
     /// rely on that and do not retry.
     fn transfer<T>(&self, worker: &mut Worker<'_>, call: impl FnOnce(&Flag) -> T) -> T {
-        worker.wait(|flag| match self.handle.sort {
-            Sort::Regular => call(&Flag::default()),
+        worker.wait(|flag| match self.handle.kind {
+            FileKind::Regular => call(&Flag::default()),
             _ => call(flag),
         })
     }
@@ -181,7 +181,7 @@ impl Deputy {
             return Ok(());
         }
         if op == HandleOp::Make {
-            let made = self.make(&payload)?;
+            let made = self.create_object(&payload)?;
             self.answer_operation(id, made, &[]);
             return Ok(());
         }
@@ -193,7 +193,7 @@ impl Deputy {
             op,
             HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
         );
-        if moves && let Some(errno) = handle.take_failure() {
+        if moves && let Some(errno) = handle.take_error() {
             self.answer_operation(id, Err(errno), &[]);
             return Ok(());
         }
@@ -213,7 +213,7 @@ impl Deputy {
             argument: header.argument.get(),
             size: (header.size.get() as usize).min(READ_BYTES_MAX),
             nonblocking: header.flags.get() & libc::O_NONBLOCK as u32 != 0,
-            hears: hears(header.flags.get()),
+            tty_signals: deliverable_tty_signals(header.flags.get()),
             payload,
         };
         match op {
@@ -267,7 +267,8 @@ impl Deputy {
             HandleOp::SetFlags => {
                 let result = object::set_flags(operation.file(), operation.argument);
                 if result.is_ok() && operation.argument & libc::O_ASYNC as u64 != 0 {
-                    self.signals.name(operation.file(), operation.offset as i32);
+                    self.signals
+                        .register_async_fd(operation.file(), operation.offset as i32);
                 }
                 self.answer_operation(id, result, &[]);
             }
@@ -277,7 +278,7 @@ impl Deputy {
                     Ok(()) => Outcome::plain(Ok(0)),
                     Err(errno) => Outcome::write_error(operation.file(), errno.raw_os_error()),
                 };
-                self.answer_object(&operation, outcome);
+                self.reply_with_readiness(&operation, outcome);
             }
             HandleOp::Name => match proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())) {
                 Ok(name) => {
@@ -294,7 +295,7 @@ impl Deputy {
             HandleOp::Receive => self.begin_receive(operation)?,
             HandleOp::Filter => self.filter(&operation),
             HandleOp::PeerProcess => {
-                let result = if self.may_become(operation.argument) {
+                let result = if self.is_valid_new_handle(operation.argument) {
                     object::peer_process(operation.file()).map(|process| {
                         lock(&self.handles).insert(operation.argument, process);
                         0
@@ -305,7 +306,7 @@ impl Deputy {
                 self.answer_operation(id, result, &[]);
             }
             HandleOp::Reopen => {
-                let result = if self.may_become(operation.argument) {
+                let result = if self.is_valid_new_handle(operation.argument) {
                     object::open_again(operation.file(), operation.offset as u32).map(|file| {
                         lock(&self.handles).insert(operation.argument, file);
                         0
@@ -350,37 +351,39 @@ impl Deputy {
         mut execute: impl FnMut(&Deputy, &mut Worker<'_>, &Operation) -> Outcome + Send + 'static,
     ) {
         let id = operation.id;
-        self.employ_or_fail(
+        self.submit_or_fail(
             id,
             Box::new(move |worker| {
                 let deputy = worker.deputy;
                 let outcome = loop {
-                    let catches = signals::catches();
+                    let catches = signals::caught_count();
                     let outcome = execute(deputy, worker, &operation);
                     if outcome.result != Err(libc::EINTR) || worker.cancelled() {
                         break outcome;
                     }
-                    if signals::catches() != catches {
+                    if signals::caught_count() != catches {
                         break Outcome::error(wire::RESTART);
                     }
                 };
-                deputy.answer_object(&operation, outcome);
+                deputy.reply_with_readiness(&operation, outcome);
             }),
         );
     }
 
     /// Replies to an operation, including the file's current readiness.
-    pub(crate) fn answer_object(&self, operation: &Operation, outcome: Outcome) {
-        let known = self.readiness.after(operation.number, operation.file());
-        let known = Known {
+    pub(crate) fn reply_with_readiness(&self, operation: &Operation, outcome: Outcome) {
+        let known = self
+            .readiness
+            .sample_for_reply(operation.number, operation.file());
+        let known = ReadinessSample {
             notes: known.notes | outcome.notes,
             ..known
         };
         self.answer_operation_with(operation.id, outcome.result, &outcome.data, known);
     }
 
-    fn employ_or_fail(self: &Arc<Self>, id: u64, work: Work) {
-        if let Err(errno) = self.employ(id, work) {
+    fn submit_or_fail(self: &Arc<Self>, id: u64, work: Work) {
+        if let Err(errno) = self.submit(id, work) {
             self.answer_operation(id, Err(errno), &[]);
         }
     }
@@ -394,7 +397,7 @@ impl Deputy {
         handle: &Handle,
     ) -> Result<Option<(Arc<Area>, usize, usize)>, i32> {
         let (place, length) = (
-            header.area_place.get() as usize,
+            header.area_offset.get() as usize,
             header.area_length.get() as usize,
         );
         if length == 0 {
@@ -404,12 +407,12 @@ impl Deputy {
             op,
             HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
         );
-        if !moves || handle.sort == Sort::Regular {
+        if !moves || handle.kind == FileKind::Regular {
             return Err(libc::EINVAL);
         }
         // The area is missing only if mapping it failed for lack of memory.
         let area = lock(&self.area).clone().ok_or(libc::ENOMEM)?;
-        match area.data(place, length) {
+        match area.slice(place, length) {
             Some(_) => Ok(Some((area, place, length))),
             None => Err(libc::EINVAL),
         }
@@ -419,14 +422,16 @@ impl Deputy {
     fn begin_shared_read(self: &Arc<Self>, operation: Operation) {
         let counted = |result: Result<usize, i32>| Outcome::plain(result.map(|count| count as i64));
         let read = |operation: &Operation, flag: Option<&Flag>| {
-            let room = operation.room().unwrap_or_else(|| Room::from(&mut [][..]));
+            let room = operation
+                .shared_buffer()
+                .unwrap_or_else(|| RawSliceMut::from(&mut [][..]));
             match flag {
                 None => object::read_now(operation.file(), &room, None),
                 Some(flag) => object::read(flag, operation.file(), &room, None),
             }
         };
         let outcome = match read(&operation, None) {
-            Err(libc::EOPNOTSUPP) if operation.nonblocking && never_waits(operation.file()) => {
+            Err(libc::EOPNOTSUPP) if operation.nonblocking && is_nonblocking(operation.file()) => {
                 counted(read(&operation, Some(&Flag::default())))
             }
             Err(libc::EAGAIN | libc::EOPNOTSUPP) => {
@@ -439,11 +444,11 @@ impl Deputy {
             }
             result => counted(result),
         };
-        self.answer_object(&operation, outcome);
+        self.reply_with_readiness(&operation, outcome);
     }
 
     fn begin_read(self: &Arc<Self>, operation: Operation) {
-        if operation.handle.sort == Sort::Terminal {
+        if operation.handle.kind == FileKind::Terminal {
             return self.read_terminal(operation);
         }
         if operation.is_shared() {
@@ -453,16 +458,16 @@ impl Deputy {
         let mut done = 0;
         match object::read_now(
             operation.file(),
-            &Room::from(&mut bytes[..]),
+            &RawSliceMut::from(&mut bytes[..]),
             operation.position(),
         ) {
             // On a regular file, a short read may cover only the part in the page cache.
-            Ok(count) if operation.handle.sort != Sort::Regular || count == bytes.len() => {
+            Ok(count) if operation.handle.kind != FileKind::Regular || count == bytes.len() => {
                 bytes.truncate(count);
-                return self.answer_object(&operation, Outcome::read(bytes));
+                return self.reply_with_readiness(&operation, Outcome::read(bytes));
             }
             Ok(count) => done = count,
-            Err(libc::EOPNOTSUPP) if operation.nonblocking && never_waits(operation.file()) => {
+            Err(libc::EOPNOTSUPP) if operation.nonblocking && is_nonblocking(operation.file()) => {
                 // A FIFO opened with `O_NONBLOCK`. Only a real read can tell whether it is at end of file.
                 let outcome = match rustix::io::read(operation.file(), &mut bytes[..]) {
                     Ok(count) => {
@@ -471,17 +476,17 @@ impl Deputy {
                     }
                     Err(errno) => Outcome::error(errno.raw_os_error()),
                 };
-                return self.answer_object(&operation, outcome);
+                return self.reply_with_readiness(&operation, outcome);
             }
             Err(libc::EAGAIN | libc::EOPNOTSUPP) => {
                 if operation.nonblocking
-                    && operation.handle.sort != Sort::Regular
+                    && operation.handle.kind != FileKind::Regular
                     && ready_for(operation.file(), PollFlags::IN).is_empty()
                 {
-                    return self.answer_object(&operation, Outcome::error(libc::EAGAIN));
+                    return self.reply_with_readiness(&operation, Outcome::error(libc::EAGAIN));
                 }
             }
-            Err(errno) => return self.answer_object(&operation, Outcome::error(errno)),
+            Err(errno) => return self.reply_with_readiness(&operation, Outcome::error(errno)),
         }
         // Keep the bytes already read: they have advanced the shared file position.
         bytes.truncate(done);
@@ -493,7 +498,12 @@ impl Deputy {
             bytes[..done].copy_from_slice(kept);
             let position = operation.position().map(|offset| offset + done as i64);
             let result = operation.transfer(worker, |flag| {
-                object::read(flag, operation.file(), &Room::from(&mut bytes[done..]), position)
+                object::read(
+                    flag,
+                    operation.file(),
+                    &RawSliceMut::from(&mut bytes[done..]),
+                    position,
+                )
             });
             match result {
                 Ok(count) => {
@@ -514,7 +524,7 @@ impl Deputy {
     fn read_terminal(self: &Arc<Self>, operation: Operation) {
         self.in_worker(operation, move |deputy, worker, operation| {
             if operation.nonblocking
-                && !never_waits(operation.file())
+                && !is_nonblocking(operation.file())
                 && ready_for(operation.file(), PollFlags::IN).is_empty()
             {
                 return Outcome::error(libc::EAGAIN);
@@ -525,7 +535,9 @@ impl Deputy {
             };
             let result = deputy.with_terminal(operation, || {
                 worker.wait(|flag| {
-                    let room = operation.room().unwrap_or_else(|| Room::from(&mut bytes[..]));
+                    let room = operation
+                        .shared_buffer()
+                        .unwrap_or_else(|| RawSliceMut::from(&mut bytes[..]));
                     object::read(flag, operation.file(), &room, operation.position())
                 })
             });
@@ -543,9 +555,9 @@ impl Deputy {
     fn begin_write(self: &Arc<Self>, operation: Operation) {
         if operation.size == 1 {
             // Write inline, so that the data is in the file before any later message takes effect.
-            return self.answer_object(&operation, write_stored(&operation));
+            return self.reply_with_readiness(&operation, write_back_mapped(&operation));
         }
-        if operation.handle.sort == Sort::Terminal {
+        if operation.handle.kind == FileKind::Terminal {
             return self.write_in_worker(operation, 0);
         }
         let data = operation.contents(operation.data());
@@ -553,21 +565,21 @@ impl Deputy {
         let mut done = 0;
         match object::write_now(operation.file(), data, operation.position()) {
             Ok(count)
-                if count == length || operation.nonblocking && operation.handle.sort != Sort::Regular =>
+                if count == length || operation.nonblocking && operation.handle.kind != FileKind::Regular =>
             {
-                return self.answer_object(&operation, Outcome::plain(Ok(count as i64)));
+                return self.reply_with_readiness(&operation, Outcome::plain(Ok(count as i64)));
             }
             Ok(count) => done = count,
             Err(libc::EAGAIN | libc::EOPNOTSUPP) => {
                 if operation.nonblocking
-                    && operation.handle.sort != Sort::Regular
+                    && operation.handle.kind != FileKind::Regular
                     && ready_for(operation.file(), PollFlags::OUT).is_empty()
                 {
-                    return self.answer_object(&operation, Outcome::error(libc::EAGAIN));
+                    return self.reply_with_readiness(&operation, Outcome::error(libc::EAGAIN));
                 }
             }
             Err(errno) => {
-                return self.answer_object(&operation, Outcome::write_error(operation.file(), errno));
+                return self.reply_with_readiness(&operation, Outcome::write_error(operation.file(), errno));
             }
         }
         self.write_in_worker(operation, done);
@@ -575,12 +587,12 @@ impl Deputy {
 
     fn write_in_worker(self: &Arc<Self>, operation: Operation, done: usize) {
         let id = operation.id;
-        self.employ_or_fail(
+        self.submit_or_fail(
             id,
             Box::new(move |worker| {
                 let deputy = worker.deputy;
                 let outcome = deputy.write_all(worker, &operation, done);
-                deputy.answer_object(&operation, outcome);
+                deputy.reply_with_readiness(&operation, outcome);
             }),
         );
     }
@@ -589,7 +601,7 @@ impl Deputy {
     fn write_all(&self, worker: &mut Worker<'_>, operation: &Operation, mut done: usize) -> Outcome {
         let data = operation.contents(operation.data());
         loop {
-            let catches = signals::catches();
+            let catches = signals::caught_count();
             let position = operation.position().map(|offset| offset + done as i64);
             let result = self.with_terminal(operation, || {
                 operation.transfer(worker, |flag| {
@@ -598,7 +610,7 @@ impl Deputy {
                     match write(flag) {
                         // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
                         Err(libc::EINTR)
-                            if operation.handle.sort != Sort::Terminal
+                            if operation.handle.kind != FileKind::Terminal
                                 && data.length() <= libc::PIPE_BUF
                                 && !ready_for(operation.file(), PollFlags::OUT).is_empty() =>
                         {
@@ -618,9 +630,9 @@ impl Deputy {
                         return Outcome::plain(Ok(done as i64));
                     }
                 }
-                Err(libc::EINTR) if !worker.cancelled() && signals::catches() == catches => {}
+                Err(libc::EINTR) if !worker.cancelled() && signals::caught_count() == catches => {}
                 Err(errno) if done > 0 => {
-                    operation.keep_failure(errno);
+                    operation.save_error(errno);
                     // Discard the signal. The next write raises it again.
                     let _ = Outcome::write_error(operation.file(), errno);
                     return Outcome::plain(Ok(done as i64));
@@ -633,10 +645,10 @@ impl Deputy {
 
     /// Runs `access`, subject to job control if the operation's file is a terminal.
     fn with_terminal<T>(&self, operation: &Operation, access: impl FnOnce() -> T) -> T {
-        if operation.handle.sort != Sort::Terminal {
+        if operation.handle.kind != FileKind::Terminal {
             return access();
         }
-        self.signals.with_job_control(operation.hears, access)
+        self.signals.with_job_control(operation.tty_signals, access)
     }
 
     fn control(&self, worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
@@ -669,14 +681,14 @@ impl Deputy {
     fn poll(&self, operation: &Operation) {
         let events = PollFlags::from_bits_truncate(operation.argument as u16);
         let (notify, edge) = (operation.size > 0, operation.size == 2);
-        match self.readiness.begin() {
-            Ok(Some(epoll)) => self.tell_with(0, &FromDeputy::Watches, Some(epoll)),
+        match self.readiness.init_epoll() {
+            Ok(Some(epoll)) => self.send_message_with_fd(0, &FromDeputy::EpollCreated, Some(epoll)),
             Ok(None) => {}
             Err(error) => self.log(format!("cannot watch descriptors: {error}")),
         }
         let (found, known) = self
             .readiness
-            .ask(operation.number, operation.file(), events, notify, edge);
+            .poll(operation.number, operation.file(), events, notify, edge);
         let found = found & (events | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL);
         self.answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
     }
@@ -696,7 +708,7 @@ impl Deputy {
             let may_be_locked = offset >= 0 && lock(&deputy.locks).open().next().is_some();
             let occupied = may_be_locked.then(|| crate::high_fds::occupy_low_numbers(deputy.signals.as_fd()));
             let opened = match flags {
-                Some(flags) => open_way(worker, file, flags),
+                Some(flags) => reopen_path_fd(worker, file, flags),
                 None => Ok(file),
             };
             drop(occupied);
@@ -710,25 +722,25 @@ impl Deputy {
             let result = result.map(|opened| {
                 let mut handles = lock(&deputy.handles);
                 handles.insert(handle, opened);
-                kind = match handles.get(handle).map(|opened| opened.sort) {
-                    Some(Sort::Terminal) => 1,
-                    Some(Sort::Regular) => 2,
+                kind = match handles.get(handle).map(|opened| opened.kind) {
+                    Some(FileKind::Terminal) => 1,
+                    Some(FileKind::Regular) => 2,
                     _ => 0,
                 };
                 handle as i64
             });
             deputy.answer_operation(id, result, &[kind]);
         };
-        self.employ_or_fail(id, Box::new(work));
+        self.submit_or_fail(id, Box::new(work));
     }
 }
 
 /// Reopens the `O_PATH` descriptor `way` with `flags`. Returns it unchanged if `flags` contains `O_PATH`.
-fn open_way(worker: &mut Worker<'_>, way: OwnedFd, flags: u32) -> Result<OwnedFd, i32> {
+fn reopen_path_fd(worker: &mut Worker<'_>, way: OwnedFd, flags: u32) -> Result<OwnedFd, i32> {
     if flags & libc::O_PATH as u32 != 0 {
         return Ok(way);
     }
-    let (directory, path) = proc::place(&format!("self/fd/{}", way.as_raw_fd()));
+    let (directory, path) = proc::resolve(&format!("self/fd/{}", way.as_raw_fd()));
     loop {
         match worker.wait(|flag| object::open(flag, directory, &path, flags)) {
             Err(libc::EINTR) if !worker.cancelled() => {}
@@ -738,7 +750,7 @@ fn open_way(worker: &mut Worker<'_>, way: OwnedFd, flags: u32) -> Result<OwnedFd
 }
 
 /// Writes back data from a shared mapping. Never extends the file, which may have been truncated since.
-fn write_stored(operation: &Operation) -> Outcome {
+fn write_back_mapped(operation: &Operation) -> Outcome {
     let data = operation.contents(operation.data());
     let length = data.length();
     let flags = rustix::fs::fcntl_getfl(operation.file()).unwrap_or(OFlags::APPEND);
@@ -748,7 +760,7 @@ fn write_stored(operation: &Operation) -> Outcome {
     };
     let size = rustix::fs::fstat(operation.file()).map_or(0, |status| status.st_size);
     let reaches = usize::try_from(size.saturating_sub(position)).unwrap_or(0);
-    let mut rest = data.cut(length.min(reaches));
+    let mut rest = data.truncate(length.min(reaches));
     let mut position = position;
     while rest.length() > 0 {
         match object::write(&Flag::default(), operation.file(), rest, Some(position)) {
@@ -763,11 +775,11 @@ fn write_stored(operation: &Operation) -> Outcome {
 }
 
 /// Returns which of `SIGTTIN` and `SIGTTOU` the caller would receive, according to the request's `flags`.
-fn hears(flags: u32) -> Set {
+fn deliverable_tty_signals(flags: u32) -> Set {
     let mut set = 0;
     for (signal, deaf) in [
-        (libc::SIGTTIN, wire::tty_signals::TO_INPUT),
-        (libc::SIGTTOU, wire::tty_signals::TO_OUTPUT),
+        (libc::SIGTTIN, wire::tty_signals::SIGTTIN_MASKED),
+        (libc::SIGTTOU, wire::tty_signals::SIGTTOU_MASKED),
     ] {
         if flags & deaf == 0 {
             set |= signals::only(signal);
@@ -791,7 +803,7 @@ fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
         Ok(record) => record,
         Err(errno) => return Outcome::error(errno.raw_os_error()),
     };
-    let command = match (request.flags & locks::LOCK_DESCRIPTION != 0, test, wait) {
+    let command = match (request.flags & locks::LOCK_OFD != 0, test, wait) {
         (false, true, _) => libc::F_GETLK,
         (false, false, true) => libc::F_SETLKW,
         (false, false, false) => libc::F_SETLK,
@@ -812,7 +824,7 @@ fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
 }
 
 /// Returns whether the open file description at home has `O_NONBLOCK` set.
-pub(crate) fn never_waits(file: std::os::fd::BorrowedFd<'_>) -> bool {
+pub(crate) fn is_nonblocking(file: std::os::fd::BorrowedFd<'_>) -> bool {
     rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::NONBLOCK))
 }
 

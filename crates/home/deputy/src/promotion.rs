@@ -8,28 +8,28 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
-use afield_link::promotion::{Kind, Making, Watched};
-use afield_link::recreate::{self, Made, set_flags};
+use afield_link::promotion::{EpollEntry, Kind, ObjectSpec};
+use afield_link::recreate::{self, CreatedEnds, set_flags};
 use afield_link::wire::{self, HandleHeader, WireError};
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::Deputy;
-use crate::handles::Sort;
+use crate::handles::FileKind;
 use crate::operations::Operation;
 
 impl Deputy {
     /// Creates the object described by `payload` and registers its ends as handles.
-    pub(crate) fn make(&self, payload: &[u8]) -> Result<Result<i64, i32>, WireError> {
+    pub(crate) fn create_object(&self, payload: &[u8]) -> Result<Result<i64, i32>, WireError> {
         let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
-        let (making, contents) = wire::split::<Making>(data, "making")?;
+        let (making, contents) = wire::split::<ObjectSpec>(data, "making")?;
         let ends = making.ends.map(|end| end.get());
-        let sound = ends.iter().all(|&end| end == 0 || self.may_become(end)) && ends[0] != ends[1];
+        let sound = ends.iter().all(|&end| end == 0 || self.is_valid_new_handle(end)) && ends[0] != ends[1];
         let made = match sound {
             true => match recreate::make(making, contents)? {
                 Some(made) => made,
-                None => self.watches(making, &wire::decode::<Vec<_>>(contents)?),
+                None => self.create_epoll(making, &wire::decode::<Vec<_>>(contents)?),
             },
             false => Err(Errno::INVAL),
         };
@@ -40,7 +40,9 @@ impl Deputy {
         let mut handles = lock(&self.handles);
         for (end, file) in ends.into_iter().zip(made) {
             match file {
-                Some(file) if making.kind.get() == Kind::Memory as u32 => handles.insert_own(end, file),
+                Some(file) if making.kind.get() == Kind::Memory as u32 => {
+                    handles.insert_guest_created(end, file)
+                }
                 Some(file) => handles.insert(end, file),
                 None => {}
             }
@@ -49,7 +51,7 @@ impl Deputy {
     }
 
     /// Creates an `epoll` instance that watches the given handles.
-    fn watches(&self, making: &Making, watched: &[Watched]) -> Result<Made, Errno> {
+    fn create_epoll(&self, making: &ObjectSpec, watched: &[EpollEntry]) -> Result<CreatedEnds, Errno> {
         let instance = epoll::create(CreateFlags::CLOEXEC)?;
         for watched in watched {
             let object = lock(&self.handles).get(watched.handle).ok_or(Errno::BADF)?;
@@ -62,7 +64,7 @@ impl Deputy {
 
     /// Applies the mode and seals of the guest's memfd to its copy at home, completing the promotion.
     pub(crate) fn seal(&self, operation: &Operation, flags: u32) -> Result<i64, i32> {
-        if !operation.is_own(Sort::Regular) {
+        if !operation.is_guest_created(FileKind::Regular) {
             return Err(libc::EINVAL);
         }
         let seals = SealFlags::from_bits_retain(operation.argument as u32);
@@ -78,7 +80,7 @@ fn sealed(operation: &Operation, seals: SealFlags, mode: Mode, flags: OFlags) ->
     let file = operation.file();
     let access = flags & OFlags::from_bits_retain(libc::O_ACCMODE as u32);
     // Reopen first, since the new mode may forbid it.
-    let (directory, path) = proc::place(&format!("self/fd/{}", file.as_raw_fd()));
+    let (directory, path) = proc::resolve(&format!("self/fd/{}", file.as_raw_fd()));
     let again = rustix::fs::openat(directory, &*path, access | OFlags::CLOEXEC, Mode::empty())?;
     rustix::fs::fchmod(file, mode)?;
     rustix::fs::fcntl_add_seals(file, seals)?;

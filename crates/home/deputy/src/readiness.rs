@@ -18,7 +18,7 @@ use afield_link::wire::{NODE_HANDLE, reply_flags};
 use afield_proto::messages::FromDeputy;
 use rustix::event::{PollFlags, Timespec, epoll};
 
-use crate::out_of_the_way;
+use crate::move_to_high_fd;
 
 /// Maximum number of files watched for one guest. Further files are queried on every poll and get no wakeups;
 /// no realistic program waits on so many descriptors.
@@ -33,14 +33,14 @@ pub struct Readiness {
     epoll: OnceLock<OwnedFd>,
     watched: Mutex<Watched>,
     /// Handles whose readiness the agent watches instead of the deputy.
-    left: Mutex<HashSet<u64>>,
+    delegated: Mutex<HashSet<u64>>,
 }
 
 /// The set of watched files. Its lock is held while readiness is sampled, so that samples are ordered.
 #[derive(Debug, Default)]
 struct Watched {
     objects: HashMap<u64, Watch>,
-    looks: u32,
+    sequence: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,13 +53,13 @@ struct Watch {
 
 /// A sample of a file's readiness, as reported to the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct ReadinessSample {
     /// The ready events, as `POLL*` bits.
     pub ready: u32,
     /// [`reply_flags::READY`] if the sample is valid, otherwise 0.
     pub notes: u32,
     /// The sample's sequence number.
-    pub look: u32,
+    pub sequence: u32,
 }
 
 fn broken() -> PollFlags {
@@ -73,75 +73,81 @@ impl Readiness {
     }
 
     /// Creates the epoll instance before the guest's first poll. Returns `None` if it already exists.
-    pub fn begin(&self) -> io::Result<Option<&OwnedFd>> {
+    pub fn init_epoll(&self) -> io::Result<Option<&OwnedFd>> {
         if self.epoll.get().is_some() {
             return Ok(None);
         }
-        let made = out_of_the_way(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        let made = move_to_high_fd(epoll::create(epoll::CreateFlags::CLOEXEC)?);
         Ok(Some(self.epoll.get_or_init(|| made)))
     }
 
     /// Returns whether readiness events are pending.
-    pub fn has_news(&self) -> bool {
+    pub fn has_events(&self) -> bool {
         self.as_fd()
             .is_some_and(|epoll| !ready_for(epoll, PollFlags::IN).is_empty())
     }
 
     /// Polls `file` for the guest. With `notify`, arms a notification for those `events` that are not ready.
     /// With `edge`, reports all events from now on.
-    pub fn ask(
+    pub fn poll(
         &self,
         handle: u64,
         file: BorrowedFd<'_>,
         events: PollFlags,
         notify: bool,
         edge: bool,
-    ) -> (PollFlags, Known) {
+    ) -> (PollFlags, ReadinessSample) {
         if edge {
             self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
         }
-        if !self.is_told(handle) {
+        if !self.is_pushed(handle) {
             let ready = ready_for(file, events);
             if notify && !ready.intersects(events | broken()) {
                 self.arm(&mut lock(&self.watched), handle, file, events, false);
             }
-            return (ready, Known::default());
+            return (ready, ReadinessSample::default());
         }
         let mut watched = lock(&self.watched);
         let ready = ready_for(file, events | watched_events());
         let known = if notify || watched.objects.contains_key(&handle) {
-            self.settle(&mut watched, handle, file, ready)
+            self.arm_missing(&mut watched, handle, file, ready)
         } else {
-            Known::default()
+            ReadinessSample::default()
         };
         (ready, known)
     }
 
     /// Returns the readiness sample to include in the reply to an operation on `handle`.
-    pub fn after(&self, handle: u64, file: BorrowedFd<'_>) -> Known {
-        if !self.is_told(handle) {
-            return Known::default();
+    pub fn sample_for_reply(&self, handle: u64, file: BorrowedFd<'_>) -> ReadinessSample {
+        if !self.is_pushed(handle) {
+            return ReadinessSample::default();
         }
         let mut watched = lock(&self.watched);
         if !watched.objects.contains_key(&handle) {
-            return Known::default();
+            return ReadinessSample::default();
         }
         let ready = ready_for(file, watched_events());
-        self.settle(&mut watched, handle, file, ready)
+        self.arm_missing(&mut watched, handle, file, ready)
     }
 
     /// Arms the events missing from `ready` and returns the numbered sample. Events that occurred since
     /// sampling fire immediately.
-    fn settle(&self, watched: &mut Watched, handle: u64, file: BorrowedFd<'_>, ready: PollFlags) -> Known {
+    fn arm_missing(
+        &self,
+        watched: &mut Watched,
+        handle: u64,
+        file: BorrowedFd<'_>,
+        ready: PollFlags,
+    ) -> ReadinessSample {
         // A broken connection would report events endlessly.
         if ready.intersects(broken()) || !self.arm(watched, handle, file, watched_events() - ready, false) {
-            return Known::default();
+            return ReadinessSample::default();
         }
-        watched.looks = watched.looks.wrapping_add(1);
-        Known {
+        watched.sequence = watched.sequence.wrapping_add(1);
+        ReadinessSample {
             ready: u32::from(ready.bits()),
             notes: reply_flags::READY,
-            look: watched.looks,
+            sequence: watched.sequence,
         }
     }
 
@@ -184,30 +190,30 @@ impl Readiness {
     }
 
     /// Returns whether the deputy pushes the readiness of `handle` to the node unsolicited.
-    fn is_told(&self, handle: u64) -> bool {
-        handle & NODE_HANDLE != 0 && !lock(&self.left).contains(&handle)
+    fn is_pushed(&self, handle: u64) -> bool {
+        handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }
 
     /// Returns the handles that the agent watches, for a child deputy to inherit.
-    pub fn left(&self) -> HashSet<u64> {
-        lock(&self.left).clone()
+    pub fn delegated(&self) -> HashSet<u64> {
+        lock(&self.delegated).clone()
     }
 
     /// Installs the parent's set of agent-watched handles in a child deputy.
     pub fn inherit(&self, left: HashSet<u64>) {
-        *lock(&self.left) = left;
+        *lock(&self.delegated) = left;
     }
 
     /// Delegates watching a connection to the agent. The deputy then reports only explicitly requested
     /// events.
-    pub fn leave(&self, handle: u64, file: BorrowedFd<'_>) {
+    pub fn delegate(&self, handle: u64, file: BorrowedFd<'_>) {
         self.forget(handle, file);
-        lock(&self.left).insert(handle);
+        lock(&self.delegated).insert(handle);
     }
 
     /// Stops watching a handle that is being closed.
     pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
-        lock(&self.left).remove(&handle);
+        lock(&self.delegated).remove(&handle);
         if lock(&self.watched).objects.remove(&handle).is_some()
             && let Some(epoll) = self.epoll.get()
         {
@@ -248,12 +254,15 @@ impl Readiness {
                 continue;
             };
             let mut watched = lock(&self.watched);
-            let Watched { objects, looks } = &mut *watched;
+            let Watched {
+                objects,
+                sequence: looks,
+            } = &mut *watched;
             let Some(watch) = objects.get_mut(&handle) else {
                 continue;
             };
             // Sample again: an operation may already have consumed the input and reported that.
-            let known = self.is_told(handle);
+            let known = self.is_pushed(handle);
             let asked = if known { watched_events() } else { watch.armed };
             let ready = ready_for(file.as_fd(), asked);
             let news = ready.intersects(watch.armed | broken());
@@ -274,7 +283,7 @@ impl Readiness {
                 told.push(FromDeputy::Ready {
                     handle,
                     events: u32::from(ready.bits()),
-                    look: *looks,
+                    sequence: *looks,
                 });
             }
         }

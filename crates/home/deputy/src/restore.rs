@@ -1,6 +1,6 @@
 //! A guest comes home: its deputy becomes the program again, in place.
 //!
-//! The agent has all of the guest by then. It says what the program has open ([`Luggage`]); the deputy opens what it does not have yet, and answers. Until then nothing has changed,
+//! The agent has all of the guest by then. It says what the program has open ([`RestoreSpec`]); the deputy opens what it does not have yet, and answers. Until then nothing has changed,
 //! and it can go on as a deputy. When it is told to go, it puts each file under the program's number for it and executes the program; the agent, which traces it from then on, puts the
 //! guest's memory in place of the new one (`agent::migration`).
 //!
@@ -19,9 +19,9 @@ use afield_home_sys::signals;
 use afield_home_sys::thread::lock;
 use afield_image::Credentials;
 use afield_link::open_files;
-use afield_link::recreate::{self, OwnObjects};
+use afield_link::recreate::{self, RecreatedObjects};
 use afield_link::wire::{Descriptor, Inherited, plain_error};
-use afield_proto::messages::Luggage;
+use afield_proto::messages::RestoreSpec;
 use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
@@ -36,26 +36,26 @@ pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
 
 /// The state of a migration to home, owned by the deputy's main thread.
 #[derive(Debug, Default)]
-pub(crate) struct Homecoming {
+pub(crate) struct Restore {
     /// Files received from the agent in advance through `ToDeputy::ReturnFile`.
     pub(crate) files: Vec<OwnedFd>,
-    prepared: Option<Prepared>,
+    prepared: Option<PreparedExec>,
     /// The pid of the child that does the trial run.
     trial: Option<u32>,
 }
 
-impl Homecoming {
+impl Restore {
     /// Opens everything, and makes a child for the trial. It is ready when it has written its pid to the channel that is returned, becomes the program when it reads a byte, and writes an errno if that
     /// fails. An error says what cannot be had.
     pub(crate) fn prepare(
         &mut self,
         deputy: &Deputy,
-        luggage: Luggage,
+        luggage: RestoreSpec,
     ) -> Result<(Credentials, OwnedFd), String> {
         let credentials = Credentials::own().map_err(|error| error.to_string())?;
         credentials.check().map_err(|refusal| refusal.to_string())?;
         let files = std::mem::take(&mut self.files);
-        let prepared = self.prepared.insert(Prepared::new(deputy, luggage, &files)?);
+        let prepared = self.prepared.insert(PreparedExec::new(deputy, luggage, &files)?);
         let failed = |error: std::io::Error| format!("creating a trial process: {error}");
         let (agents, childs) = UnixStream::pair().map_err(failed)?;
         let childs = rustix::io::fcntl_dupfd_cloexec(&childs, prepared.base);
@@ -63,7 +63,7 @@ impl Homecoming {
         let parent = std::process::id();
         let forked = {
             deputy.await_starting();
-            let alone = (deputy.gate.write(), deputy.workers.hold());
+            let alone = (deputy.quiesce_lock.write(), deputy.workers.hold());
             let forked = process::fork_raw(0, false);
             if let Ok(Forked::Child) = forked {
                 // These lock guards belong to the parent.
@@ -97,7 +97,7 @@ impl Homecoming {
                 let is_wanted = rustix::io::write(&childs, &std::process::id().to_ne_bytes()).is_ok()
                     && rustix::io::read(&childs, &mut [0]) == Ok(1);
                 if is_wanted {
-                    let errno = prepared.go(Some(&childs));
+                    let errno = prepared.exec(Some(&childs));
                     let _ = rustix::io::write(&childs, &errno.to_ne_bytes());
                 }
                 process::exit(0)
@@ -115,11 +115,11 @@ impl Homecoming {
     }
 
     /// Executes the guest's program. Returns only on failure, after which the deputy is unusable.
-    pub(crate) fn go(mut self) {
+    pub(crate) fn exec(mut self) {
         let prepared = self.prepared.take();
         self.end_trial();
         if let Some(prepared) = prepared {
-            prepared.go(None);
+            prepared.exec(None);
         }
     }
 }
@@ -134,8 +134,8 @@ fn exit_with(parent: u32) {
 
 /// The resources that a deputy has acquired in order to execute the guest's program.
 #[derive(Debug)]
-struct Prepared {
-    luggage: Luggage,
+struct PreparedExec {
+    luggage: RestoreSpec,
     /// Open files, each with its target descriptor number.
     opened: Vec<(RawFd, OwnedFd)>,
     /// Record-locked files, each with its target descriptor number. The original descriptors stay open
@@ -151,10 +151,10 @@ struct Prepared {
     base: RawFd,
 }
 
-const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK) as u32;
+const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK) as u32;
 
-impl Prepared {
-    fn new(deputy: &Deputy, luggage: Luggage, files: &[OwnedFd]) -> Result<Self, String> {
+impl PreparedExec {
+    fn new(deputy: &Deputy, luggage: RestoreSpec, files: &[OwnedFd]) -> Result<Self, String> {
         let first = first_mapped(&luggage.descriptors);
         let base = first as usize + luggage.mapped.len();
         let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
@@ -172,7 +172,7 @@ impl Prepared {
             pinned,
             base,
         };
-        let mut own = OwnObjects::default();
+        let mut own = RecreatedObjects::default();
         let mapped = (first..).zip(&prepared.luggage.mapped);
         let mapped = mapped.map(|(number, object)| (number, object, "its mapped files"));
         let open = prepared.luggage.descriptors.iter();
@@ -191,7 +191,7 @@ impl Prepared {
                 continue;
             }
             let file = match object {
-                Inherited::Same { number: other } => {
+                Inherited::Duplicate { number: other } => {
                     let found = prepared
                         .opened
                         .iter()
@@ -199,7 +199,11 @@ impl Prepared {
                     let (_, file) = found.ok_or_else(|| failed(Errno::BADF))?;
                     rustix::io::fcntl_dupfd_cloexec(file, base)
                 }
-                Inherited::Own { object, end, making } => own
+                Inherited::NodeLocal {
+                    object,
+                    end,
+                    spec: making,
+                } => own
                     .take(*object, *end, making)
                     .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
                     .and_then(|file| rustix::io::fcntl_dupfd_cloexec(file, base)),
@@ -235,7 +239,7 @@ impl Prepared {
     /// The `O_PATH` descriptor of an object's file, if the process has record locks on that.
     fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
         match *object {
-            Inherited::Same { number } => {
+            Inherited::Duplicate { number } => {
                 let original = self.late.iter().find(|(other, ..)| *other == number as RawFd);
                 original.map(|(.., path)| path)
             }
@@ -260,10 +264,10 @@ impl Prepared {
             }
             let file = match *object {
                 Inherited::File { flags, offset, .. } => reopen(path, flags, offset)?,
-                Inherited::Same { number } => rustix::io::dup(process::borrow(number as RawFd))?,
+                Inherited::Duplicate { number } => rustix::io::dup(process::borrow(number as RawFd))?,
                 _ => return Err(Errno::INVAL),
             };
-            process::keep(&file);
+            process::clear_cloexec(&file);
             std::mem::forget(file);
         }
         Ok(())
@@ -289,7 +293,7 @@ impl Prepared {
                 .then_some((status.st_dev, status.st_ino))
         };
         match object {
-            Inherited::Same { number } => {
+            Inherited::Duplicate { number } => {
                 let mut known = self.locked.iter();
                 let known = known.find(|(other, _)| *other == *number as RawFd);
                 known.map(|(_, file)| Arc::clone(file))
@@ -332,7 +336,7 @@ impl Prepared {
     }
 
     /// Executes the program, returning the errno on failure. `own` stays open until the exec.
-    fn go(&self, own: Option<&OwnedFd>) -> i32 {
+    fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let luggage = &self.luggage;
         let opened = self.opened.iter().map(|(_, file)| file);
         let mut keep: Vec<RawFd> = opened.chain(own).map(AsRawFd::as_raw_fd).collect();
@@ -342,14 +346,14 @@ impl Prepared {
         process::close_all_but(&keep);
         // The originals are close-on-exec.
         for (number, file) in &self.opened {
-            process::place(file, *number);
+            process::dup_to(file, *number);
         }
         for file in &self.pinned {
-            process::keep(file);
+            process::clear_cloexec(file);
         }
         for (number, file) in &self.locked {
             if self.pinned.iter().all(|pinned| pinned.as_raw_fd() != *number) {
-                process::place(file, *number);
+                process::dup_to(file, *number);
             }
         }
         if let Err(errno) = self.open_late() {
@@ -360,7 +364,7 @@ impl Prepared {
         let borrow = |number: u32| process::borrow(number as RawFd);
         for Descriptor { number, object } in &luggage.descriptors {
             match object {
-                Inherited::Watches { watched, .. } if is_trial => {
+                Inherited::Epoll { watched, .. } if is_trial => {
                     if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
                         return errno.raw_os_error();
                     }
@@ -404,7 +408,7 @@ fn access_of(file: &OwnedFd) -> u32 {
 /// Opens the file of an `O_PATH` descriptor.
 fn reopen(path: &OwnedFd, flags: u32, offset: i64) -> Result<OwnedFd, Errno> {
     let way = format!("/proc/self/fd/{}", path.as_raw_fd());
-    let kept = KEPT | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
+    let kept = PRESERVED_FLAGS | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;
     let how = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC | OFlags::NOCTTY;
     let file = rustix::fs::open(way, how, Mode::empty())?;
     recreate::set_hints(&file, flags);
@@ -427,11 +431,11 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             rustix::io::fcntl_dupfd_cloexec(files.get(*number as usize).ok_or(Errno::BADF)?, 0)
         }
         Inherited::Device { name, flags } => {
-            let flags = OFlags::from_bits_retain(flags & KEPT) | OFlags::CLOEXEC;
+            let flags = OFlags::from_bits_retain(flags & PRESERVED_FLAGS) | OFlags::CLOEXEC;
             rustix::fs::openat(CWD, format!("/dev/{name}"), flags, Mode::empty())
         }
         Inherited::Path { path, flags, offset } => {
-            let kept = KEPT | (libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW) as u32;
+            let kept = PRESERVED_FLAGS | (libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW) as u32;
             let flags = OFlags::from_bits_retain(flags & kept) | OFlags::CLOEXEC;
             let file = rustix::fs::openat(CWD, path.as_slice(), flags, Mode::empty())?;
             if *offset > 0 {
@@ -440,14 +444,14 @@ fn open_file(object: &Inherited, files: &[OwnedFd]) -> Result<OwnedFd, Errno> {
             Ok(file)
         }
         Inherited::Proc => rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
-        Inherited::Watches { flags, .. } => {
+        Inherited::Epoll { flags, .. } => {
             let epoll = epoll::create(CreateFlags::CLOEXEC)?;
             recreate::set_flags(&epoll, *flags)?;
             Ok(epoll)
         }
         Inherited::Handle { .. }
-        | Inherited::Same { .. }
-        | Inherited::Own { .. }
+        | Inherited::Duplicate { .. }
+        | Inherited::NodeLocal { .. }
         | Inherited::Channel
         | Inherited::Memory { .. } => Err(Errno::INVAL),
     }

@@ -22,7 +22,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::out_of_the_way;
+use crate::move_to_high_fd;
 
 /// Maximum number of signals read from the `signalfd` at once.
 const BATCH: usize = 8;
@@ -38,13 +38,13 @@ pub struct SignalDescriptor {
     /// [`SignalDescriptor::with_job_control`].
     job_control: Mutex<[u32; 2]>,
     /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
-    names: Mutex<HashMap<RawFd, i32>>,
+    guest_fds: Mutex<HashMap<RawFd, i32>>,
 }
 
 /// The `si_code` values of I/O readiness signals: `POLL_IN` to `POLL_HUP`.
 const READY_CODES: std::ops::RangeInclusive<i32> = 1..=6;
 /// Signals for which the values in `READY_CODES` have a different meaning.
-const OTHERS: Set = only(libc::SIGCHLD)
+const NON_IO_SIGNALS: Set = only(libc::SIGCHLD)
     | only(libc::SIGILL)
     | only(libc::SIGFPE)
     | only(libc::SIGSEGV)
@@ -61,9 +61,9 @@ impl SignalDescriptor {
     /// Creates a `signalfd` for the calling process.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
-            descriptor: out_of_the_way(signals::descriptor(signals::ALL)?),
+            descriptor: move_to_high_fd(signals::descriptor(signals::ALL)?),
             job_control: Mutex::new([0; 2]),
-            names: Mutex::default(),
+            guest_fds: Mutex::default(),
         })
     }
 
@@ -73,7 +73,7 @@ impl SignalDescriptor {
     }
 
     /// Returns whether signals are pending for the calling thread or the process.
-    pub fn are_there(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         let now = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
@@ -103,8 +103,8 @@ impl SignalDescriptor {
             };
             let (infos, _) = bytes[..count].as_chunks::<INFO_BYTES>();
             for info in infos {
-                let mut info = siginfo::from_descriptor(info);
-                self.put_guests_number(&mut info);
+                let mut info = siginfo::from_signalfd(info);
+                self.translate_si_fd(&mut info);
                 each(&info)?;
             }
             if infos.len() < BATCH {
@@ -114,22 +114,22 @@ impl SignalDescriptor {
     }
 
     /// Records the guest's descriptor `number` for `file`, to be reported in `si_fd` of `O_ASYNC` signals.
-    pub fn name(&self, file: BorrowedFd<'_>, number: i32) {
-        lock(&self.names).insert(file.as_raw_fd(), number);
+    pub fn register_async_fd(&self, file: BorrowedFd<'_>, number: i32) {
+        lock(&self.guest_fds).insert(file.as_raw_fd(), number);
     }
 
     /// Returns whether `O_ASYNC` signals may refer to `file`. The kernel keeps reporting its original
     /// descriptor number.
-    pub fn is_named(&self, file: BorrowedFd<'_>) -> bool {
-        lock(&self.names).contains_key(&file.as_raw_fd())
+    pub fn is_async_fd(&self, file: BorrowedFd<'_>) -> bool {
+        lock(&self.guest_fds).contains_key(&file.as_raw_fd())
     }
 
-    fn put_guests_number(&self, info: &mut [u8; INFO_BYTES]) {
+    fn translate_si_fd(&self, info: &mut [u8; INFO_BYTES]) {
         let word = |at: usize| i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
-        if !READY_CODES.contains(&word(8)) || OTHERS & only(word(0)) != 0 {
+        if !READY_CODES.contains(&word(8)) || NON_IO_SIGNALS & only(word(0)) != 0 {
             return;
         }
-        if let Some(number) = lock(&self.names).get(&word(DESCRIPTOR)) {
+        if let Some(number) = lock(&self.guest_fds).get(&word(DESCRIPTOR)) {
             info[DESCRIPTOR..DESCRIPTOR + 4].copy_from_slice(&number.to_le_bytes());
         }
     }
@@ -183,7 +183,7 @@ pub struct Dispositions {
     /// The signals that the guest ignores.
     ignored: Set,
     /// The guest's `SA_NOCLDWAIT` and `SA_NOCLDSTOP` flags for `SIGCHLD`.
-    of_children: i32,
+    sigchld_flags: i32,
 }
 
 impl Dispositions {
@@ -215,7 +215,7 @@ impl Dispositions {
     /// Sets whether `signal` is ignored. `kept` holds the `SA_*` flags that affect home's kernel.
     pub fn set_ignored(&mut self, signal: i32, ignore: bool, kept: i32) -> std::io::Result<()> {
         if signal == libc::SIGCHLD {
-            self.of_children = kept;
+            self.sigchld_flags = kept;
         }
         if ignore {
             self.ignored |= only(signal);
@@ -231,15 +231,15 @@ impl Dispositions {
     }
 
     /// Returns whether the guest receives `SIGCHLD` when a child stops or continues.
-    pub fn hears_stops(&self) -> bool {
-        self.of_children & libc::SA_NOCLDSTOP == 0
+    pub fn wants_stop_signals(&self) -> bool {
+        self.sigchld_flags & libc::SA_NOCLDSTOP == 0
     }
 
     /// Installs these dispositions in a process that was forked before they were set.
-    pub fn put_in_force(mut self) {
+    pub fn install(mut self) {
         for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
             let kept = if signal == libc::SIGCHLD {
-                self.of_children
+                self.sigchld_flags
             } else {
                 0
             };
@@ -250,7 +250,7 @@ impl Dispositions {
     /// Applies `execve` semantics: handled signals revert to their default, and ignored ones stay ignored.
     pub fn reset(&mut self) {
         if !self.ignores(libc::SIGCHLD) {
-            self.of_children = 0;
+            self.sigchld_flags = 0;
             let _ = signals::set_disposition(libc::SIGCHLD, Disposition::Default, 0);
         }
     }

@@ -10,16 +10,18 @@ use std::time::{Duration, Instant};
 use afield_abi::sockets;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::message::{
-    Letterbox, Parcel, attach_filter, has_timeout, receive, send, take_descriptors,
+    OutgoingMessage, ReceiveBuffers, attach_filter, has_timeout, receive, send, take_descriptors,
 };
 use afield_home_sys::signals;
 use afield_home_sys::thread::lock;
-use afield_link::message::{self, Incoming, Object, Outgoing, Passed, Place, Room, Wanted};
+use afield_link::message::{
+    self, BufferSizes, FileLocation, Incoming, Object, Outgoing, PassedDescriptor, ReceiveRequest,
+};
 use afield_link::wire::{NODE_HANDLE, WireError, reply_flags};
 use rustix::fs::{FileType, MemfdFlags, Mode, OFlags, SeekFrom};
 
 use crate::Deputy;
-use crate::operations::{Operation, Outcome, never_waits};
+use crate::operations::{Operation, Outcome, is_nonblocking};
 use crate::workers::Worker;
 
 const DONTWAIT: u32 = libc::MSG_DONTWAIT as u32;
@@ -30,11 +32,11 @@ const WAITFORONE: u32 = libc::MSG_WAITFORONE as u32;
 enum Step<T> {
     Done(T),
     /// The remainder would block.
-    Waits,
+    WouldBlock,
 }
 
 /// The progress of a send operation.
-struct Sending {
+struct SendState {
     /// Descriptors to pass with `SCM_RIGHTS`.
     files: Vec<Arc<OwnedFd>>,
     /// The byte count that the kernel returned for each completed message.
@@ -45,8 +47,8 @@ struct Sending {
 
 /// The messages and descriptors that a receive operation has collected so far.
 #[derive(Default)]
-struct Receiving {
-    boxes: Vec<(Letterbox, usize)>,
+struct ReceiveState {
+    messages: Vec<(ReceiveBuffers, usize)>,
     objects: Vec<Object>,
     files: Vec<OwnedFd>,
 }
@@ -55,40 +57,40 @@ impl Deputy {
     pub(crate) fn begin_send(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
         let (messages, objects) = message::decode_outgoing(operation.data())?;
         if operation.is_shared() && (messages.len() != 1 || !messages[0].data.is_empty()) {
-            self.answer_object(&operation, Outcome::error(libc::EINVAL));
+            self.reply_with_readiness(&operation, Outcome::error(libc::EINVAL));
             return Ok(());
         }
-        let files: Result<Vec<_>, i32> = objects.iter().map(|object| self.passed(object)).collect();
+        let files: Result<Vec<_>, i32> = objects.iter().map(|object| self.resolve_passed(object)).collect();
         let files = match files {
             Ok(files) => files,
             Err(errno) => {
-                self.answer_object(&operation, Outcome::error(errno));
+                self.reply_with_readiness(&operation, Outcome::error(errno));
                 return Ok(());
             }
         };
-        let mut sending = Sending {
+        let mut sending = SendState {
             files,
             counts: Vec::new(),
             done: 0,
         };
-        let waits = operation.argument as u32 & DONTWAIT == 0 && !never_waits(operation.file());
-        match sending.go_on(&operation, &Flag::default(), DONTWAIT) {
-            Step::Waits if waits => {}
-            Step::Waits => {
+        let waits = operation.argument as u32 & DONTWAIT == 0 && !is_nonblocking(operation.file());
+        match sending.advance(&operation, &Flag::default(), DONTWAIT) {
+            Step::WouldBlock if waits => {}
+            Step::WouldBlock => {
                 let outcome = sending.outcome(&operation, libc::EAGAIN);
-                self.answer_object(&operation, outcome);
+                self.reply_with_readiness(&operation, outcome);
                 return Ok(());
             }
             Step::Done(outcome) => {
-                self.answer_object(&operation, outcome);
+                self.reply_with_readiness(&operation, outcome);
                 return Ok(());
             }
         }
         self.in_worker(operation, move |_, worker, operation| {
-            let waited = wait(worker, |flag| match sending.go_on(operation, flag, 0) {
+            let waited = wait(worker, |flag| match sending.advance(operation, flag, 0) {
                 Step::Done(outcome) => outcome,
                 // Possible only if the socket has a timeout.
-                Step::Waits => sending.outcome(operation, libc::EAGAIN),
+                Step::WouldBlock => sending.outcome(operation, libc::EAGAIN),
             });
             interrupted(waited, operation, libc::SO_SNDTIMEO)
         });
@@ -96,13 +98,13 @@ impl Deputy {
     }
 
     /// Resolves an object passed with a message to a descriptor at home.
-    fn passed(&self, object: &Passed) -> Result<Arc<OwnedFd>, i32> {
+    fn resolve_passed(&self, object: &PassedDescriptor) -> Result<Arc<OwnedFd>, i32> {
         match object {
-            Passed::Handle(handle) => {
+            PassedDescriptor::Handle(handle) => {
                 let handle = lock(&self.handles).get(*handle).ok_or(libc::EBADF)?;
                 Ok(handle.file)
             }
-            Passed::File { path, flags, offset } => {
+            PassedDescriptor::File { path, flags, offset } => {
                 let kept = libc::O_ACCMODE
                     | libc::O_APPEND
                     | libc::O_NONBLOCK
@@ -121,8 +123,8 @@ impl Deputy {
                 }
                 Ok(Arc::new(opened))
             }
-            Passed::InFlight(promise) => {
-                let name = message::stand_in_name(*promise);
+            PassedDescriptor::InFlight(promise) => {
+                let name = message::placeholder_name(*promise);
                 rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC)
                     .map(Arc::new)
                     .map_err(rustix::io::Errno::raw_os_error)
@@ -131,45 +133,45 @@ impl Deputy {
     }
 
     pub(crate) fn begin_receive(self: &Arc<Self>, operation: Operation) -> Result<(), WireError> {
-        let wanted = message::decode_wanted(operation.data())?;
-        if wanted.rooms.is_empty()
-            || operation.is_shared() && wanted.rooms.len() != 1
+        let wanted = message::decode_receive_request(operation.data())?;
+        if wanted.buffers.is_empty()
+            || operation.is_shared() && wanted.buffers.len() != 1
             || !wanted.handles.iter().all(|handle| handle & NODE_HANDLE != 0)
             || wanted
                 .handles
                 .iter()
                 .any(|&handle| lock(&self.handles).get(handle).is_some())
         {
-            self.answer_object(&operation, Outcome::error(libc::EINVAL));
+            self.reply_with_readiness(&operation, Outcome::error(libc::EINVAL));
             return Ok(());
         }
-        let mut receiving = Receiving::default();
+        let mut receiving = ReceiveState::default();
         let flags = operation.argument as u32;
-        let waits = flags & DONTWAIT == 0 && !never_waits(operation.file());
+        let waits = flags & DONTWAIT == 0 && !is_nonblocking(operation.file());
         // Skip the non-blocking attempt for `MSG_WAITALL`: a partial read could not be undone.
         let trial = if waits && flags & WAITALL != 0 {
-            Step::Waits
+            Step::WouldBlock
         } else {
-            receiving.go_on(&operation, &wanted, &Flag::default(), DONTWAIT)
+            receiving.advance(&operation, &wanted, &Flag::default(), DONTWAIT)
         };
         match trial {
-            Step::Waits if waits => {}
-            Step::Waits => {
+            Step::WouldBlock if waits => {}
+            Step::WouldBlock => {
                 let outcome = self.deliver(&wanted, receiving, libc::EAGAIN);
-                self.answer_object(&operation, outcome);
+                self.reply_with_readiness(&operation, outcome);
                 return Ok(());
             }
             Step::Done(errno) => {
                 let outcome = self.deliver(&wanted, receiving, errno);
-                self.answer_object(&operation, outcome);
+                self.reply_with_readiness(&operation, outcome);
                 return Ok(());
             }
         }
         self.in_worker(operation, move |deputy, worker, operation| {
             let errno = wait(worker, |flag| {
-                match receiving.go_on(operation, &wanted, flag, 0) {
+                match receiving.advance(operation, &wanted, flag, 0) {
                     Step::Done(errno) => errno,
-                    Step::Waits => libc::EAGAIN,
+                    Step::WouldBlock => libc::EAGAIN,
                 }
             });
             let outcome = deputy.deliver(&wanted, std::mem::take(&mut receiving), errno);
@@ -179,20 +181,24 @@ impl Deputy {
     }
 
     /// Builds the reply from the received messages, or fails with `errno` if there are none.
-    fn deliver(&self, wanted: &Wanted, receiving: Receiving, errno: i32) -> Outcome {
-        let Receiving {
-            boxes,
+    fn deliver(&self, wanted: &ReceiveRequest, receiving: ReceiveState, errno: i32) -> Outcome {
+        let ReceiveState {
+            messages: boxes,
             objects,
             files,
         } = receiving;
         let Some((_, first)) = boxes.first() else {
             return Outcome::error(errno);
         };
-        for (object, file) in objects.iter().zip(files).filter(|(object, _)| !object.promise) {
-            self.tell_of_connection(object.handle, file.as_fd(), false);
+        for (object, file) in objects
+            .iter()
+            .zip(files)
+            .filter(|(object, _)| !object.is_placeholder)
+        {
+            self.report_connection(object.handle, file.as_fd(), false);
             lock(&self.handles).insert(object.handle, file);
         }
-        let result = if wanted.many { boxes.len() } else { *first };
+        let result = if wanted.is_recvmmsg { boxes.len() } else { *first };
         let incoming: Vec<_> = boxes
             .iter()
             .map(|(letter, count)| Incoming {
@@ -217,7 +223,7 @@ impl Deputy {
             sockets::OptionValue::Filter => attach_filter(operation.file(), level, name, operation.data()),
             _ => Err(libc::ENOPROTOOPT),
         };
-        self.answer_object(operation, Outcome::plain(result));
+        self.reply_with_readiness(operation, Outcome::plain(result));
     }
 }
 
@@ -255,9 +261,9 @@ fn interrupted(mut outcome: Outcome, operation: &Operation, direction: i32) -> O
     outcome
 }
 
-impl Sending {
+impl SendState {
     /// Sends as much as possible, adding `additional` to the request's flags.
-    fn go_on(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
+    fn advance(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
         // Cannot fail: `begin_send` already decoded this frame.
         let (messages, _) = message::decode_outgoing(operation.data()).unwrap_or_default();
         let many = operation.size == 1;
@@ -268,12 +274,12 @@ impl Sending {
                     let whole = self.done >= operation.contents(message.data).length();
                     // A blocking send must transfer the whole message.
                     if !whole && additional & DONTWAIT != 0 {
-                        return Step::Waits;
+                        return Step::WouldBlock;
                     }
                     self.counts.push(self.done as u32);
                     self.done = 0;
                 }
-                Err(libc::EAGAIN) if additional & DONTWAIT != 0 => return Step::Waits,
+                Err(libc::EAGAIN) if additional & DONTWAIT != 0 => return Step::WouldBlock,
                 Err(errno) => return Step::Done(self.outcome(operation, errno)),
             }
         }
@@ -299,7 +305,7 @@ impl Sending {
             self.counts.push(std::mem::take(&mut self.done) as u32);
         }
         if !self.counts.is_empty() {
-            operation.keep_failure(errno);
+            operation.save_error(errno);
         }
         let result = match (operation.size == 1, self.counts.first()) {
             (_, None) => {
@@ -337,7 +343,7 @@ impl Sending {
         } else {
             Vec::new()
         };
-        let parcel = Parcel {
+        let parcel = OutgoingMessage {
             name: message.name,
             control: &control,
             data: operation.contents(message.data).after(self.done),
@@ -370,20 +376,26 @@ impl Sending {
     }
 }
 
-impl Receiving {
+impl ReceiveState {
     /// Receives as much as possible, adding `additional` to the request's flags. `Step::Done` carries the
     /// errno to report if nothing was received.
-    fn go_on(&mut self, operation: &Operation, wanted: &Wanted, flag: &Flag, additional: u32) -> Step<i32> {
+    fn advance(
+        &mut self,
+        operation: &Operation,
+        wanted: &ReceiveRequest,
+        flag: &Flag,
+        additional: u32,
+    ) -> Step<i32> {
         let began = Instant::now();
         let mut flags = operation.argument as u32 & !WAITFORONE | additional;
-        while let Some(room) = wanted.rooms.get(self.boxes.len()) {
-            if !self.boxes.is_empty() && operation.argument as u32 & WAITFORONE != 0 {
+        while let Some(room) = wanted.buffers.get(self.messages.len()) {
+            if !self.messages.is_empty() && operation.argument as u32 & WAITFORONE != 0 {
                 flags |= DONTWAIT;
             }
             match self.receive_one(operation, wanted, room, flag, flags) {
                 Ok(()) => {}
-                Err(libc::EAGAIN) if additional & DONTWAIT != 0 && self.goes_on_waiting(operation) => {
-                    return Step::Waits;
+                Err(libc::EAGAIN) if additional & DONTWAIT != 0 && self.waits_for_more(operation) => {
+                    return Step::WouldBlock;
                 }
                 Err(errno) => return Step::Done(errno),
             }
@@ -392,8 +404,8 @@ impl Receiving {
                     + Duration::from_nanos(nanoseconds.clamp(0, 999_999_999) as u64);
                 began.elapsed() >= limit
             });
-            let urgent = |(letter, _): &(Letterbox, usize)| letter.flags & libc::MSG_OOB as u32 != 0;
-            if over || self.boxes.last().is_some_and(urgent) {
+            let urgent = |(letter, _): &(ReceiveBuffers, usize)| letter.flags & libc::MSG_OOB as u32 != 0;
+            if over || self.messages.last().is_some_and(urgent) {
                 break;
             }
         }
@@ -401,25 +413,31 @@ impl Receiving {
     }
 
     /// Returns whether to wait for another message. `MSG_WAITFORONE` waits only for the first.
-    fn goes_on_waiting(&self, operation: &Operation) -> bool {
-        self.boxes.is_empty() || operation.argument as u32 & WAITFORONE == 0
+    fn waits_for_more(&self, operation: &Operation) -> bool {
+        self.messages.is_empty() || operation.argument as u32 & WAITFORONE == 0
     }
 
     fn receive_one(
         &mut self,
         operation: &Operation,
-        wanted: &Wanted,
-        room: &Room,
+        wanted: &ReceiveRequest,
+        room: &BufferSizes,
         flag: &Flag,
         flags: u32,
     ) -> Result<(), i32> {
-        let mut letter = Letterbox {
+        let mut letter = ReceiveBuffers {
             name: room.name.map(|bytes| vec![0; bytes]),
             control: vec![0; room.control],
             data: vec![0; if operation.is_shared() { 0 } else { room.data }],
-            ..Letterbox::default()
+            ..ReceiveBuffers::default()
         };
-        let count = receive(flag, operation.file(), &mut letter, operation.room(), flags)?;
+        let count = receive(
+            flag,
+            operation.file(),
+            &mut letter,
+            operation.shared_buffer(),
+            flags,
+        )?;
         if flags & libc::MSG_TRUNC as u32 != 0 && discards(operation.file()) {
             letter.data.clear();
         }
@@ -440,7 +458,7 @@ impl Receiving {
             self.objects.clear();
             self.files.clear();
         }
-        self.boxes.push((letter, count));
+        self.messages.push((letter, count));
         Ok(())
     }
 }
@@ -461,12 +479,12 @@ fn describe(handle: u64, file: &OwnedFd) -> Object {
     let only_path = flags & libc::O_PATH as u32 != 0;
     let regular = kind == FileType::RegularFile && !only_path;
     let link = afield_home_sys::proc::link(&format!("self/fd/{}", file.as_raw_fd())).unwrap_or_default();
-    let promise = message::promise_of(&link);
+    let promise = message::placeholder_id(&link);
     let is_way = only_path && matches!(kind, FileType::RegularFile | FileType::Symlink);
     let size = status.as_ref().map_or(0, |status| status.st_size as u64);
     let place = match status {
         Ok(status) if (kind == FileType::Directory || is_way) && link.len() <= message::PATH_BYTES_MAX => {
-            Some(Place {
+            Some(FileLocation {
                 device: status.st_dev,
                 inode: status.st_ino,
                 path: link,
@@ -476,11 +494,11 @@ fn describe(handle: u64, file: &OwnedFd) -> Object {
     };
     Object {
         handle: promise.unwrap_or(handle),
-        promise: promise.is_some(),
+        is_placeholder: promise.is_some(),
         flags,
         seekable: regular,
         terminal: rustix::termios::isatty(file),
-        place,
+        location: place,
         size: if regular { size } else { 0 },
         offset: if regular {
             rustix::fs::tell(file.as_fd()).map_or(0, |offset| offset as i64)

@@ -9,7 +9,7 @@
 //! When the guest forks, the parent's deputy sends the spare the state that a child inherits at that moment,
 //! so earlier changes need no tracking. The ordering matches a real fork: the parent's deputy moves the child
 //! into its process group, forwards its own pending signals, and then notifies the agent
-//! ([`FromDeputy::Settled`]). Every signal to the group thus reaches the child through either home's kernel
+//! ([`FromDeputy::Activated`]). Every signal to the group thus reaches the child through either home's kernel
 //! or the node.
 //!
 //! A spare exits when its parent exits or closes the socket between them. The guest never sees it.
@@ -35,16 +35,16 @@ use rustix::io::Errno;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 
-use crate::main_loop::{Lead, Next, show_name};
+use crate::main_loop::{MainLoop, Next, set_comm};
 use crate::signals::Dispositions;
-use crate::waits::news_of_child;
-use crate::{Deputy, Handles, Parts, handles, out_of_the_way};
+use crate::waits::parse_sigchld;
+use crate::{Deputy, DeputyConfig, Handles, handles, move_to_high_fd};
 
 /// Timeout for sending the inherited state to a spare, which may have been stopped.
-const TAKING_MAX: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a spare to exit before killing it.
-const ENDING_MAX: Duration = Duration::from_millis(100);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Exit status of an unused spare. Its parent reaps it without notifying the guest.
 const EXIT_UNUSED: i32 = 0;
@@ -61,9 +61,9 @@ pub(crate) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
 /// then that of the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inheritance {
-    objects: Vec<(u64, RawFd, handles::Sort, bool)>,
+    objects: Vec<(u64, RawFd, handles::FileKind, bool)>,
     /// Connections whose readiness the agent reports.
-    left: HashSet<u64>,
+    delegated: HashSet<u64>,
     umask: u32,
     dispositions: Dispositions,
     /// The effective, permitted and inheritable capability sets.
@@ -72,8 +72,8 @@ struct Inheritance {
     arguments: Vec<u8>,
 }
 
-/// The result of [`make`], which like `fork` returns in both processes.
-enum Made {
+/// The result of [`fork_spare`], which like `fork` returns in both processes.
+enum SpareFork {
     Parent {
         pid: u32,
         /// The agent's end of the spare's channel.
@@ -81,11 +81,11 @@ enum Made {
         /// The parent's end of the socket to the spare.
         socket: OwnedFd,
     },
-    Spare(Box<Idle>),
+    Spare(Box<IdleSpare>),
 }
 
 /// The state of an idle spare, held in the spare's own process.
-struct Idle {
+struct IdleSpare {
     /// The socket connected to the agent.
     channel: OwnedFd,
     incoming: Incoming,
@@ -99,17 +99,17 @@ struct Idle {
 }
 
 /// Forks a spare. The child closes all inherited descriptors except its two sockets and the saved `/proc`.
-fn make() -> Result<Made, i32> {
+fn fork_spare() -> Result<SpareFork, i32> {
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
     let ((agents, channel), (socket, parent)) = (pair()?, pair()?);
-    let [channel, parent] = [channel, parent].map(|end| out_of_the_way(end.into()));
+    let [channel, parent] = [channel, parent].map(|end| move_to_high_fd(end.into()));
     match process::fork()? {
         Forked::Parent(pid) => {
             // Signals to the parent's process group must not reach the spare.
             process::join_group(pid, pid);
-            let _ = sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(TAKING_MAX));
-            Ok(Made::Parent {
+            let _ = sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(SEND_TIMEOUT));
+            Ok(SpareFork::Parent {
                 pid,
                 channel: agents.into(),
                 socket: socket.into(),
@@ -117,18 +117,18 @@ fn make() -> Result<Made, i32> {
         }
         Forked::Child => {
             let mut keep = vec![channel.as_raw_fd(), parent.as_raw_fd()];
-            keep.extend(proc::kept());
+            keep.extend(proc::saved_dir());
             keep.sort_unstable();
             process::close_all_but(&keep);
             std::mem::forget((agents, socket));
             let Ok(signals) = signals::descriptor(signals::ALL) else {
                 process::exit(EXIT_UNUSED);
             };
-            Ok(Made::Spare(Box::new(Idle {
+            Ok(SpareFork::Spare(Box::new(IdleSpare {
                 channel,
                 incoming: Incoming::default(),
                 parent,
-                signals: out_of_the_way(signals),
+                signals: move_to_high_fd(signals),
                 early: Vec::new(),
                 spares: HashMap::new(),
             })))
@@ -141,7 +141,7 @@ fn end(spares: Vec<(u32, OwnedFd)>) {
     let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
     drop(spares);
     for pid in pids {
-        process::await_end(pid, ENDING_MAX);
+        process::await_end(pid, EXIT_TIMEOUT);
         process::kill_and_reap(pid);
     }
 }
@@ -152,11 +152,11 @@ fn end_own(spares: Vec<(u32, OwnedFd)>) {
     while signals::take_pending(signals::only(libc::SIGCHLD)).is_some() {}
 }
 
-impl Idle {
+impl IdleSpare {
     /// Waits until this spare's guest is forked. Exits the process if the spare is not needed.
     fn wait(mut self) -> Self {
         loop {
-            match self.turn() {
+            match self.step() {
                 Ok(true) => return self,
                 Ok(false) => {}
                 Err(_) => {
@@ -168,7 +168,7 @@ impl Idle {
     }
 
     /// Handles one message or polls once. Returns `true` when the guest has been forked.
-    fn turn(&mut self) -> Result<bool, ChannelError> {
+    fn step(&mut self) -> Result<bool, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             if frame.kind != Kind::Control {
                 return Err(ChannelError::Closed);
@@ -198,18 +198,18 @@ impl Idle {
         // The agent sends `Begin` before it contacts the parent, so an event on the parent's socket means
         // closure only if no message is pending.
         match self.incoming.receive(self.channel.as_fd(), false)? {
-            Received::Some => {}
+            Received::Data => {}
             Received::End => return Err(ChannelError::Closed),
-            Received::Nothing if parent => return Err(ChannelError::Closed),
-            Received::Nothing => {}
+            Received::WouldBlock if parent => return Err(ChannelError::Closed),
+            Received::WouldBlock => {}
         }
         Ok(false)
     }
 
     /// Creates a spare for a child of this spare's future guest.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
-        match make() {
-            Ok(Made::Parent { pid, channel, socket }) => {
+        match fork_spare() {
+            Ok(SpareFork::Parent { pid, channel, socket }) => {
                 self.spares.insert(pid, socket);
                 channel::send_control(
                     self.channel.as_fd(),
@@ -218,7 +218,7 @@ impl Idle {
                     Some(channel.as_fd()),
                 )
             }
-            Ok(Made::Spare(spare)) => {
+            Ok(SpareFork::Spare(spare)) => {
                 // Leak the state copied from the parent, so that its destructors do not run.
                 std::mem::forget(std::mem::replace(self, *spare));
                 Ok(())
@@ -259,15 +259,15 @@ fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
 
 impl Deputy {
     /// Pre-forks a deputy for a future child and reports it to the agent.
-    pub(crate) fn prepare(&self, lead: &mut Lead, id: u64) -> Next {
+    pub(crate) fn prepare(&self, lead: &mut MainLoop, id: u64) -> Next {
         self.await_starting();
-        let sending = lock(&self.sending);
+        let sending = lock(&self.send_lock);
         let tell = |result, descriptor: Option<&OwnedFd>| {
             let descriptor = descriptor.map(AsFd::as_fd);
             let _ = channel::send_control(self.channel.as_fd(), id, &FromDeputy::Spare(result), descriptor);
         };
-        match make() {
-            Ok(Made::Parent { pid, channel, socket }) => {
+        match fork_spare() {
+            Ok(SpareFork::Parent { pid, channel, socket }) => {
                 lock(&self.spares.0).insert(pid, socket);
                 tell(Ok(pid), Some(&channel));
                 Next::Same
@@ -276,11 +276,11 @@ impl Deputy {
                 tell(Err(errno), None);
                 Next::Same
             }
-            Ok(Made::Spare(spare)) => {
+            Ok(SpareFork::Spare(spare)) => {
                 std::mem::forget(sending);
-                let mut lead = lead.of_child();
-                lead.show_arguments_alone(TITLE);
-                show_name(b"afield");
+                let mut lead = lead.for_child();
+                lead.set_cmdline_unlocked(TITLE);
+                set_comm(b"afield");
                 let spare = spare.wait();
                 self.become_child(spare, lead)
             }
@@ -289,20 +289,20 @@ impl Deputy {
 
     /// Turns a spare into the deputy of a newly forked guest. `self` is the parent's state as of the spare's
     /// creation.
-    fn become_child(&self, spare: Idle, mut lead: Lead) -> Next {
+    fn become_child(&self, spare: IdleSpare, mut lead: MainLoop) -> Next {
         // On failure the agent sees the channel close and kills the guest.
         let Ok((inheritance, handles)) = spare.inherit() else {
             process::exit(EXIT_OWN_FAILURE.into());
         };
         process::set_umask(inheritance.umask);
-        inheritance.dispositions.put_in_force();
+        inheritance.dispositions.install();
         if process::capabilities() != inheritance.capabilities {
             let _ = rights::set_capabilities(inheritance.capabilities);
         }
-        lead.show_arguments_alone(&inheritance.arguments);
-        show_name(&inheritance.name);
+        lead.set_cmdline_unlocked(&inheritance.arguments);
+        set_comm(&inheritance.name);
         lead.incoming = spare.incoming;
-        let parts = Parts {
+        let parts = DeputyConfig {
             channel: spare.channel,
             handles,
             ignored: 0,
@@ -310,16 +310,16 @@ impl Deputy {
             terminal: self.terminal.clone(),
             dump_directory: Arc::clone(&self.dump_directory),
         };
-        let Ok(child) = Self::build(parts, inheritance.dispositions, self.raw) else {
+        let Ok(child) = Self::build(parts, inheritance.dispositions, self.raw_forked) else {
             process::exit(EXIT_OWN_FAILURE.into());
         };
-        child.readiness.inherit(inheritance.left);
+        child.readiness.inherit(inheritance.delegated);
         *lock(&child.spares.0) = spare.spares;
         // Drop `SIGCHLD`: the only children so far were spares.
         let is_for_guest = |info: &&[u8; INFO_BYTES]| info[..4] != libc::SIGCHLD.to_le_bytes();
         if spare.early.iter().any(|info| is_for_guest(&info)) {
-            let _sending = lock(&child.sending);
-            let _ = child.with_announcement(|| {
+            let _sending = lock(&child.send_lock);
+            let _ = child.with_events_in_flight(|| {
                 spare
                     .early
                     .iter()
@@ -332,21 +332,21 @@ impl Deputy {
 
     /// Activates spare `pid` after the guest has forked, sending it the state that a child inherits.
     pub(crate) fn activate(&self, pid: u32) {
-        let _sending = lock(&self.sending);
+        let _sending = lock(&self.send_lock);
         let _ = self.forward_signals();
         let spare = lock(&self.spares.0).remove(&pid);
         // The spare may have been killed.
         if let Some(socket) = spare {
-            self.children.born(pid);
-            process::liken_child(pid);
+            self.children.register(pid);
+            process::sync_child_attributes(pid);
             // If sending fails, the spare exits, which also kills its guest.
-            let _ = self.bequeath(&socket);
+            let _ = self.send_inheritance(&socket);
         }
         let _ = self.forward_signals();
-        let _ = channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Settled { pid }, None);
+        let _ = channel::send_control(self.channel.as_fd(), 0, &FromDeputy::Activated { pid }, None);
     }
 
-    fn bequeath(&self, socket: &OwnedFd) -> Result<(), ChannelError> {
+    fn send_inheritance(&self, socket: &OwnedFd) -> Result<(), ChannelError> {
         let handles = lock(&self.handles);
         let objects = handles.inventory();
         let files: Vec<_> = objects
@@ -358,7 +358,7 @@ impl Deputy {
         let name = text("self/comm");
         let inheritance = Inheritance {
             objects,
-            left: self.readiness.left(),
+            delegated: self.readiness.delegated(),
             umask: proc::umask().unwrap_or(0o077),
             dispositions: *lock(&self.dispositions),
             capabilities: process::capabilities(),
@@ -377,8 +377,8 @@ impl Deputy {
 
     /// Returns whether a signal reports a spare's exit, which must be hidden from the guest. If so, reaps the
     /// spare.
-    pub(crate) fn is_of_spare(&self, info: &[u8; INFO_BYTES]) -> bool {
-        news_of_child(info).is_some_and(|(pid, _)| self.reap_spare(pid))
+    pub(crate) fn consume_spare_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
+        parse_sigchld(info).is_some_and(|(pid, _)| self.reap_spare(pid))
     }
 
     /// Reaps the exited child `pid` if it is a spare, and returns whether it was.
@@ -398,29 +398,29 @@ impl Deputy {
     /// Terminates all spares without the guest noticing.
     pub(crate) fn end_spares(&self) {
         if self.has_spares() {
-            let _sending = lock(&self.sending);
-            self.end_spares_in_order();
+            let _sending = lock(&self.send_lock);
+            self.end_spares_locked();
         }
     }
 
     /// Terminates all spares. The caller must hold `sending`.
-    pub(crate) fn end_spares_in_order(&self) {
-        self.end_unseen(|spares| spares.drain().collect());
+    pub(crate) fn end_spares_locked(&self) {
+        self.end_silently(|spares| spares.drain().collect());
     }
 
     /// Terminates child `pid` if it is a spare.
     pub(crate) fn end_spare(&self, pid: u32) {
-        let _sending = lock(&self.sending);
-        self.end_unseen(|spares| spares.remove_entry(&pid).into_iter().collect());
+        let _sending = lock(&self.send_lock);
+        self.end_silently(|spares| spares.remove_entry(&pid).into_iter().collect());
     }
 
-    fn end_unseen(&self, take: impl FnOnce(&mut HashMap<u32, OwnedFd>) -> Vec<(u32, OwnedFd)>) {
+    fn end_silently(&self, take: impl FnOnce(&mut HashMap<u32, OwnedFd>) -> Vec<(u32, OwnedFd)>) {
         // Some spares may have exited because the agent closed their channels. Their signals are recognizable
         // only while they are still in the table.
         let _ = self.forward_signals();
         let spares = take(&mut lock(&self.spares.0));
         let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
         end(spares);
-        self.swallow_ends(&pids);
+        self.suppress_exit_signals(&pids);
     }
 }

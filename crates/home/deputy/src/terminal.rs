@@ -24,7 +24,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use crate::Deputy;
 
 /// Maximum time to wait for child deputies after a failure that makes them exit too.
-const CHILDREN_MAX: Duration = Duration::from_secs(1);
+const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Size of the kernel's `struct termios2`.
 const MODES_BYTES: usize = 44;
@@ -38,19 +38,19 @@ pub struct Terminal {
 }
 
 /// Opens the caller's controlling terminal.
-fn own() -> Option<OwnedFd> {
+fn open_controlling() -> Option<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::open("/dev/tty", flags, Mode::empty()).ok()
 }
 
 /// Prints an afield message on the controlling terminal, if any. The message gets its own line regardless of
 /// the terminal's modes.
-pub fn say(text: &str) {
-    say_on(Path::new("/dev/tty"), text);
+pub fn print(text: &str) {
+    print_to(Path::new("/dev/tty"), text);
 }
 
 /// Prints an afield message on its own line on `terminal`, if the caller may write to it.
-pub fn say_on(terminal: &Path, text: &str) {
+pub fn print_to(terminal: &Path, text: &str) {
     // `O_NONBLOCK`, so that a terminal with stopped output does not block the caller.
     let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     if let Ok(terminal) = rustix::fs::open(terminal, flags, Mode::empty()) {
@@ -73,7 +73,7 @@ fn device_of(terminal: &OwnedFd) -> Option<[u8; 4]> {
 impl Terminal {
     /// Saves the modes of the controlling terminal. Returns `None` if there is none.
     pub fn of_this_process() -> Option<Self> {
-        let terminal = own()?;
+        let terminal = open_controlling()?;
         let mut modes = [0; MODES_BYTES];
         control(&terminal, libc::TCGETS2, &mut modes)?;
         Some(Self {
@@ -84,7 +84,7 @@ impl Terminal {
 
     /// Enables canonical mode and echo in the saved modes. A program migrated after its start may already
     /// have changed the modes, and the originals are unknown.
-    pub fn for_lines(mut self) -> Self {
+    pub fn with_canonical_mode(mut self) -> Self {
         let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
         let input = libc::ICRNL | libc::IXON;
         let output = libc::OPOST | libc::ONLCR;
@@ -102,8 +102,8 @@ impl Terminal {
 impl Deputy {
     /// Restores the modes of the job's terminal if this process is in its foreground group. Otherwise another
     /// job owns the terminal by now.
-    fn give_terminal_back(&self) {
-        let Some((saved, terminal)) = self.terminal.as_ref().zip(own()) else {
+    fn restore_terminal(&self) {
+        let Some((saved, terminal)) = self.terminal.as_ref().zip(open_controlling()) else {
             return;
         };
         let in_foreground =
@@ -121,8 +121,8 @@ impl Deputy {
     /// Waits briefly for running child deputies to exit. Once this process exits, its parent assumes that the
     /// job no longer uses the terminal.
     fn await_children(&self) {
-        let deadline = Instant::now() + CHILDREN_MAX;
-        for child in self.children.known() {
+        let deadline = Instant::now() + CHILDREN_TIMEOUT;
+        for child in self.children.pids() {
             let stopped = afield_home_sys::proc::read(&format!("{child}/stat")).is_ok_and(|stat| {
                 stat.rsplit_once(") ")
                     .is_some_and(|(_, rest)| rest.starts_with('T'))
@@ -143,9 +143,9 @@ impl Deputy {
 
     /// Prepares to exit after a fatal error: restores the terminal and, in the job's first process, prints
     /// the reason.
-    pub(crate) fn give_up(&self, why: &str) {
+    pub(crate) fn report_fatal(&self, why: &str) {
         self.await_children();
-        self.give_terminal_back();
-        self.tell_user(why);
+        self.restore_terminal();
+        self.print_to_user(why);
     }
 }

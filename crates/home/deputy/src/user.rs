@@ -10,23 +10,23 @@ use crate::Deputy;
 
 /// How long standard error stays open after the guest closes it. The close may result from the guest's death,
 /// whose cause the agent may report next.
-const KEPT_TIME: Duration = Duration::from_millis(100);
+const STDERR_LINGER: Duration = Duration::from_millis(100);
 
 /// The job's standard error after the guest has closed it, with the deadline for really closing it.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedStderr(Mutex<Option<(Instant, Arc<OwnedFd>)>>);
 
 impl Deputy {
-    /// Keeps a file that the guest has closed open for `KEPT_TIME` if it is standard error.
+    /// Keeps a file that the guest has closed open for `STDERR_LINGER` if it is standard error.
     pub(crate) fn keep_if_stderr(&self, handle: u64, file: Arc<OwnedFd>) {
         if self.stderr() == Some(handle) {
-            *lock(&self.closed_stderr.0) = Some((Instant::now() + KEPT_TIME, file));
+            *lock(&self.closed_stderr.0) = Some((Instant::now() + STDERR_LINGER, file));
         }
     }
 
     /// Returns how much longer standard error stays open after the guest closed it. Closes it once the
     /// deadline has passed.
-    pub(crate) fn keeps_stderr_for(&self) -> Option<Duration> {
+    pub(crate) fn stderr_linger_remaining(&self) -> Option<Duration> {
         let mut closed = lock(&self.closed_stderr.0);
         let left = closed.as_ref()?.0.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -37,7 +37,7 @@ impl Deputy {
 
     /// Prints a message to standard error if this is the job's first process and standard error is open or
     /// was closed only just now.
-    pub(crate) fn tell_user(&self, text: &str) {
+    pub(crate) fn print_to_user(&self, text: &str) {
         let Some(stderr) = self.stderr() else {
             return;
         };

@@ -24,19 +24,19 @@ use crate::workers::Worker;
 const USAGE_WAIT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a child deputy that was ordered to exit.
-const ENDING_MAX: Duration = Duration::from_millis(100);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 const EINTR: i64 = -(libc::EINTR as i64);
 
 /// The deputy's children that are deputies themselves.
 #[derive(Debug, Default)]
 pub struct Children {
-    known: Mutex<Known>,
+    table: Mutex<ChildTable>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ChildTable {
     /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
     /// Children hidden from the guest. Entries outlive the child, because a worker whose wait returned it may
@@ -51,29 +51,29 @@ struct Known {
 
 impl Children {
     /// Registers a new child, which may reuse the pid of a hidden one.
-    pub fn born(&self, pid: u32) {
-        let mut known = lock(&self.known);
+    pub fn register(&self, pid: u32) {
+        let mut known = lock(&self.table);
         known.hidden.remove(&pid);
         known.signalled.remove(&pid);
         known.usages.insert(pid, None);
     }
 
     /// Records a signal from home's kernel. Returns `false` if the guest already received a [synthesized
-    /// copy](Self::replaces).
-    pub fn is_news(&self, info: &[u8; INFO_BYTES]) -> bool {
-        let Some((pid, code)) = news_of_child(info) else {
+    /// copy](Self::should_synthesize).
+    pub fn record_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = parse_sigchld(info) else {
             return true;
         };
-        lock(&self.known).signalled.insert(pid, (code, false)) != Some((code, true))
+        lock(&self.table).signalled.insert(pid, (code, false)) != Some((code, true))
     }
 
     /// Returns whether to send the guest this synthesized `SIGCHLD`, replacing one that the kernel dropped
     /// because another was pending.
-    pub fn replaces(&self, info: &[u8; INFO_BYTES]) -> bool {
-        let Some((pid, code)) = news_of_child(info) else {
+    pub fn should_synthesize(&self, info: &[u8; INFO_BYTES]) -> bool {
+        let Some((pid, code)) = parse_sigchld(info) else {
             return false;
         };
-        let signalled = &mut lock(&self.known).signalled;
+        let signalled = &mut lock(&self.table).signalled;
         let is_told = signalled.get(&pid).is_some_and(|(told, _)| *told == code);
         if !is_told {
             signalled.insert(pid, (code, true));
@@ -82,13 +82,13 @@ impl Children {
     }
 
     /// Returns the pids of all children not yet reaped.
-    pub fn known(&self) -> Vec<u32> {
-        lock(&self.known).usages.keys().copied().collect()
+    pub fn pids(&self) -> Vec<u32> {
+        lock(&self.table).usages.keys().copied().collect()
     }
 
     /// Records the resource usage of a child that is about to exit.
     pub fn ended(&self, pid: u32, usage: Usage) {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         if let Some(slot) = known.usages.get_mut(&pid) {
             *slot = Some(usage);
         }
@@ -97,14 +97,14 @@ impl Children {
     }
 
     /// Forgets a child that has migrated home, since no usage report will arrive for it.
-    pub fn is_home(&self, pid: u32) {
-        lock(&self.known).usages.remove(&pid);
+    pub fn mark_migrated_home(&self, pid: u32) {
+        lock(&self.table).usages.remove(&pid);
         self.changed.notify_all();
     }
 
     /// Hides child `pid` from the guest. Returns `false` if it is not a child.
     pub fn hide(&self, pid: u32) -> bool {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let is_child = known.usages.remove(&pid).is_some();
         if is_child {
             known.hidden.insert(pid);
@@ -113,23 +113,23 @@ impl Children {
     }
 
     fn is_hidden(&self, pid: u32) -> bool {
-        lock(&self.known).hidden.contains(&pid)
+        lock(&self.table).hidden.contains(&pid)
     }
 
     /// Returns whether the usage report for child `pid` is still outstanding.
-    fn is_untold(&self, pid: u32) -> bool {
-        matches!(lock(&self.known).usages.get(&pid), Some(None))
+    fn is_usage_pending(&self, pid: u32) -> bool {
+        matches!(lock(&self.table).usages.get(&pid), Some(None))
     }
 
     /// Removes a reaped child and, if it was a deputy, returns its guest's usage. Waits up to `USAGE_WAIT`
     /// for the report.
     fn reap(&self, pid: u32) -> Option<Usage> {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         known.signalled.remove(&pid);
         if !known.usages.contains_key(&pid) {
             return None;
         }
-        let waiting = |known: &mut Known| matches!(known.usages.get(&pid), Some(None));
+        let waiting = |known: &mut ChildTable| matches!(known.usages.get(&pid), Some(None));
         let (mut known, _) = self
             .changed
             .wait_timeout_while(known, USAGE_WAIT, waiting)
@@ -141,7 +141,7 @@ impl Children {
 
     /// Removes a child whose exit the guest already knows of. Returns `false` if `pid` is not a child.
     fn take(&self, pid: u32) -> bool {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         known.signalled.remove(&pid);
         let Some(usage) = known.usages.remove(&pid) else {
             return false;
@@ -152,12 +152,12 @@ impl Children {
 
     /// Writes the total usage of reaped children into a `struct rusage`.
     pub fn add_reaped_usage(&self, bytes: &mut [u8]) {
-        put_usage(bytes, &lock(&self.known).reaped);
+        put_usage(bytes, &lock(&self.table).reaped);
     }
 
     /// Writes the total CPU times of reaped children into a `struct tms`.
     pub fn put_reaped_times(&self, bytes: &mut [u8]) {
-        let reaped = lock(&self.known).reaped;
+        let reaped = lock(&self.table).reaped;
         // Ticks are 1/100 s on x86-64.
         for (offset, micros) in [(16, reaped.user_us), (24, reaped.system_us)] {
             if let Some(place) = bytes.get_mut(offset..offset + 8) {
@@ -168,7 +168,7 @@ impl Children {
 }
 
 /// Returns the child's pid and `si_code` if `info` is a kernel-generated `SIGCHLD`.
-pub(crate) fn news_of_child(info: &[u8; INFO_BYTES]) -> Option<(u32, i32)> {
+pub(crate) fn parse_sigchld(info: &[u8; INFO_BYTES]) -> Option<(u32, i32)> {
     let word = |at: usize| {
         info[at..]
             .first_chunk()
@@ -190,11 +190,11 @@ struct Wait {
     /// The wait options that the guest passed.
     options: u64,
     /// Argument indices of the options, the status or siginfo, and the rusage.
-    places: (usize, usize, usize),
+    argument_indices: (usize, usize, usize),
 }
 
 /// The result of one attempt to wait for a child.
-enum Found {
+enum WaitOutcome {
     /// No child has changed state yet.
     Nothing,
     /// A return value that can be sent unchanged.
@@ -216,7 +216,7 @@ impl Wait {
         };
         Self {
             options: call.register(places.0),
-            places,
+            argument_indices: places,
             call,
         }
     }
@@ -224,30 +224,30 @@ impl Wait {
     /// Sets up the next attempt, adding `more` to the guest's options.
     fn prepare(&mut self, more: i32) {
         self.call
-            .set_register(self.places.0, self.options | more as u32 as u64);
+            .set_register(self.argument_indices.0, self.options | more as u32 as u64);
         if let (nr::WAITID, Some(info)) = (self.call.number(), self.call.memory(2)) {
             info[16..20].fill(0);
         }
     }
 
     /// Classifies the return value of one wait attempt.
-    fn judge(&mut self, deputy: &Deputy, result: i64) -> Found {
+    fn classify(&mut self, deputy: &Deputy, result: i64) -> WaitOutcome {
         if result < 0 {
-            return Found::Result(result);
+            return WaitOutcome::Result(result);
         }
         let pid = match self.call.number() {
             nr::WAIT4 => result as u32,
             _ => self.word(16),
         };
         if pid == 0 {
-            return Found::Nothing;
+            return WaitOutcome::Nothing;
         }
         if deputy.children.is_hidden(pid) {
-            return Found::Hidden;
+            return WaitOutcome::Hidden;
         }
         match self.ended() {
-            true => Found::Ended(result, pid),
-            false => Found::Result(result),
+            true => WaitOutcome::Ended(result, pid),
+            false => WaitOutcome::Result(result),
         }
     }
 
@@ -255,15 +255,15 @@ impl Wait {
     fn answer_end(&mut self, deputy: &Deputy, id: u64, (result, pid): (i64, u32)) {
         // The child has been reaped, so its pid may be reused.
         let usage = deputy.children.reap(pid);
-        deputy.tell(0, &FromDeputy::Reaped { pid });
-        if let (Some(usage), Some(bytes)) = (usage, self.call.memory(self.places.2)) {
+        deputy.send_message(0, &FromDeputy::Reaped { pid });
+        if let (Some(usage), Some(bytes)) = (usage, self.call.memory(self.argument_indices.2)) {
             put_usage(bytes, &usage);
         }
         deputy.answer_call(id, result, &self.call);
     }
 
     fn word(&mut self, offset: usize) -> u32 {
-        let bytes = self.call.memory(self.places.1);
+        let bytes = self.call.memory(self.argument_indices.1);
         bytes
             .and_then(|bytes| bytes[offset..].first_chunk::<4>().copied())
             .map_or(0, u32::from_le_bytes)
@@ -286,52 +286,52 @@ impl Deputy {
     /// is stopped it is killed, since its status is never observed.
     pub(crate) fn reap(&self, pid: u32) {
         if self.children.take(pid) {
-            process::await_end(pid, ENDING_MAX);
+            process::await_end(pid, EXIT_TIMEOUT);
             process::kill_and_reap(pid);
         }
-        self.tell(0, &FromDeputy::Reaped { pid });
+        self.send_message(0, &FromDeputy::Reaped { pid });
     }
 
     /// Executes `wait4` or `waitid`, on a worker thread if it would block.
     pub(crate) fn begin_wait(self: &Arc<Self>, id: u64, call: Prepared) {
         let mut wait = Wait::new(call);
         wait.prepare(libc::WNOHANG);
-        let result = wait.call.make(&Flag::default());
-        match wait.judge(self, result) {
-            Found::Result(result) => return self.answer_call(id, result, &wait.call),
-            Found::Ended(result, pid) if self.children.is_untold(pid) => {
+        let result = wait.call.execute(&Flag::default());
+        match wait.classify(self, result) {
+            WaitOutcome::Result(result) => return self.answer_call(id, result, &wait.call),
+            WaitOutcome::Ended(result, pid) if self.children.is_usage_pending(pid) => {
                 // The main thread receives the usage report, so it must not block waiting for it.
                 let wait = Arc::new(Mutex::new(wait));
                 let own = Arc::clone(&wait);
                 let work =
                     move |worker: &mut Worker<'_>| lock(&wait).answer_end(worker.deputy, id, (result, pid));
-                if self.employ(id, Box::new(work)).is_err() {
+                if self.submit(id, Box::new(work)).is_err() {
                     lock(&own).answer_end(self, id, (result, pid));
                 }
                 return;
             }
-            Found::Ended(result, pid) => return wait.answer_end(self, id, (result, pid)),
-            Found::Nothing if wait.options & libc::WNOHANG as u64 != 0 => {
+            WaitOutcome::Ended(result, pid) => return wait.answer_end(self, id, (result, pid)),
+            WaitOutcome::Nothing if wait.options & libc::WNOHANG as u64 != 0 => {
                 return self.answer_call(id, 0, &wait.call);
             }
-            Found::Nothing | Found::Hidden => {}
+            WaitOutcome::Nothing | WaitOutcome::Hidden => {}
         }
         let work = move |worker: &mut Worker<'_>| {
             let deputy = worker.deputy;
             let result = loop {
                 wait.prepare(0);
-                let result = worker.wait(|flag| wait.call.make(flag));
-                match wait.judge(deputy, result) {
-                    Found::Result(EINTR) if !worker.cancelled() => {}
-                    Found::Result(result) => break result,
-                    Found::Ended(result, pid) => return wait.answer_end(deputy, id, (result, pid)),
-                    Found::Nothing => break 0,
-                    Found::Hidden => std::thread::yield_now(),
+                let result = worker.wait(|flag| wait.call.execute(flag));
+                match wait.classify(deputy, result) {
+                    WaitOutcome::Result(EINTR) if !worker.cancelled() => {}
+                    WaitOutcome::Result(result) => break result,
+                    WaitOutcome::Ended(result, pid) => return wait.answer_end(deputy, id, (result, pid)),
+                    WaitOutcome::Nothing => break 0,
+                    WaitOutcome::Hidden => std::thread::yield_now(),
                 }
             };
             deputy.answer_call(id, result, &wait.call);
         };
-        if let Err(errno) = self.employ(id, Box::new(work)) {
+        if let Err(errno) = self.submit(id, Box::new(work)) {
             self.fail_call(id, errno);
         }
     }

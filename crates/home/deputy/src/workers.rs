@@ -68,7 +68,12 @@ impl Worker<'_> {
     pub fn wait<T>(&mut self, call: impl FnOnce(&Flag) -> T) -> T {
         self.gate = None;
         let result = call(&self.flag);
-        self.gate = Some(self.deputy.gate.read().unwrap_or_else(PoisonError::into_inner));
+        self.gate = Some(
+            self.deputy
+                .quiesce_lock
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
         result
     }
 
@@ -90,12 +95,12 @@ impl Workers {
 
 impl Deputy {
     /// Queues `work` for a worker thread. Fails with `EAGAIN` if no worker can be provided.
-    pub(crate) fn employ(self: &Arc<Self>, id: u64, work: Work) -> Result<(), i32> {
+    pub(crate) fn submit(self: &Arc<Self>, id: u64, work: Work) -> Result<(), i32> {
         let mut queue = lock(&self.workers.queue);
         if queue.tasks.len() >= TASKS_MAX {
             return Err(libc::EAGAIN);
         }
-        if !self.is_idle(&mut queue) {
+        if !self.ensure_idle_worker(&mut queue) {
             return Err(libc::EAGAIN);
         }
         let flag = Arc::new(Flag::default());
@@ -111,12 +116,12 @@ impl Deputy {
     }
 
     /// Ensures that an idle worker exists, before a lower `RLIMIT_NPROC` can prevent creating threads.
-    pub(crate) fn keep_worker(self: &Arc<Self>) {
-        self.is_idle(&mut lock(&self.workers.queue));
+    pub(crate) fn reserve_worker(self: &Arc<Self>) {
+        self.ensure_idle_worker(&mut lock(&self.workers.queue));
     }
 
     /// Ensures that an idle worker exists, spawning one if needed. Returns `false` on failure.
-    fn is_idle(self: &Arc<Self>, queue: &mut Queue) -> bool {
+    fn ensure_idle_worker(self: &Arc<Self>, queue: &mut Queue) -> bool {
         if queue.idle > queue.waiting.len() {
             return true;
         }
@@ -177,7 +182,7 @@ impl Deputy {
                 let mut worker = Worker {
                     deputy: self,
                     flag: Arc::clone(&flag),
-                    gate: Some(self.gate.read().unwrap_or_else(PoisonError::into_inner)),
+                    gate: Some(self.quiesce_lock.read().unwrap_or_else(PoisonError::into_inner)),
                 };
                 work(&mut worker);
             }

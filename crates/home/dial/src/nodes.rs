@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use afield_export::mounts::Told;
 use afield_link::byte_stream::ByteStream;
-use afield_link::carrier::{Carrier, GreetingError, Redial};
+use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
@@ -32,7 +32,7 @@ use tracing::debug;
 
 use crate::hosts;
 use crate::incarnation::Incarnation;
-use crate::pending_sessions::{Making, Makings};
+use crate::pending_sessions::{PendingSession, PendingSessions};
 
 /// Connect timeout for each of a node's addresses.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub enum NodeError {
     Embedded(io::Error),
     /// The agent is shutting down.
     #[error("the agent is shutting down")]
-    Ends,
+    ShuttingDown,
     /// This home's key could not be loaded or created.
     #[error("this home's key: {0}")]
     Key(#[from] FileError),
@@ -73,7 +73,7 @@ pub enum NodeError {
          and `afield trust add NAME ADDRESS {found}`",
         near_miss(found, expected)
     )]
-    OtherKey {
+    KeyMismatch {
         /// The node's name as the user gave it.
         node: String,
         /// The key that the node presented.
@@ -105,7 +105,7 @@ pub enum NodeError {
         /// Description of the failure and a suggested remedy.
         why: String,
         /// The login needs interactive input from the user.
-        asks: bool,
+        needs_prompt: bool,
     },
     /// The embedded node exited before completing the handshake.
     #[error("the embedded node ended before it was ready (the agent's log may say why: {log})")]
@@ -145,7 +145,7 @@ pub enum NodeError {
     },
     /// The peer does not follow the node protocol.
     #[error("node {node} does not answer as a node: {source}")]
-    Strange {
+    Protocol {
         /// The node's name as the user gave it.
         node: String,
         /// The underlying link error.
@@ -177,21 +177,22 @@ pub struct Connection {
     /// The node's handshake message.
     pub welcome: Welcome,
     /// The mounts of home that have been announced to the node.
-    pub told: Told,
+    pub announced_mounts: Told,
 }
 
 /// A function that connects to a node daemon within a timeout. It returns the socket and the expected key, if
 /// known.
-pub type Reach = Box<dyn Fn(Duration) -> Result<(TcpStream, Option<Fingerprint>), NodeError> + Send + Sync>;
+pub type Connector =
+    Box<dyn Fn(Duration) -> Result<(TcpStream, Option<Fingerprint>), NodeError> + Send + Sync>;
 
 /// Opens authenticated connections to one node daemon with this home's identity.
-struct Way {
+struct Dialer {
     name: String,
-    reach: Reach,
+    reach: Connector,
     identity: Identity,
 }
 
-impl Way {
+impl Dialer {
     /// Opens an authenticated, encrypted connection for a session. Also returns the peer's key.
     fn connect(
         &self,
@@ -204,8 +205,11 @@ impl Way {
         let limit = Some(HANDSHAKE_TIME_MAX);
         socket.set_read_timeout(limit).map_err(unreachable)?;
         socket.set_write_timeout(limit).map_err(unreachable)?;
-        preamble::ask(&mut socket, session).map_err(|error| match error {
-            PreambleError::Version { theirs, words } => NodeError::Version {
+        preamble::exchange(&mut socket, session).map_err(|error| match error {
+            PreambleError::Version {
+                theirs,
+                message: words,
+            } => NodeError::Version {
                 node: node(),
                 theirs,
                 version: match words.is_empty() {
@@ -222,7 +226,7 @@ impl Way {
         let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
         let secured = match secure::connect(socket, &self.identity, expected, deadline) {
             Err(SecureError::OtherKey { found, expected }) => {
-                return Err(NodeError::OtherKey {
+                return Err(NodeError::KeyMismatch {
                     node: node(),
                     found,
                     expected,
@@ -236,24 +240,26 @@ impl Way {
     }
 
     /// Reconnects an existing session.
-    fn again(&self, session: SessionId, deadline: Instant) -> Result<Arc<dyn ByteStream>, Redial> {
+    fn reconnect(&self, session: SessionId, deadline: Instant) -> Result<Arc<dyn ByteStream>, RedialError> {
         let left = deadline.saturating_duration_since(Instant::now());
         match self.connect(session, left.clamp(Duration::from_millis(1), REDIAL_TIME_MAX)) {
             Ok((stream, _)) => Ok(Arc::new(stream)),
             Err(
-                error @ (NodeError::Version { .. } | NodeError::Refused { .. } | NodeError::OtherKey { .. }),
-            ) => Err(Redial::Never(error.to_string())),
+                error @ (NodeError::Version { .. }
+                | NodeError::Refused { .. }
+                | NodeError::KeyMismatch { .. }),
+            ) => Err(RedialError::Permanent(error.to_string())),
             Err(NodeError::NoPreamble {
                 source: PreambleError::Unknown,
                 ..
-            }) => Err(Redial::Never("its session has ended".to_owned())),
-            Err(error) => Err(Redial::Later(error.to_string())),
+            }) => Err(RedialError::Permanent("its session has ended".to_owned())),
+            Err(error) => Err(RedialError::Temporary(error.to_string())),
         }
     }
 }
 
 /// Returns a TCP connector for the node daemon at `address`, whose key must be `expected`.
-pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> Reach {
+pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> Connector {
     let (address, name) = (address.to_owned(), name.to_owned());
     Box::new(move |time_max| {
         let socket = reach(&address, time_max).map_err(|source| NodeError::Unreachable {
@@ -276,39 +282,41 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> R
 /// Connects to a node daemon as the home `identity`. A lost connection may be re-established within `grace`.
 /// The session counts as pending until the returned guard is dropped.
 pub fn connect(
-    reach: Reach,
+    reach: Connector,
     name: &str,
     identity: Identity,
     grace: Duration,
-    makings: &Arc<Makings>,
-) -> Result<(Connection, Making), NodeError> {
-    let way = Way {
+    makings: &Arc<PendingSessions>,
+) -> Result<(Connection, PendingSession), NodeError> {
+    let way = Dialer {
         name: name.to_owned(),
         reach,
         identity,
     };
     let (stream, _) = way.connect(SessionId::default(), CONNECT_TIME_MAX)?;
-    let making = makings.begin().ok_or(NodeError::Ends)?;
+    let making = makings.begin().ok_or(NodeError::ShuttingDown)?;
     let limits = Limits {
         grace,
         ..Limits::default()
     };
-    let dial = Box::new(move |session, deadline| way.again(session, deadline));
+    let dial = Box::new(move |session, deadline| way.reconnect(session, deadline));
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
-    let strange = |source: LinkError| NodeError::Strange {
+    let strange = |source: LinkError| NodeError::Protocol {
         node: name.to_owned(),
         source,
     };
     let carrier =
         Carrier::begin_at_home(Arc::new(stream), limits, dial, deadline).map_err(|error| match error {
-            GreetingError::Io(error) => strange(error.into()),
-            GreetingError::Protocol(error) => strange(error.into()),
+            HandshakeError::Io(error) => strange(error.into()),
+            HandshakeError::Protocol(error) => strange(error.into()),
         })?;
-    carrier.keep().map_err(|error| strange(error.into()))?;
-    making.has_link(&carrier);
+    carrier
+        .start_maintenance()
+        .map_err(|error| strange(error.into()))?;
+    making.set_link(&carrier);
     let stopped = carrier.clone();
     // On failure there is no session that would shut the link down.
-    let connection = greet(Socket::Carried(carrier), name).inspect_err(|_| stopped.shutdown())?;
+    let connection = handshake(Socket::Carried(carrier), name).inspect_err(|_| stopped.shutdown())?;
     Ok((connection, making))
 }
 
@@ -320,7 +328,7 @@ pub fn connect_to_hub(
     expected: Fingerprint,
     identity: Identity,
 ) -> Result<OwnedFd, NodeError> {
-    let way = Way {
+    let way = Dialer {
         name: name.to_owned(),
         reach: by_address(address, name, Some(expected)),
         identity,
@@ -342,7 +350,7 @@ pub fn connect_to_hub(
 
 /// Fetches the key of the node listening at `address`, without starting a session.
 pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
-    let way = Way {
+    let way = Dialer {
         name: address.to_owned(),
         reach: by_address(address, address, None),
         identity: Identity::load_or_make(key)?,
@@ -397,8 +405,8 @@ pub fn embedded_link() -> io::Result<EmbeddedLink> {
 }
 
 /// Exchanges `Hello` and `Welcome` frames on a new link.
-pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
-    let strange = |source: LinkError| NodeError::Strange {
+pub fn handshake(socket: Socket, name: &str) -> Result<Connection, NodeError> {
+    let strange = |source: LinkError| NodeError::Protocol {
         node: name.to_owned(),
         source,
     };
@@ -446,16 +454,18 @@ pub fn greet(socket: Socket, name: &str) -> Result<Connection, NodeError> {
             why: wire::presentable(&why),
         });
     }
-    endpoint::agree(&[&NODE_INTERFACE], &welcome.interfaces).map_err(|source| NodeError::Interface {
-        node: name.to_owned(),
-        source,
+    endpoint::check_offers(&[&NODE_INTERFACE], &welcome.interfaces).map_err(|source| {
+        NodeError::Interface {
+            node: name.to_owned(),
+            source,
+        }
     })?;
     reader.set_timeout(None).map_err(|error| strange(error.into()))?;
     Ok(Connection {
         reader,
         writer,
         welcome,
-        told,
+        announced_mounts: told,
     })
 }
 

@@ -9,32 +9,32 @@ use afield_link::carrier::Carrier;
 
 /// All sessions being established with remote nodes.
 #[derive(Debug, Default)]
-pub struct Makings {
+pub struct PendingSessions {
     state: Mutex<State>,
     /// Signalled when a pending session is established or fails.
-    less: Condvar,
+    finished: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// The agent is shutting down, so no new sessions may start.
-    over: bool,
+    closed: bool,
     /// The link of each pending session, once it exists, by number.
     links: HashMap<u64, Option<Carrier>>,
     last: u64,
 }
 
-impl Makings {
+impl PendingSessions {
     /// Registers a pending session until the result is dropped. Returns `None` if the agent is shutting down.
-    pub fn begin(self: &Arc<Self>) -> Option<Making> {
+    pub fn begin(self: &Arc<Self>) -> Option<PendingSession> {
         let mut state = self.lock();
-        if state.over {
+        if state.closed {
             return None;
         }
         state.last += 1;
         let number = state.last;
         state.links.insert(number, None);
-        Some(Making {
+        Some(PendingSession {
             all: Arc::clone(self),
             number,
         })
@@ -45,13 +45,13 @@ impl Makings {
     pub fn end(&self, deadline: Instant) {
         let links: Vec<Carrier> = {
             let mut state = self.lock();
-            state.over = true;
+            state.closed = true;
             state.links.values().flatten().cloned().collect()
         };
         links.iter().for_each(Carrier::shutdown);
         let left = deadline.saturating_duration_since(Instant::now());
         let waited = self
-            .less
+            .finished
             .wait_timeout_while(self.lock(), left, |state| !state.links.is_empty());
         drop(waited);
         links.iter().for_each(Carrier::finish);
@@ -64,18 +64,18 @@ impl Makings {
 
 /// Guard for a session that is being established.
 #[derive(Debug)]
-pub struct Making {
-    all: Arc<Makings>,
+pub struct PendingSession {
+    all: Arc<PendingSessions>,
     number: u64,
 }
 
-impl Making {
+impl PendingSession {
     /// Records the pending session's link, whose maintenance thread is already running.
-    pub fn has_link(&self, link: &Carrier) {
+    pub fn set_link(&self, link: &Carrier) {
         let over = {
             let mut state = self.all.lock();
             state.links.insert(self.number, Some(link.clone()));
-            state.over
+            state.closed
         };
         if over {
             link.shutdown();
@@ -84,9 +84,9 @@ impl Making {
     }
 }
 
-impl Drop for Making {
+impl Drop for PendingSession {
     fn drop(&mut self) {
         self.all.lock().links.remove(&self.number);
-        self.all.less.notify_all();
+        self.all.finished.notify_all();
     }
 }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::Fingerprint;
-use afield_link::secure::files::{self, FileError, Others};
+use afield_link::secure::files::{self, FileError, OthersAccess};
 use afield_proto::place::is_address;
 
 /// A trusted node.
@@ -32,7 +32,7 @@ impl TrustedNodes {
     /// # Errors
     /// Fails if other users can write to the file or a line is malformed.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        let text = match files::read(path, Others::Read) {
+        let text = match files::read(path, OthersAccess::Read) {
             Err(error) if error.is_missing() => String::new(),
             other => other?,
         };

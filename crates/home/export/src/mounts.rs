@@ -16,7 +16,7 @@ use tracing::warn;
 pub const MOUNTS: &str = "/proc/self/mountinfo";
 
 /// Type name prefixes of file systems served by another machine or process.
-const SERVED_ELSEWHERE: [&str; 12] = [
+const REMOTE_TYPES: [&str; 12] = [
     "nfs", "cifs", "smb", "9p", "ceph", "afs", "coda", "lustre", "gfs", "ocfs", "fuse", "orangefs",
 ];
 
@@ -71,7 +71,7 @@ impl<'a> Mount<'a> {
 
     /// Returns true if the file system is served by another machine or process, which may not respond.
     pub fn may_hang(&self) -> bool {
-        SERVED_ELSEWHERE.iter().any(|name| self.kind.starts_with(name))
+        REMOTE_TYPES.iter().any(|name| self.kind.starts_with(name))
     }
 
     fn as_point(&self, file_system: usize, device: u64) -> MountPoint {
@@ -85,7 +85,7 @@ impl<'a> Mount<'a> {
     }
 
     /// Returns true if `point` is strictly below this mount's mount point.
-    pub fn hides(&self, point: &[u8]) -> bool {
+    pub fn is_above(&self, point: &[u8]) -> bool {
         point
             .strip_prefix(&*self.point)
             .is_some_and(|rest| rest.first() == Some(&b'/'))
@@ -138,11 +138,11 @@ impl Told {
                 .ok(),
             systems: FileSystems::default(),
         };
-        told.look();
+        told.reload();
         told
     }
 
-    fn look(&mut self) {
+    fn reload(&mut self) {
         let mut text = Vec::new();
         if let Some(list) = &mut self.list {
             let read = list.rewind().and_then(|()| list.read_to_end(&mut text));
@@ -154,7 +154,7 @@ impl Told {
     }
 
     /// Polls the mount table. Returns true if it changed in a way that must be announced to the node.
-    pub fn has_news(&mut self) -> bool {
+    pub fn poll_changes(&mut self) -> bool {
         let Some(list) = &self.list else {
             return false;
         };
@@ -167,7 +167,7 @@ impl Told {
             return false;
         }
         let before = self.systems.clone();
-        self.look();
+        self.reload();
         before != self.systems
     }
 
@@ -182,20 +182,20 @@ impl Told {
     }
 
     /// Returns the last path components of all of home's mount points.
-    pub fn names(&self) -> &Names {
+    pub fn names(&self) -> &MountNames {
         &self.systems.names
     }
 
     /// Returns the device numbers of the first `count` file systems, which guests see as separate, in the
     /// node's index order.
-    pub fn told_apart(&self, count: u32) -> Vec<u64> {
+    pub fn separate_devices(&self, count: u32) -> Vec<u64> {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()
     }
 }
 
 /// Maps the last component of each mount point to whether accessing it may block indefinitely.
-pub type Names = HashMap<Box<[u8]>, bool>;
+pub type MountNames = HashMap<Box<[u8]>, bool>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct FileSystems {
@@ -203,7 +203,7 @@ struct FileSystems {
     devices: Vec<u64>,
     points: Vec<MountPoint>,
     root: Option<MountPoint>,
-    names: Names,
+    names: MountNames,
 }
 
 /// Returns the device number that `stat` reports for a mount's files. For btrfs subvolumes it differs from
@@ -239,7 +239,7 @@ impl FileSystems {
             for child in beside {
                 let is_hidden = beside
                     .iter()
-                    .any(|other| other.id != child.id && other.hides(&child.point));
+                    .any(|other| other.id != child.id && other.is_above(&child.point));
                 if !is_hidden && child.id != mount.id {
                     search.push(child);
                     // Skip autofs: accessing it would trigger the mount.
@@ -258,7 +258,7 @@ impl FileSystems {
             devices: device(root).into_iter().collect(),
             points: Vec::new(),
             root: device(root).map(|device| root.as_point(0, device)),
-            names: Names::new(),
+            names: MountNames::new(),
         };
         for mount in &mounts {
             if let Some(name) = mount.point.rsplit(|byte| *byte == b'/').next() {

@@ -9,15 +9,15 @@ use std::process::{Child, Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-static TURN: Mutex<()> = Mutex::new(());
+static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
-fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+fn spawn_lock() -> MutexGuard<'static, ()> {
+    SPAWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Spawns a program and returns once it has called `execve`.
 pub fn start(command: &mut Command) -> io::Result<Child> {
-    let _turn = turn();
+    let _turn = spawn_lock();
     command.spawn()
 }
 
@@ -28,6 +28,6 @@ pub fn run(command: &mut Command) -> io::Result<ExitStatus> {
 
 /// Writes a file without leaking its descriptor to concurrently spawned children.
 pub fn write(path: &Path, text: &str) {
-    let _turn = turn();
+    let _turn = spawn_lock();
     fs::write(path, text).unwrap();
 }

@@ -45,10 +45,10 @@ pub enum ChannelError {
     Wire(#[from] wire::WireError),
     /// The peer sent too many descriptors that no message claims.
     #[error("channel: descriptors without their messages")]
-    Descriptors,
+    TooManyDescriptors,
     /// A message arrived without the descriptor it declares.
     #[error("channel: a message came without its descriptor")]
-    Missing,
+    MissingDescriptor,
 }
 
 impl From<Errno> for ChannelError {
@@ -61,9 +61,9 @@ impl From<Errno> for ChannelError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Received {
     /// Some bytes were received.
-    Some,
+    Data,
     /// No data is available yet.
-    Nothing,
+    WouldBlock,
     /// The peer closed the channel.
     End,
 }
@@ -77,7 +77,7 @@ pub struct Incoming {
     /// The unconsumed part of `buffer`.
     range: Range<usize>,
     /// A partially received frame that is larger than `buffer`. The rest is read directly into its payload.
-    long: Option<(Head, Vec<u8>)>,
+    oversized: Option<(Head, Vec<u8>)>,
     /// Received descriptors not yet claimed by a message, oldest first.
     descriptors: VecDeque<OwnedFd>,
 }
@@ -89,15 +89,15 @@ impl Incoming {
         if !wait {
             flags |= RecvFlags::DONTWAIT;
         }
-        if let Some((head, payload)) = &mut self.long
+        if let Some((head, payload)) = &mut self.oversized
             && payload.capacity() == head.length
         {
             // Plain `recv` suffices: descriptors come with a frame's first byte, which was already read.
             let got = retry_on_intr(|| rustix::net::recv(socket, spare_capacity(payload), flags));
             return match got {
                 Ok((0, _)) | Err(Errno::CONNRESET) => Ok(Received::End),
-                Ok(_) => Ok(Received::Some),
-                Err(Errno::AGAIN) => Ok(Received::Nothing),
+                Ok(_) => Ok(Received::Data),
+                Err(Errno::AGAIN) => Ok(Received::WouldBlock),
                 Err(errno) => Err(errno.into()),
             };
         }
@@ -113,7 +113,7 @@ impl Incoming {
         let got = retry_on_intr(|| rustix::net::recvmsg(socket, &mut room, &mut control, flags));
         let count = match got {
             Ok(message) => message.bytes,
-            Err(Errno::AGAIN) => return Ok(Received::Nothing),
+            Err(Errno::AGAIN) => return Ok(Received::WouldBlock),
             Err(Errno::CONNRESET) => 0,
             Err(errno) => return Err(errno.into()),
         };
@@ -123,23 +123,23 @@ impl Incoming {
             }
         }
         if self.descriptors.len() > DESCRIPTORS_PENDING_MAX {
-            return Err(ChannelError::Descriptors);
+            return Err(ChannelError::TooManyDescriptors);
         }
         if count == 0 {
             return Ok(Received::End);
         }
         self.range.end += count;
-        Ok(Received::Some)
+        Ok(Received::Data)
     }
 
     /// Returns the next frame if it has been received completely.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, ChannelError> {
-        if let Some((head, mut payload)) = self.long.take() {
+        if let Some((head, mut payload)) = self.oversized.take() {
             let missing = (head.length - payload.len()).min(self.range.len());
             payload.extend_from_slice(&self.buffer[self.range.start..][..missing]);
             self.range.start += missing;
             if payload.len() < head.length {
-                self.long = Some((head, payload));
+                self.oversized = Some((head, payload));
                 return Ok(None);
             }
             return Ok(Some(frame_of(head, payload)));
@@ -158,7 +158,7 @@ impl Incoming {
             let mut payload = Vec::with_capacity(head.length);
             payload.extend_from_slice(rest);
             self.range = 0..0;
-            self.long = Some((head, payload));
+            self.oversized = Some((head, payload));
         }
         Ok(None)
     }
@@ -170,9 +170,9 @@ impl Incoming {
                 return Ok(frame);
             }
             match self.receive(socket, true)? {
-                Received::Some => {}
+                Received::Data => {}
                 // The socket's receive timeout expired.
-                Received::Nothing => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+                Received::WouldBlock => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
                 Received::End => return Err(ChannelError::Closed),
             }
         }
@@ -185,7 +185,9 @@ impl Incoming {
 
     /// Takes the descriptor of the message just read. Call only if that message declares one.
     pub fn take_descriptor(&mut self) -> Result<OwnedFd, ChannelError> {
-        self.descriptors.pop_front().ok_or(ChannelError::Missing)
+        self.descriptors
+            .pop_front()
+            .ok_or(ChannelError::MissingDescriptor)
     }
 }
 
@@ -270,7 +272,7 @@ fn send_some(
 #[derive(Debug, Default)]
 pub struct Outgoing {
     /// Queued frames, oldest first. A descriptor is sent with the first byte of its frame.
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<QueuedFrame>,
     /// Number of unsent bytes in `pieces`.
     pending_bytes: usize,
     /// Whether sending is suspended until `send_first` is called.
@@ -278,7 +280,7 @@ pub struct Outgoing {
 }
 
 #[derive(Debug)]
-struct Piece {
+struct QueuedFrame {
     bytes: Vec<u8>,
     /// Number of bytes already sent.
     start: usize,
@@ -299,7 +301,7 @@ impl Outgoing {
         bytes.extend_from_slice(&head);
         bytes.extend_from_slice(payload);
         self.pending_bytes += bytes.len();
-        self.pieces.push_back(Piece {
+        self.pieces.push_back(QueuedFrame {
             bytes,
             start: 0,
             descriptor,

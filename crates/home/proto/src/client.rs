@@ -50,7 +50,7 @@ pub enum ClientError {
     Refused(String),
     /// The agent's reply was malformed or unexpected.
     #[error("agent at {}: unreadable answer", path.display())]
-    Garbled {
+    InvalidReply {
         /// Path of the agent's socket.
         path: PathBuf,
     },
@@ -72,35 +72,35 @@ pub enum Stopped {
 
 /// Lists the processes running on nodes, sorted by pid. The list is empty if no agent is running.
 pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
     };
     match conversation.ask(&Request::Ps)? {
         Answer::Processes(processes) => Ok(processes),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
 /// Lists the links to nodes. The list is empty if no agent is running.
 pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
     };
     match conversation.ask(&Request::Links)? {
         Answer::Links(links) => Ok(links),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
 /// Returns the round-trip statistics of a process and its job. `pid` may also name a finished job. Returns
 /// `None` if no agent is running or the pid is unknown.
 pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(None);
     };
     match conversation.ask(&Request::Explain { pid })? {
         Answer::Explained(explained) => Ok(explained.map(|explained| *explained)),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
@@ -111,7 +111,7 @@ pub fn nodes(
     nodes: Vec<(Place, String)>,
     time_max: Duration,
 ) -> Result<Vec<NodeState>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
     let request = Request::Nodes {
@@ -121,7 +121,7 @@ pub fn nodes(
     };
     match conversation.ask(&request)? {
         Answer::Nodes(states) => Ok(states),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
@@ -132,7 +132,7 @@ pub fn await_turn(
     wish: Wish,
     mut waits: impl FnMut(&Position),
 ) -> Result<Turn, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
     let request = Request::Queue(Box::new(Wish {
@@ -146,7 +146,7 @@ pub fn await_turn(
         match answer {
             Answer::Turn(Turn::Waits(position)) => waits(&position),
             Answer::Turn(turn) => return Ok(turn),
-            _ => return Err(conversation.garbled()),
+            _ => return Err(conversation.invalid_reply()),
         }
         answer = conversation.receive()?;
     }
@@ -155,12 +155,12 @@ pub fn await_turn(
 /// Applies `change` to the job queue and returns the queued jobs, or `None` if `pid` is not queued. Without
 /// an agent, the queue is empty.
 pub fn queue(runtime: &RuntimeDir, pid: u32, change: Change) -> Result<Option<Vec<Queued>>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(matches!(change, Change::Show).then(Vec::new));
     };
     match conversation.ask(&Request::ChangeQueue { pid, change })? {
         Answer::Queue(queued) => Ok(queued),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
@@ -204,7 +204,7 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
         }
         Err(source) => return Err(ClientError::Io { path, source }),
     };
-    let mut conversation = Conversation::greet(socket, path)?;
+    let mut conversation = AgentConnection::handshake(socket, path)?;
     // `Stop` is the only request that must work across versions.
     conversation.version = None;
     let process = conversation.process();
@@ -218,19 +218,19 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
             Ok(Stopped::Ended)
         }
         Answer::Busy(count) => Ok(Stopped::Busy(count)),
-        Answer::Holds(count) => Ok(Stopped::Holds(count)),
-        _ => Err(conversation.garbled()),
+        Answer::HoldsState(count) => Ok(Stopped::Holds(count)),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
 /// Returns the agent's status, or `None` if no agent is running.
 pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(None);
     };
     match conversation.ask(&Request::Status)? {
         Answer::Status(status) => Ok(Some(status)),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
@@ -241,7 +241,7 @@ pub fn measure(
     name: &str,
     calls: u32,
 ) -> Result<Vec<Measured>, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
     let request = Request::Measure {
@@ -251,7 +251,7 @@ pub fn measure(
     };
     match conversation.ask(&request)? {
         Answer::Measured(measured) => measured.map_err(ClientError::Refused),
-        _ => Err(conversation.garbled()),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 
@@ -264,7 +264,7 @@ pub fn move_to(
     force: bool,
     mut watcher: impl FnMut(Progress),
 ) -> Result<Moved, ClientError> {
-    let Some(mut conversation) = Conversation::begin(runtime)? else {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused(format!("no process {pid} is afield")));
     };
     // Stopping and recreating the threads can take arbitrarily long.
@@ -284,7 +284,7 @@ pub fn move_to(
         match answer {
             Answer::Moving(progress) => watcher(progress),
             Answer::Moved(moved) => return moved.map_err(ClientError::Refused),
-            _ => return Err(conversation.garbled()),
+            _ => return Err(conversation.invalid_reply()),
         }
         answer = conversation.receive()?;
     }
@@ -305,7 +305,7 @@ fn wait_for(process: &OwnedFd) {
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A connection to the agent.
-struct Conversation {
+struct AgentConnection {
     path: PathBuf,
     socket: UnixStream,
     incoming: Incoming,
@@ -313,7 +313,7 @@ struct Conversation {
     version: Option<String>,
 }
 
-impl Conversation {
+impl AgentConnection {
     /// Connects to the agent and performs the handshake. Returns `None` if no agent is running.
     fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
         let path = runtime.socket();
@@ -324,7 +324,7 @@ impl Conversation {
             checked => checked?,
         }
         match crate::start::find_any(runtime) {
-            Ok(Some((socket, runtime))) => Self::greet(socket.into(), runtime.socket()).map(Some),
+            Ok(Some((socket, runtime))) => Self::handshake(socket.into(), runtime.socket()).map(Some),
             Ok(None) => Ok(None),
             Err(StartError::Io { path, source }) => Err(ClientError::Io { path, source }),
             Err(error) => {
@@ -334,7 +334,7 @@ impl Conversation {
         }
     }
 
-    fn greet(socket: UnixStream, path: PathBuf) -> Result<Self, ClientError> {
+    fn handshake(socket: UnixStream, path: PathBuf) -> Result<Self, ClientError> {
         let mut conversation = Self {
             path,
             socket,
@@ -347,7 +347,7 @@ impl Conversation {
             .map_err(|source| conversation.io(source))?;
         conversation.send(&Greeting::ours())?;
         let greeting: Greeting = conversation.receive()?;
-        if !greeting.fits() {
+        if !greeting.is_compatible() {
             conversation.version = Some(greeting.version);
         }
         Ok(conversation)
@@ -373,7 +373,7 @@ impl Conversation {
             .incoming
             .wait_frame(self.socket.as_fd())
             .map_err(|error| self.failed(error))?;
-        wire::decode(&frame.payload).map_err(|_| self.garbled())
+        wire::decode(&frame.payload).map_err(|_| self.invalid_reply())
     }
 
     /// Waits until the agent closes the connection.
@@ -381,7 +381,7 @@ impl Conversation {
         match self.incoming.wait_frame(self.socket.as_fd()) {
             Err(ChannelError::Closed) => Ok(()),
             Err(error) => Err(self.failed(error)),
-            Ok(_) => Err(self.garbled()),
+            Ok(_) => Err(self.invalid_reply()),
         }
     }
 
@@ -402,12 +402,12 @@ impl Conversation {
         match error {
             ChannelError::Io(source) => self.io(source),
             ChannelError::Closed => self.io(io::ErrorKind::UnexpectedEof.into()),
-            _ => self.garbled(),
+            _ => self.invalid_reply(),
         }
     }
 
-    fn garbled(&self) -> ClientError {
-        ClientError::Garbled {
+    fn invalid_reply(&self) -> ClientError {
+        ClientError::InvalidReply {
             path: self.path.clone(),
         }
     }

@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use afield_home_sys::stream::Course;
+use afield_home_sys::stream::ConnectionSnapshot;
 use afield_link::control::{DescriptorChange, Load};
 use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError, Usage};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ impl Greeting {
     }
 
     /// Returns whether the peer's protocol and program versions match ours.
-    pub fn fits(&self) -> bool {
+    pub fn is_compatible(&self) -> bool {
         let ours = Self::ours();
         (self.protocol, &self.version) == (ours.protocol, &ours.version)
     }
@@ -109,7 +109,7 @@ pub enum Request {
         /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
     },
-    /// Shut the agent down. Answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::Holds`].
+    /// Shut the agent down. Answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::HoldsState`].
     Stop {
         /// Shut down even if processes are running on nodes.
         force: bool,
@@ -117,7 +117,7 @@ pub enum Request {
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
-pub const WORLDS_MAX: u32 = 4;
+pub const SANDBOXES_MAX: u32 = 4;
 
 /// A request to run a job on a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -131,7 +131,7 @@ pub struct RunRequest {
     /// Number of node instances that the place's command provides. The job may run on any of them.
     pub instances: u32,
     /// Index of the session with the node. Nonzero if the job's pid is in use in all earlier sessions.
-    pub world: u32,
+    pub sandbox: u32,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
     /// Report unsupported system calls.
@@ -139,7 +139,7 @@ pub struct RunRequest {
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
     /// Whether the job may start at home instead and dispatch its programs to the node.
-    pub may_begin_here: bool,
+    pub may_start_at_home: bool,
     /// Whether the job may be restarted as the child of its own supervisor.
     pub may_have_parent: bool,
     /// The job's parent supervisor, if any. An empty frame follows, carrying the channel on which the
@@ -180,7 +180,7 @@ pub enum Answer {
     /// Shutdown refused: this many processes are running on nodes.
     Busy(u32),
     /// Shutdown refused: this many locks, services and messages would be lost.
-    Holds(u32),
+    HoldsState(u32),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job.
@@ -194,9 +194,9 @@ pub enum ToSupervisor {
         state: Result<Capacity, String>,
     },
     /// The CPU time used so far by each process that the supervisor dispatched to a node.
-    Computing(Vec<(u32, Duration)>),
+    CpuTimes(Vec<(u32, Duration)>),
     /// The final resource usage of a dispatched program that is about to exit on its node.
-    Used(Used),
+    Used(RemoteUsage),
     /// The dispatched process with this pid has migrated back home and continues there.
     Returned(u32),
     /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
@@ -229,7 +229,7 @@ pub struct Capacity {
 
 /// The resource usage of a program on a node, excluding its children.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Used {
+pub struct RemoteUsage {
     /// The program's pid.
     pub pid: u32,
     /// CPU time.
@@ -262,19 +262,19 @@ pub enum ToDeputy {
     /// The job was rejected for the given reason. No further messages follow.
     Refused(String),
     /// Like [`Refused`](Self::Refused), because ssh needs to prompt the user, which the agent cannot do.
-    Asks(String),
+    NeedsPrompt(String),
     /// The client is itself a guest on the requested node and should execute the program directly. No further
     /// messages follow.
-    Here,
+    ExecDirectly,
     /// The job should start at home, because its last run lost too much time waiting for round trips. No
     /// further messages follow.
-    BeginHere {
+    StartAtHome {
         /// The time that the last run lost by waiting.
         lost: Duration,
     },
     /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
     /// never migrate home. No further messages follow.
-    BeginBelow {
+    StartSupervised {
         /// The node that the agent selected.
         place: Place,
         /// The selected node's user-visible name.
@@ -294,7 +294,7 @@ pub enum ToDeputy {
     /// Notifies a spare deputy that its guest has been forked. The parent deputy sends the inherited state.
     Begin,
     /// The guest has forked, and the given spare becomes the child's deputy. Answered by
-    /// [`FromDeputy::Settled`].
+    /// [`FromDeputy::Activated`].
     Activate {
         /// The pid of the spare deputy.
         pid: u32,
@@ -307,7 +307,7 @@ pub enum ToDeputy {
     /// Terminate all spare deputies without the guest noticing.
     EndSpares,
     /// Register a new child that an existing child created with `CLONE_PARENT`.
-    Born {
+    SiblingForked {
         /// The new child's pid.
         pid: u32,
     },
@@ -338,13 +338,13 @@ pub enum ToDeputy {
     Title(Vec<u8>),
     /// The thread that forked the guest has exited while its process lives on. Triggers the parent-death
     /// signal.
-    Deserted,
+    ParentThreadExited,
     /// Terminate with the given wait status.
     Exit {
         /// The status, encoded as for `waitpid`.
         status: i32,
     },
-    /// Stop with this signal; answered by [`FromDeputy::Released`].
+    /// Stop with this signal; answered by [`FromDeputy::Continued`].
     Stop {
         /// The stop signal.
         signal: u32,
@@ -412,26 +412,26 @@ pub enum ToDeputy {
         handle: u64,
     },
     /// A barrier, answered by [`FromDeputy::Done`] (same `id`) once all earlier messages are handled.
-    Finish,
+    Barrier,
     /// The guest's descriptor table has changed.
     Descriptors(Vec<DescriptorChange>),
-    /// Reply to [`FromDeputy::Reach`]. If true, an `O_PATH` descriptor of the file is attached.
-    Reached(bool),
+    /// Reply to [`FromDeputy::RequestPathFd`]. If true, an `O_PATH` descriptor of the file is attached.
+    PathFd(bool),
     /// Carries an `O_PATH` descriptor of a file that a guest migrating home has open or mapped.
-    ReturnFile,
+    RestoreFile,
     /// Prepare for the guest's migration home by opening its files. Answered by [`FromDeputy::Prepared`].
-    Return(Box<Luggage>),
+    PrepareRestore(Box<RestoreSpec>),
     /// Commit the migration home by executing the guest's program.
-    Become,
+    CommitRestore,
     /// Abort the migration home. The guest stays on its node.
-    Remain,
+    AbortRestore,
     /// Print a message on the job's standard error.
     Notice(String),
     /// Print a message on the job's terminal, if it has one.
-    Contact(String),
+    TerminalNotice(String),
     /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
     /// may be retried.
-    Gone(String),
+    SessionEnded(String),
 }
 
 /// A request to acquire, test or release a POSIX record lock.
@@ -498,22 +498,22 @@ pub enum FromDeputy {
     /// attached.
     Spare(Result<u32, i32>),
     /// Reply to [`ToDeputy::Activate`], sent after all signals that arrived earlier.
-    Settled {
+    Activated {
         /// The child's pid.
         pid: u32,
     },
     /// The deputy's first message. Carries a semaphore `eventfd` that the deputy increments before it
     /// dequeues signals or readiness events.
-    Announces,
+    EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
     /// All events dequeued since the deputy last incremented its `eventfd` have been sent.
-    Told,
+    EventsFlushed,
     /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
     /// while events are pending.
-    Watches,
+    EpollCreated,
     /// The deputy has continued after a stop.
-    Released,
+    Continued,
     /// A watched file has become ready.
     Ready {
         /// The file's handle.
@@ -521,7 +521,7 @@ pub enum FromDeputy {
         /// The ready events, as `POLL*` bits.
         events: u32,
         /// The sequence number of the readiness sample.
-        look: u32,
+        sequence: u32,
     },
     /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
     Shared(Result<(), i32>),
@@ -542,14 +542,14 @@ pub enum FromDeputy {
     },
     /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor attached. Carries the connection's
     /// state when the deputy stopped watching it.
-    ReadAhead(Course),
+    ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
     /// Reply to [`ToDeputy::Unlock`] (same `id`).
     Unlocked,
     /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
-    /// [`ToDeputy::Reached`]. Only one request may be outstanding.
-    Reach {
+    /// [`ToDeputy::PathFd`]. Only one request may be outstanding.
+    RequestPathFd {
         /// The file's inode id in the file service.
         node: u64,
     },
@@ -558,10 +558,10 @@ pub enum FromDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Reply to [`ToDeputy::Return`]: the pid of a child that is ready for a trial restore, with a socket to
+    /// Reply to [`ToDeputy::PrepareRestore`]: the pid of a child that is ready for a trial restore, with a socket to
     /// it attached, or an error message.
     Prepared(Result<Box<afield_image::Credentials>, String>),
-    /// Reply to [`ToDeputy::Finish`].
+    /// Reply to [`ToDeputy::Barrier`].
     Done,
     /// A diagnostic for the agent's log.
     Log(String),
@@ -576,8 +576,8 @@ impl FromDeputy {
                 | Self::Spare(Ok(_))
                 | Self::Shared(Ok(()))
                 | Self::ReadAhead(_)
-                | Self::Announces
-                | Self::Watches
+                | Self::EventCounter
+                | Self::EpollCreated
                 | Self::Prepared(Ok(_))
         )
     }
@@ -585,7 +585,7 @@ impl FromDeputy {
 
 /// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Luggage {
+pub struct RestoreSpec {
     /// The guest's descriptors. A file's `node` field is an index into the files that the agent sent
     /// beforehand.
     pub descriptors: Vec<Descriptor>,

@@ -14,7 +14,7 @@ pub struct Wish {
     /// Nodes on which the job may run. If empty, it must run at home.
     pub nodes: Vec<(Place, String)>,
     /// The job may also run at home.
-    pub home_helps: bool,
+    pub may_run_at_home: bool,
     /// The job's environment, which is passed to ssh.
     pub environment: Vec<Vec<u8>>,
 }

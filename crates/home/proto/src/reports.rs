@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use afield_abi::arch::native::cpu::{Features, Hazard};
 use afield_image::local_cpu;
-use afield_link::control::{GuestUse, Load};
+use afield_link::control::{GuestUsage, Load};
 use afield_link::wire::{Welcome, presentable};
-use afield_rpc::stages::Served;
+use afield_rpc::stages::ServerTimings;
 use afield_sched::Loss;
 use serde::{Deserialize, Serialize};
 
@@ -142,7 +142,7 @@ pub struct NodeState {
     /// Names of this home's programs running on the node, with their counts, most frequent first.
     pub commands: Vec<(String, u32)>,
     /// Resource usage of each guest on the node.
-    pub uses: Vec<GuestUse>,
+    pub uses: Vec<GuestUsage>,
     /// The node's kernel and CPU, if it can be reached.
     pub platform: Option<Platform>,
 }
@@ -191,7 +191,7 @@ pub struct Measured {
     /// Time to pass the request to the kernel.
     pub send: u64,
     /// Time spent on the node.
-    pub served: Served,
+    pub served: ServerTimings,
     /// Time to decrypt the reply.
     pub decrypt: u64,
     /// Time to match the reply to its caller.

@@ -52,7 +52,7 @@ pub enum RuntimeError {
 pub struct RuntimeDir {
     path: PathBuf,
     /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
-    instead: Option<String>,
+    fallback_reason: Option<String>,
 }
 
 /// Maximum length of a Unix socket path.
@@ -79,20 +79,20 @@ impl RuntimeDir {
         };
         Self {
             path: PathBuf::from(format!("/tmp/afield-{uid}")),
-            instead,
+            fallback_reason: instead,
         }
     }
 
     /// Returns the reason `XDG_RUNTIME_DIR` was rejected, if it was.
-    pub fn instead(&self) -> Option<&str> {
-        self.instead.as_deref()
+    pub fn fallback_reason(&self) -> Option<&str> {
+        self.fallback_reason.as_deref()
     }
 
     /// Uses `path` as the runtime directory.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
-            instead: None,
+            fallback_reason: None,
         }
     }
 
@@ -133,13 +133,13 @@ impl RuntimeDir {
     }
 
     /// Records the agent's mount namespace and root. The agent calls this before listening.
-    pub fn keep_view(&self) -> io::Result<()> {
+    pub fn record_view(&self) -> io::Result<()> {
         fs::write(self.path.join("view"), own_view())
     }
 
     /// Removes the directory if it is specific to one mount namespace and root, which may never recur. The
     /// agent calls this on exit.
-    pub fn remove_if_of_view(&self) {
+    pub fn remove_if_view_specific(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
             let _ = fs::remove_dir_all(&self.path);

@@ -12,12 +12,12 @@ use crate::runtime::RuntimeDir;
 
 /// The runtime directory lock, held by the agent that serves clients.
 #[derive(Debug)]
-pub struct Presence {
+pub struct RuntimeLock {
     runtime: RuntimeDir,
     lock: File,
 }
 
-impl Presence {
+impl RuntimeLock {
     /// Acquires the runtime directory lock. Returns `None` if another agent holds it.
     pub fn take(runtime: &RuntimeDir) -> io::Result<Option<Self>> {
         let lock = File::options()
@@ -52,7 +52,7 @@ impl Presence {
             };
             *self = again;
         }
-        self.runtime.keep_view()?;
+        self.runtime.record_view()?;
         self.listen().map(Some)
     }
 

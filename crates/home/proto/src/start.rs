@@ -30,7 +30,7 @@ pub enum StartError {
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     /// A file in the runtime directory is unusable.
-    #[error("{}: {source}{}", path.display(), way_out(source))]
+    #[error("{}: {source}{}", path.display(), error_hint(source))]
     Io {
         /// The file's path.
         path: PathBuf,
@@ -44,23 +44,23 @@ pub enum StartError {
     #[error("agent: {0}")]
     Process(io::Error),
     /// The agent exited before it started listening.
-    #[error("the agent did not start: {said} (log: {})", log.display())]
+    #[error("the agent did not start: {last_line} (log: {})", log.display())]
     Ended {
         /// The last line of the agent's log.
-        said: String,
+        last_line: String,
         /// The path of the agent's log.
         log: PathBuf,
     },
     /// The agent did not start listening in time.
     #[error("the agent does not answer within {} s (log: {})", START_TIME_MAX.as_secs(), log.display())]
-    Slow {
+    Timeout {
         /// The path of the agent's log.
         log: PathBuf,
     },
 }
 
 /// Returns a hint to append to disk-full and quota errors.
-fn way_out(error: &io::Error) -> &'static str {
+fn error_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             " (free some space there, or set AFIELD_RUNTIME_DIR to another directory)"
@@ -148,7 +148,7 @@ fn start_once(
         }
         Some(socket) => socket,
         None => {
-            if let Some(why) = runtime.instead() {
+            if let Some(why) = runtime.fallback_reason() {
                 let path = runtime.path().display();
                 // Standard error may have no reader.
                 let _ = writeln!(io::stderr(), "afield: {why}; the agent uses {path}");
@@ -265,7 +265,7 @@ fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
         let mut polls = [PollFd::from_borrowed_fd(ready.as_fd(), PollFlags::IN)];
         match poll(&mut polls, Some(&time)) {
             Ok(0) => {
-                return Err(StartError::Slow { log: runtime.log() });
+                return Err(StartError::Timeout { log: runtime.log() });
             }
             Ok(_) => break,
             Err(Errno::INTR) => {}
@@ -285,7 +285,7 @@ fn ended(runtime: &RuntimeDir) -> StartError {
         let _ = log.read_to_string(&mut text);
     }
     StartError::Ended {
-        said: text.lines().last().unwrap_or("no message").to_owned(),
+        last_line: text.lines().last().unwrap_or("no message").to_owned(),
         log: runtime.log(),
     }
 }

@@ -1,7 +1,7 @@
 //! Formats error messages for users.
 
 /// Strips Rust's ` (os error N)` suffixes from an error message.
-pub fn without_numbers(text: &str) -> String {
+pub fn strip_os_error_codes(text: &str) -> String {
     let mut rest = text;
     let mut plain = String::with_capacity(text.len());
     while let Some(at) = rest.find(" (os error ") {

@@ -73,7 +73,7 @@ impl Operation {
 
 /// The details of a file request that, with its opcode, determine the cause of the round trip.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Facts {
+pub struct RequestDetails {
     /// For a lookup: the node already knew the resulting inode.
     pub known: bool,
     /// For an open: the file is opened for writing or truncated.
@@ -85,7 +85,7 @@ pub struct Facts {
 }
 
 /// Classifies a file request. Returns `None` if no guest waits for it.
-pub fn cause_of(opcode: Opcode, facts: Facts) -> Option<Cause> {
+pub fn cause_of(opcode: Opcode, facts: RequestDetails) -> Option<Cause> {
     if facts.unawaited {
         return None;
     }
@@ -294,11 +294,11 @@ mod tests {
             Opcode::BatchForget,
             Opcode::ReleaseDirectory,
         ] {
-            assert_eq!(cause_of(opcode, Facts::default()), None);
+            assert_eq!(cause_of(opcode, RequestDetails::default()), None);
         }
-        let unawaited = Facts {
+        let unawaited = RequestDetails {
             unawaited: true,
-            ..Facts::default()
+            ..RequestDetails::default()
         };
         for opcode in Opcode::ALL {
             assert_eq!(cause_of(*opcode, unawaited), None);
@@ -307,9 +307,9 @@ mod tests {
 
     #[test]
     fn the_cause_depends_on_what_was_known_and_is_wanted() {
-        let plain = Facts::default();
-        let known = Facts { known: true, ..plain };
-        let writes = Facts {
+        let plain = RequestDetails::default();
+        let known = RequestDetails { known: true, ..plain };
+        let writes = RequestDetails {
             writes: true,
             ..plain
         };

@@ -7,7 +7,7 @@ use afield_link::streams::Order;
 use afield_link::wire::{self, HandleHeader, HandleOp};
 use rustix::net::{Shutdown, sockopt};
 
-use crate::flow::{Flow, KEPT_BYTES_MAX};
+use crate::flow::{BUFFERED_BYTES_MAX, Flow};
 
 /// Maximum number of deferred requests per connection.
 const KEPT_MAX: usize = 4096;
@@ -25,9 +25,9 @@ pub struct Waiting {
 
 /// How a request on a stream is to be handled.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Passing {
+pub enum Disposition {
     /// Forward the request to the deputy.
-    On,
+    Forward,
     /// Forward the request, and ask the deputy for the descriptor to start read-ahead and write-behind.
     Begin,
     /// The request has been deferred.
@@ -49,7 +49,7 @@ pub struct Request<'a> {
     /// The request is a read or a poll.
     pub reads: bool,
     /// The request is a non-blocking transfer.
-    pub is_trial: bool,
+    pub is_nonblocking: bool,
     /// The directions that a `shutdown` request closes.
     pub ends: Shutdown,
 }
@@ -57,35 +57,37 @@ pub struct Request<'a> {
 impl Flow {
     /// Returns whether request `id` must wait behind buffered data or earlier deferred requests.
     pub fn keeps(&self, id: u64) -> bool {
-        let busy = !self.is_clear() || !self.waiting.is_empty() || self.freed.is_some();
+        let busy = !self.is_drained() || !self.waiting.is_empty() || self.freed.is_some();
         busy && self.freed != Some(id)
     }
 
     /// Decides how to handle a request on a stream with a backlog. Returns `None` if it may proceed anyway.
-    pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Passing> {
-        let is_full = !self.is_clear();
+    pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Disposition> {
+        let is_full = !self.is_drained();
         Some(match request.order {
             // Outputs are stricter: file attributes and terminal settings must be ordered after earlier
             // writes.
-            Order::Free if self.output.is_none() || request.reads => return None,
+            Order::Unordered if self.output.is_none() || request.reads => return None,
             // `shutdown` on a non-socket goes to the deputy, which reports the error.
-            Order::End if is_full && self.output.is_none() => Passing::Ended(self.end(request.ends)),
-            _ if self.ends && writes(request.kind, request.payload) => Passing::Failed(libc::EPIPE),
-            _ if is_full && request.is_trial && self.awaited.is_empty() => Passing::Failed(libc::EAGAIN),
+            Order::End if is_full && self.output.is_none() => Disposition::Ended(self.end(request.ends)),
+            _ if self.ends && writes(request.kind, request.payload) => Disposition::Failed(libc::EPIPE),
+            _ if is_full && request.is_nonblocking && self.awaited.is_empty() => {
+                Disposition::Failed(libc::EAGAIN)
+            }
             _ => self.keep((request.kind, request.id, request.payload)),
         })
     }
 
     /// Defers a request until everything before it has completed.
-    pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Passing {
+    pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Disposition {
         self.waiting_bytes += payload.len();
-        if self.waiting_bytes > KEPT_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
+        if self.waiting_bytes > BUFFERED_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
             // No guest has this much in flight.
-            return Passing::TooMuch;
+            return Disposition::TooMuch;
         }
         let payload = payload.to_vec();
         self.waiting.push_back(Waiting { kind, id, payload });
-        Passing::Kept
+        Disposition::Kept
     }
 
     /// Dequeues the next deferred request.

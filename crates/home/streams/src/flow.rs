@@ -9,9 +9,10 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use afield_home_sys::stream::{self, ready_for};
-use afield_link::fd_channel::{self, FdChannel, Given};
+use afield_link::fd_channel::{self, DescriptorId, FdChannel};
 use afield_link::streams::{
-    self, BEHIND, EAGER_BYTES, EVENT, HELD, HERE, Head, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES, cost,
+    self, DIRECT, EVENT, FULL_STATE, Head, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD,
+    WRITES_PENDING, cost,
 };
 use rustix::event::PollFlags;
 use rustix::net::{AddressFamily, Shutdown};
@@ -19,29 +20,29 @@ use rustix::net::{AddressFamily, Shutdown};
 use crate::backlog::Waiting;
 use crate::input::Input;
 use crate::output::Output;
-use crate::readers::Others;
+use crate::readers::OtherReaders;
 
 /// Limit on wasted read-ahead, beyond which only readiness is reported. Waste occurs when reads are larger
 /// than the read-ahead, or concurrent with writes.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
 /// Maximum number of new bytes per peek. A peek also rereads the bytes already sent to the node.
-const LOOK_BYTES: usize = 512 << 10;
+const PEEK_BYTES: usize = 512 << 10;
 
 /// Maximum receive buffer size to request from home's kernel, as far as its settings allow.
-const ROOM_BYTES_MAX: usize = WINDOW_BYTES;
+const RECEIVE_BUFFER_BYTES_MAX: usize = WINDOW_BYTES;
 
 /// Maximum number of bytes buffered per connection.
-pub(crate) const KEPT_BYTES_MAX: usize = 64 << 20;
+pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
 /// The node has sent far more data than its write credit allows.
 #[derive(Debug, thiserror::Error)]
 #[error("a write to a connection exceeded its credit")]
-pub struct TooMuch;
+pub struct CreditExceeded;
 
 /// The stream state last reported to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Told {
+struct ReportedState {
     ready: PollFlags,
     more: bool,
     /// Some written data had not yet reached home's kernel.
@@ -49,15 +50,15 @@ struct Told {
     /// Total bytes received since the connection was established.
     arrived: u64,
     /// Bytes made available since the last full update, if the node reads the socket directly.
-    come: u64,
+    available: u64,
     limit: u64,
     /// Write credit that remained at the time of the report.
-    room: u64,
+    credit: u64,
 }
 
 /// Whether an embedded node reads announced data directly from the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Here {
+enum DirectRead {
     No,
     /// The node will receive the socket with the next update.
     Soon,
@@ -67,7 +68,7 @@ enum Here {
 
 /// Output buffer and resources for building stream updates for the node.
 #[derive(Debug)]
-pub struct Notes<'a> {
+pub struct UpdateBuffer<'a> {
     pub payload: &'a mut Vec<u8>,
     /// Number of data bytes that may still be added.
     pub budget: usize,
@@ -80,7 +81,7 @@ pub struct Notes<'a> {
 /// Queries about the guests that hold a stream.
 pub struct Guests<'a> {
     /// Returns whether any of the guests has a signal or other event that must reach the node first.
-    pub has_news: &'a dyn Fn() -> bool,
+    pub has_pending_events: &'a dyn Fn() -> bool,
     /// Returns whether any of the guests has a file size limit at home.
     pub is_limited: &'a dyn Fn() -> bool,
 }
@@ -97,27 +98,27 @@ pub struct Flow {
     /// Bytes consumed on the guest's behalf, for non-TCP streams, where the kernel does not count them.
     taken_locally: Option<u64>,
     /// Whether the node reads directly from the socket.
-    here: Here,
+    here: DirectRead,
     /// The state last reported to the node; `None` if it is no longer valid.
-    told: Option<Told>,
+    reported: Option<ReportedState>,
     /// Number of unconsumed bytes of which the node has a copy.
     pushed: usize,
     /// The most recently peeked data. The first `spoken` bytes have already been sent to the node.
-    seen: Vec<u8>,
-    spoken: usize,
+    peeked: Vec<u8>,
+    peeked_sent: usize,
     /// Read-ahead bytes that the node discarded, minus those that it used.
     wasted: usize,
     /// Total write credit consumed by write-behind.
     spent: u64,
     /// The node's state was invalidated and it has made no request since, so reports of earlier reads may
     /// still be in flight.
-    void: bool,
+    invalidated: bool,
     /// Read-ahead and write-behind are disabled.
-    off: bool,
+    disabled: bool,
     /// Write-behind is allowed: the peer is not on the same node, and this end is not shut down.
     pub writes: bool,
     /// The socket options may have changed and must be checked again.
-    pub doubtful: bool,
+    pub options_changed: bool,
     /// Written data that home's kernel has not accepted yet.
     backlog: VecDeque<u8>,
     /// Lengths of the writes in an output's `backlog`. A write of up to `PIPE_BUF` bytes must stay atomic
@@ -154,24 +155,28 @@ impl Flow {
     /// Creates the state for a connection. `here` allows passing the socket itself to the node.
     pub fn new(file: OwnedFd, peer: Option<SocketAddr>, writes: bool, here: bool) -> Self {
         let is_local = rustix::net::sockopt::socket_domain(&file) == Ok(AddressFamily::UNIX);
-        let writes = writes && stream::is_whole(file.as_fd());
+        let writes = writes && stream::is_established(file.as_fd());
         Self {
             file,
             peer,
             output: None,
             input: None,
             taken_locally: is_local.then_some(0),
-            here: if here && !is_local { Here::Soon } else { Here::No },
-            told: None,
+            here: if here && !is_local {
+                DirectRead::Soon
+            } else {
+                DirectRead::No
+            },
+            reported: None,
             pushed: 0,
-            seen: Vec::new(),
-            spoken: 0,
+            peeked: Vec::new(),
+            peeked_sent: 0,
             wasted: 0,
             spent: 0,
-            void: false,
-            off: peer.is_none() && !is_local,
+            invalidated: false,
+            disabled: peer.is_none() && !is_local,
             writes,
-            doubtful: true,
+            options_changed: true,
             backlog: VecDeque::new(),
             pieces: VecDeque::new(),
             writers: HashSet::new(),
@@ -188,7 +193,7 @@ impl Flow {
     pub fn output(file: OwnedFd, output: Output) -> Self {
         Self {
             output: Some(output),
-            off: false,
+            disabled: false,
             ..Self::new(file, None, true, false)
         }
     }
@@ -198,78 +203,78 @@ impl Flow {
         Self {
             input: Some(input),
             taken_locally: Some(0),
-            off: false,
+            disabled: false,
             ..Self::new(file, None, false, false)
         }
     }
 
     /// Records an explicit request from the node, which makes the node discard its cached stream state.
     pub fn asked(&mut self) {
-        self.told = None;
+        self.reported = None;
         self.wasted += std::mem::take(&mut self.pushed);
-        self.see(&[]);
-        self.void = false;
+        self.set_peeked(&[]);
+        self.invalidated = false;
     }
 
     /// Disables read-ahead and write-behind because other processes may now use the stream. Outputs are
     /// exempt, as they are always shared.
-    pub fn give_up(&mut self) {
-        self.off = self.output.is_none();
+    pub fn disable(&mut self) {
+        self.disabled = self.output.is_none();
     }
 
     /// Records the other processes that hold the guests' input pipe.
-    pub fn know_others(&mut self, others: Others) {
+    pub fn set_other_readers(&mut self, others: OtherReaders) {
         if let Some(input) = &mut self.input {
             input.others = Some(others);
-            self.off = false;
+            self.disabled = false;
         }
     }
 
     /// Returns whether all written data has been passed to home's kernel.
-    pub fn is_clear(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
     /// Appends an update or an invalidation for the node to `notes`. `happened` means that home's kernel has
     /// signalled an event. Returns `false` if more remains to be sent.
-    pub fn tell(
+    pub fn write_update(
         &mut self,
         handle: u64,
         after: u64,
         happened: bool,
         guests: &Guests<'_>,
-        notes: &mut Notes<'_>,
+        notes: &mut UpdateBuffer<'_>,
     ) -> bool {
         if let Some(output) = &mut self.output {
             let room = output
-                .room(self.file.as_fd(), self.spent, guests.is_limited)
-                .filter(|_| !self.void);
-            return self.tell_room((handle, after), room, notes);
+                .credit(self.file.as_fd(), self.spent, guests.is_limited)
+                .filter(|_| !self.invalidated);
+            return self.write_credit((handle, after), room, notes);
         }
-        if std::mem::take(&mut self.doubtful) && !stream::is_plain(self.file.as_fd()) {
+        if std::mem::take(&mut self.options_changed) && !stream::is_plain(self.file.as_fd()) {
             // Keep checking, since the options may change again.
-            self.doubtful = true;
-            return self.tell_nothing((handle, after), happened, notes);
+            self.options_changed = true;
+            return self.write_invalidation((handle, after), happened, notes);
         }
         let others = self.input.as_ref().and_then(|input| input.others.as_ref());
-        self.off |= others.is_some_and(|others| !others.wait());
-        if self.off || self.void {
-            return self.tell_nothing((handle, after), happened, notes);
+        self.disabled |= others.is_some_and(|others| !others.are_waiting());
+        if self.disabled || self.invalidated {
+            return self.write_invalidation((handle, after), happened, notes);
         }
         let (mut count, mut more) = (0, false);
         let held = self.wasted > WASTED_BYTES_MAX;
         let looked = self.taken().and_then(|taken| {
-            let (ready, arrived) = self.standing()?;
+            let (ready, arrived) = self.snapshot()?;
             let come = taken.map(|taken| arrived.checked_sub(taken).ok_or(libc::EIO));
             Ok((ready, arrived, come.transpose()?))
         });
         let (mut ready, arrived, come) = match looked {
             Ok(looked) => looked,
             // Data arrives too fast for a consistent snapshot, so the node must make another request.
-            Err(libc::EAGAIN) => return self.tell_nothing((handle, after), happened, notes),
+            Err(libc::EAGAIN) => return self.write_invalidation((handle, after), happened, notes),
             Err(_) => {
-                self.off = true;
-                return self.tell_nothing((handle, after), happened, notes);
+                self.disabled = true;
+                return self.write_invalidation((handle, after), happened, notes);
             }
         };
         // On a pipe, `POLLHUP` just means EOF after the buffered data.
@@ -279,129 +284,141 @@ impl Flow {
         };
         if ready.difference(ends).intersects(BROKEN) {
             // Urgent data leaves a mark at which the kernel stops counting readable bytes.
-            self.off |= ready.contains(PollFlags::PRI);
-            return self.tell_nothing((handle, after), happened, notes);
+            self.disabled |= ready.contains(PollFlags::PRI);
+            return self.write_invalidation((handle, after), happened, notes);
         }
-        let behind = !self.is_clear();
+        let behind = !self.is_drained();
         if behind {
             ready.remove(PollFlags::OUT);
         }
         let come_flags = PollFlags::IN.union(ends);
         let has_come = ready.intersects(come_flags)
-            && self.told.is_none_or(|told| {
+            && self.reported.is_none_or(|told| {
                 told.arrived != arrived || !told.ready.contains(ready.intersection(come_flags))
             });
         if come.is_none() && ready.contains(PollFlags::IN) {
-            let Some(there) = self.look(held, notes.scratch) else {
-                self.off = true;
-                return self.tell_nothing((handle, after), happened, notes);
+            let Some(there) = self.peek(held, notes.scratch) else {
+                self.disabled = true;
+                return self.write_invalidation((handle, after), happened, notes);
             };
-            count = (self.seen.len() - self.spoken).min(notes.budget);
+            count = (self.peeked.len() - self.peeked_sent).min(notes.budget);
             more = there > self.pushed + count;
         }
         // Check after peeking, so that any signal sent before the peeked data is visible by now.
-        if (has_come || count > 0) && (guests.has_news)() {
+        if (has_come || count > 0) && (guests.has_pending_events)() {
             // Who asks the deputy hears of the signal before.
-            return self.tell_nothing((handle, after), happened, notes);
+            return self.write_invalidation((handle, after), happened, notes);
         }
         // Ignore a kernel event for a state already reported, or edge-triggered waiters would get an extra
         // event.
-        let happened = self.told.map_or(happened, |told| {
+        let happened = self.reported.map_or(happened, |told| {
             told.arrived != arrived || !told.ready.contains(ready)
         });
         let room = match self.writes && ready.contains(PollFlags::OUT) {
-            true => stream::room(self.file.as_fd()),
+            true => stream::send_capacity(self.file.as_fd()),
             false => 0,
         };
-        let now = Told {
+        let now = ReportedState {
             ready,
             more,
             behind,
             arrived,
-            come: come.unwrap_or_default(),
+            available: come.unwrap_or_default(),
             limit: self.spent + room,
-            room,
+            credit: room,
         };
-        let news = self.told.is_none_or(|told| {
+        let news = self.reported.is_none_or(|told| {
             let left = told.limit.saturating_sub(self.spent);
             happened
                 || count > 0
-                || (told.ready, told.more, told.come, told.behind) != (now.ready, now.more, now.come, behind)
+                || (told.ready, told.more, told.available, told.behind)
+                    != (now.ready, now.more, now.available, behind)
                 || left < room / 2
                 || !self.writes && told.limit > self.spent
         });
         if news {
-            if self.here == Here::Soon {
+            if self.here == DirectRead::Soon {
                 // The node collects the socket from the channel only when it gets this update.
                 let given = notes.fd_channel.is_some_and(|fd_channel| {
                     fd_channel
-                        .give(Given::Connection(handle), self.file.as_fd())
+                        .send(DescriptorId::Connection(handle), self.file.as_fd())
                         .is_ok()
                 });
-                self.here = if given { Here::Since(0) } else { Here::No };
-                return self.tell(handle, after, happened, guests, notes);
+                self.here = if given {
+                    DirectRead::Since(0)
+                } else {
+                    DirectRead::No
+                };
+                return self.write_update(handle, after, happened, guests, notes);
             }
-            let flags = match self.told {
-                None => WHOLE,
+            let flags = match self.reported {
+                None => FULL_STATE,
                 Some(_) => 0,
             } | if more { MORE } else { 0 }
                 | if happened { EVENT } else { 0 }
-                | if held { HELD } else { 0 }
-                | if behind { BEHIND } else { 0 }
-                | if come.is_some() { HERE } else { 0 };
-            let bytes = now.come.to_le_bytes();
+                | if held { WITHHELD } else { 0 }
+                | if behind { WRITES_PENDING } else { 0 }
+                | if come.is_some() { DIRECT } else { 0 };
+            let bytes = now.available.to_le_bytes();
             let data = match come {
                 Some(_) => &bytes[..],
-                None => &self.seen[self.spoken..][..count],
+                None => &self.peeked[self.peeked_sent..][..count],
             };
             streams::encode(notes.payload, self.head(handle, after, now, flags), data);
             notes.budget -= count;
             self.pushed += count;
-            self.spoken += count;
-            self.told = Some(now);
+            self.peeked_sent += count;
+            self.reported = Some(now);
         }
-        if self.spoken == self.seen.len() && !more {
+        if self.peeked_sent == self.peeked.len() && !more {
             // Free the buffer: there may be many connections, most of them idle.
-            (self.seen, self.spoken) = (Vec::new(), 0);
+            (self.peeked, self.peeked_sent) = (Vec::new(), 0);
         }
-        // The node relies on receiving `EAGER_BYTES` without asking.
-        self.spoken == self.seen.len() && (!more || held || self.pushed > EAGER_BYTES)
+        // The node relies on receiving `LOW_WATER_BYTES` without asking.
+        self.peeked_sent == self.peeked.len() && (!more || held || self.pushed > LOW_WATER_BYTES)
     }
 
     /// Sends the node new write credit for an output if it has more than doubled, or an invalidation if the
     /// output cannot be written behind.
-    fn tell_room(&mut self, (handle, after): (u64, u64), room: Option<u64>, notes: &mut Notes<'_>) -> bool {
+    fn write_credit(
+        &mut self,
+        (handle, after): (u64, u64),
+        room: Option<u64>,
+        notes: &mut UpdateBuffer<'_>,
+    ) -> bool {
         let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
         let Some(room) = room.filter(|_| !is_broken) else {
-            return self.tell_nothing((handle, after), false, notes);
+            return self.write_invalidation((handle, after), false, notes);
         };
-        let room = if self.is_clear() { room } else { 0 };
-        let left = self.told.map_or(0, |told| told.limit.saturating_sub(self.spent));
+        let room = if self.is_drained() { room } else { 0 };
+        let left = self
+            .reported
+            .map_or(0, |told| told.limit.saturating_sub(self.spent));
         if left < room / 2 {
-            let now = Told {
+            let now = ReportedState {
                 ready: PollFlags::OUT,
                 more: false,
                 behind: false,
                 arrived: 0,
-                come: 0,
+                available: 0,
                 limit: self.spent + room,
-                room,
+                credit: room,
             };
             // The status stays valid until the node's next request.
-            let status = match (&self.output, self.told) {
+            let status = match (&self.output, self.reported) {
                 (Some(output), None) => output.status(self.file.as_fd()),
                 _ => Vec::new(),
             };
-            let head = self.head(handle, after, now, WHOLE | OUTPUT);
+            let head = self.head(handle, after, now, FULL_STATE | OUTPUT);
             streams::encode(notes.payload, head, &status);
-            self.told = Some(now);
+            self.reported = Some(now);
         }
         true
     }
 
     /// Returns a consistent snapshot of readiness and total bytes received, or `EAGAIN` if data arrives too
     /// fast.
-    fn standing(&self) -> Result<(PollFlags, u64), i32> {
+    fn snapshot(&self) -> Result<(PollFlags, u64), i32> {
         const LOOKS: usize = 64;
         let mut before = self.arrived()?;
         for _ in 0..LOOKS {
@@ -419,7 +436,7 @@ impl Flow {
     /// consumed through read-ahead.
     fn arrived(&self) -> Result<u64, i32> {
         match self.taken_locally {
-            Some(taken) => stream::waiting(self.file.as_fd()).map(|waiting| taken + waiting as u64),
+            Some(taken) => stream::unread_bytes(self.file.as_fd()).map(|waiting| taken + waiting as u64),
             None => stream::received(self.file.as_fd()),
         }
     }
@@ -427,12 +444,12 @@ impl Flow {
     /// Returns the bytes consumed as of the last full update, if the node reads the socket directly.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
-            Here::No => return Ok(None),
-            Here::Since(taken) if self.told.is_some() => taken,
+            DirectRead::No => return Ok(None),
+            DirectRead::Since(taken) if self.reported.is_some() => taken,
             // The node reads nothing until it gets an update.
-            _ => stream::taken(self.file.as_fd())?,
+            _ => stream::bytes_consumed(self.file.as_fd())?,
         };
-        if let Here::Since(since) = &mut self.here {
+        if let DirectRead::Since(since) = &mut self.here {
             *since = taken;
         }
         Ok(Some(taken))
@@ -441,38 +458,38 @@ impl Flow {
     /// Records that the node no longer has the socket and needs the data sent instead. Returns `false` if
     /// that was already so.
     pub fn leave(&mut self) -> bool {
-        let left = std::mem::replace(&mut self.here, Here::No) != Here::No;
+        let left = std::mem::replace(&mut self.here, DirectRead::No) != DirectRead::No;
         if left {
-            self.told = None;
+            self.reported = None;
         }
         left
     }
 
     /// Replaces the buffer of peeked data.
-    fn see(&mut self, bytes: &[u8]) {
-        self.seen.clear();
-        self.seen.extend_from_slice(bytes);
-        self.spoken = 0;
+    fn set_peeked(&mut self, bytes: &[u8]) {
+        self.peeked.clear();
+        self.peeked.extend_from_slice(bytes);
+        self.peeked_sent = 0;
     }
 
     /// Returns the number of unread bytes, including those already sent to the node, or `None` if another
     /// process has consumed some. Peeks at further data if the node needs more.
-    fn look(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
-        let there = stream::waiting(self.file.as_fd()).ok()?;
-        let unseen = there.checked_sub(self.pushed + self.seen.len() - self.spoken)?;
+    fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
+        let there = stream::unread_bytes(self.file.as_fd()).ok()?;
+        let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;
         // The node has enough for now, and a peek would copy it all again for little gain.
         let is_enough =
-            self.pushed > EAGER_BYTES && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
-        if held || unseen == 0 || self.spoken < self.seen.len() || is_enough {
+            self.pushed > LOW_WATER_BYTES && (unseen < self.pushed / 2 || self.pushed > WINDOW_BYTES / 2);
+        if held || unseen == 0 || self.peeked_sent < self.peeked.len() || is_enough {
             return Some(there);
         }
         match &mut self.input {
             // A pipe's default capacity is 64 KiB.
-            Some(input) if there > EAGER_BYTES / 8 => input.grow(self.file.as_fd()),
-            None if there > EAGER_BYTES / 4 => stream::grow(self.file.as_fd(), ROOM_BYTES_MAX),
+            Some(input) if there > LOW_WATER_BYTES / 8 => input.grow(self.file.as_fd()),
+            None if there > LOW_WATER_BYTES / 4 => stream::grow(self.file.as_fd(), RECEIVE_BUFFER_BYTES_MAX),
             _ => {}
         }
-        let most = there.min(self.pushed + LOOK_BYTES);
+        let most = there.min(self.pushed + PEEK_BYTES);
         if scratch.len() < most {
             scratch.resize(most, 0);
         }
@@ -483,20 +500,25 @@ impl Flow {
             (None, None) => stream::peek(file, room),
         };
         let count = looked.ok()?;
-        self.see(scratch.get(self.pushed..count)?);
+        self.set_peeked(scratch.get(self.pushed..count)?);
         Some(there)
     }
 
-    fn tell_nothing(&mut self, (handle, after): (u64, u64), happened: bool, notes: &mut Notes<'_>) -> bool {
-        let was_told = self.told.take().is_some();
-        self.void |= was_told;
+    fn write_invalidation(
+        &mut self,
+        (handle, after): (u64, u64),
+        happened: bool,
+        notes: &mut UpdateBuffer<'_>,
+    ) -> bool {
+        let was_told = self.reported.take().is_some();
+        self.invalidated |= was_told;
         if was_told || happened {
             streams::encode(notes.payload, unknown(handle, after), &[]);
         }
         true
     }
 
-    fn head(&self, handle: u64, after: u64, now: Told, flags: u32) -> Head {
+    fn head(&self, handle: u64, after: u64, now: ReportedState, flags: u32) -> Head {
         Head {
             handle: handle.into(),
             after: after.into(),
@@ -529,7 +551,7 @@ impl Flow {
         }
         self.pushed -= count;
         self.wasted = self.wasted.saturating_sub(count);
-        let Some(told) = &mut self.told else {
+        let Some(told) = &mut self.reported else {
             return Ok(false);
         };
         if self.pushed == 0 && !told.more && !told.ready.contains(PollFlags::RDHUP) {
@@ -543,15 +565,15 @@ impl Flow {
     ///
     /// # Errors
     /// Fails if the node has far exceeded its write credit.
-    pub fn append(&mut self, data: &[u8]) -> Result<bool, TooMuch> {
-        if self.backlog.len() + data.len() > KEPT_BYTES_MAX {
-            return Err(TooMuch);
+    pub fn append(&mut self, data: &[u8]) -> Result<bool, CreditExceeded> {
+        if self.backlog.len() + data.len() > BUFFERED_BYTES_MAX {
+            return Err(CreditExceeded);
         }
         self.spent += match self.output {
             Some(_) => data.len() as u64,
             None => cost(data.len()),
         };
-        if self.is_clear() {
+        if self.is_drained() {
             // Writing would consume the socket's pending error, which the guest's next call must get.
             if ready_for(self.file.as_fd(), PollFlags::empty()).intersects(BROKEN) {
                 return Ok(false);
@@ -565,9 +587,10 @@ impl Flow {
             self.keep_bytes(data);
         }
         let is_slow = self.output.as_ref().is_some_and(Output::is_slow);
-        let tells =
-            |told: Told| is_slow || !self.is_clear() || told.limit.saturating_sub(self.spent) < told.room / 2;
-        Ok(self.told.is_some_and(tells))
+        let tells = |told: ReportedState| {
+            is_slow || !self.is_drained() || told.limit.saturating_sub(self.spent) < told.credit / 2
+        };
+        Ok(self.reported.is_some_and(tells))
     }
 
     /// Appends data to the backlog, to be written later.

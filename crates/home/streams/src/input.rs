@@ -9,7 +9,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
 
 use crate::output::{PIPE_BYTES, without_waiting};
-use crate::readers::{Others, name_of};
+use crate::readers::{OtherReaders, name_of};
 
 /// Maximum number of bytes consumed from the pipe per read.
 const PIECE_BYTES: usize = 64 << 10;
@@ -22,7 +22,7 @@ pub struct Input {
     size: usize,
     flags: ReadWriteFlags,
     /// The other processes that hold the pipe, once known.
-    pub others: Option<Others>,
+    pub others: Option<OtherReaders>,
 }
 
 impl Input {

@@ -5,7 +5,7 @@ use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use afield_export::files::{Began, is_ample};
+use afield_export::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
 use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::{Errno, ReadWriteFlags};
@@ -26,10 +26,10 @@ const SLOW_FILE_BYTES: usize = 256 << 10;
 
 /// How long write-behind is suspended after a slow write. Deputies write meanwhile, blocking only their own
 /// guests.
-const REST: Duration = Duration::from_secs(2);
+const SLOW_DISK_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sort {
+enum OutputKind {
     Pipe,
     Terminal,
     File,
@@ -38,7 +38,7 @@ enum Sort {
 /// State for non-blocking writes to an inherited pipe, terminal or file.
 #[derive(Debug)]
 pub struct Output {
-    sort: Sort,
+    sort: OutputKind,
     flags: ReadWriteFlags,
     /// The next write credit for a regular file.
     file_bytes: usize,
@@ -56,20 +56,20 @@ impl Output {
         }
         let status = rustix::fs::fstat(&file).ok()?;
         let sort = match FileType::from_raw_mode(status.st_mode) {
-            FileType::Fifo => Sort::Pipe,
+            FileType::Fifo => OutputKind::Pipe,
             // A seal can make any write to a memfd fail. Other files of tmpfs report only `F_SEAL_SEAL`.
             FileType::RegularFile if fcntl_get_seals(&file).is_ok_and(|seals| seals != SealFlags::SEAL) => {
                 return None;
             }
-            FileType::RegularFile => Sort::File,
-            FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => Sort::Terminal,
+            FileType::RegularFile => OutputKind::File,
+            FileType::CharacterDevice if isatty(&file) && !is_alias(status.st_rdev) => OutputKind::Terminal,
             _ => return None,
         };
         let (file, flags) = match sort {
             // Do not reopen a regular file, because its offset is shared.
-            Sort::File => (file, ReadWriteFlags::empty()),
-            Sort::Pipe => without_waiting(file, OFlags::WRONLY)?,
-            Sort::Terminal => (reopened(&file, OFlags::WRONLY)?, ReadWriteFlags::empty()),
+            OutputKind::File => (file, ReadWriteFlags::empty()),
+            OutputKind::Pipe => without_waiting(file, OFlags::WRONLY)?,
+            OutputKind::Terminal => (reopened(&file, OFlags::WRONLY)?, ReadWriteFlags::empty()),
         };
         let output = Self {
             sort,
@@ -81,41 +81,51 @@ impl Output {
     }
 
     /// Returns whether the kernel signals when the output becomes writable.
-    pub fn tells(&self) -> bool {
-        self.sort != Sort::File
+    pub fn is_pollable(&self) -> bool {
+        self.sort != OutputKind::File
     }
 
     /// Returns the output's `fstat` result, which programs query before printing. It is empty for a regular
     /// file, whose size changes.
     pub fn status(&self, file: BorrowedFd<'_>) -> Vec<u8> {
         match self.sort {
-            Sort::File => Vec::new(),
-            Sort::Pipe | Sort::Terminal => object::status(file).map_or_else(|_| Vec::new(), Vec::from),
+            OutputKind::File => Vec::new(),
+            OutputKind::Pipe | OutputKind::Terminal => {
+                object::status(file).map_or_else(|_| Vec::new(), Vec::from)
+            }
         }
     }
 
     /// Returns whether write-behind is suspended because of a slow disk.
     pub fn is_slow(&self) -> bool {
-        self.slow_since.is_some_and(|since| since.elapsed() < REST)
+        self.slow_since
+            .is_some_and(|since| since.elapsed() < SLOW_DISK_PAUSE)
     }
 
     /// Returns the write credit in bytes, or `None` if writes must be synchronous. `written` is the total so
     /// far; `is_limited` reports whether any holder has a file size limit.
-    pub fn room(&mut self, file: BorrowedFd<'_>, written: u64, is_limited: impl Fn() -> bool) -> Option<u64> {
+    pub fn credit(
+        &mut self,
+        file: BorrowedFd<'_>,
+        written: u64,
+        is_limited: impl Fn() -> bool,
+    ) -> Option<u64> {
         if self.is_slow() {
             return None;
         }
         let room = match self.sort {
-            Sort::Pipe => pipe_room(file, written).ok()?,
+            OutputKind::Pipe => pipe_credit(file, written).ok()?,
             // With `TOSTOP`, a background writer must be stopped.
-            Sort::Terminal if tcgetattr(file).ok()?.local_modes.contains(LocalModes::TOSTOP) => return None,
-            Sort::Terminal => TERMINAL_BYTES,
-            Sort::File if is_ample(file) && !is_limited() => {
+            OutputKind::Terminal if tcgetattr(file).ok()?.local_modes.contains(LocalModes::TOSTOP) => {
+                return None;
+            }
+            OutputKind::Terminal => TERMINAL_BYTES,
+            OutputKind::File if allows_write_behind(file) && !is_limited() => {
                 let room = self.file_bytes;
                 self.file_bytes = FILE_BYTES.min(2 * room);
                 room
             }
-            Sort::File => return None,
+            OutputKind::File => return None,
         };
         Some(room as u64)
     }
@@ -125,7 +135,7 @@ impl Output {
     /// # Errors
     /// Returns the errno; `EAGAIN` if nothing fits.
     pub fn write(&mut self, file: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
-        let began = (self.sort == Sort::File).then(Began::now);
+        let began = (self.sort == OutputKind::File).then(WriteTimer::now);
         let mut written = 0;
         while written < data.len() {
             let part = [IoSlice::new(&data[written..])];
@@ -134,7 +144,7 @@ impl Output {
                 Ok(0) => break,
                 Ok(count) => written += count,
                 Err(Errno::INTR) => {}
-                Err(_) if written > 0 && self.sort != Sort::File => break,
+                Err(_) if written > 0 && self.sort != OutputKind::File => break,
                 Err(errno) => return Err(errno.raw_os_error()),
             }
         }
@@ -165,13 +175,13 @@ fn reopened(file: &OwnedFd, access: OFlags) -> Option<OwnedFd> {
 pub(crate) fn without_waiting(pipe: OwnedFd, access: OFlags) -> Option<(OwnedFd, ReadWriteFlags)> {
     match reopened(&pipe, access) {
         Some(own) => Some((own, ReadWriteFlags::empty())),
-        None => heeds_nowait(&rustix::system::uname().release().to_string_lossy())
+        None => supports_nowait(&rustix::system::uname().release().to_string_lossy())
             .then_some((pipe, ReadWriteFlags::NOWAIT)),
     }
 }
 
 /// Returns whether a Linux release supports `RWF_NOWAIT` on pipes (6.4 and later).
-fn heeds_nowait(release: &str) -> bool {
+fn supports_nowait(release: &str) -> bool {
     let mut numbers = release
         .split(['.', '-'])
         .map_while(|part| part.parse::<u32>().ok());
@@ -179,7 +189,7 @@ fn heeds_nowait(release: &str) -> bool {
 }
 
 /// Returns how many bytes a pipe accepts regardless of write sizes. Small writes may leave pages half empty.
-fn pipe_room(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
+fn pipe_credit(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
     let mut size = fcntl_getpipe_size(pipe)?;
     if size < PIPE_BYTES && written > size as u64 {
         // At the per-user limit on pipe memory, the size stays unchanged.
@@ -210,7 +220,7 @@ mod tests {
             ("6.18", true),
             ("7.0-rc1", true),
         ] {
-            assert_eq!(heeds_nowait(release), heeds, "{release}");
+            assert_eq!(supports_nowait(release), heeds, "{release}");
         }
     }
 }

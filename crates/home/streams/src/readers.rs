@@ -11,9 +11,9 @@ const WAITS: &[u8] = b"do_wait";
 
 /// The `/proc/PID/wchan` files of other processes that hold a pipe but are waiting for a child.
 #[derive(Debug, Default)]
-pub struct Others(Vec<File>);
+pub struct OtherReaders(Vec<File>);
 
-impl Others {
+impl OtherReaders {
     /// Finds the processes that have `pipe` open for reading. afield's own processes are ignored, and guests
     /// count only if they hold both ends.
     ///
@@ -47,11 +47,11 @@ impl Others {
                 _ => others.0.push(File::open(format!("/proc/{pid}/wchan")).ok()?),
             }
         }
-        others.wait().then_some(others)
+        others.are_waiting().then_some(others)
     }
 
     /// Returns whether all other holders of the pipe are still waiting for a child or have exited.
-    pub fn wait(&self) -> bool {
+    pub fn are_waiting(&self) -> bool {
         let mut place = [0; 64];
         self.0.iter().all(|wchan| match wchan.read_at(&mut place, 0) {
             Ok(count) => place[..count].windows(WAITS.len()).any(|part| part == WAITS),
@@ -108,12 +108,15 @@ mod tests {
         let (reader, _writer) = std::io::pipe().unwrap();
         let own = |pid| pid == std::process::id();
         let pipe = OwnedFd::from(reader);
-        let others_of = || Others::of(&pipe, |_| false, own);
+        let others_of = || OtherReaders::of(&pipe, |_| false, own);
         // Another test's child holds all of this process's descriptors until it calls `execve`.
         while others_of().is_none() {
             std::thread::yield_now();
         }
-        assert!(Others::of(&pipe, own, |_| false).is_none(), "it has both ends");
+        assert!(
+            OtherReaders::of(&pipe, own, |_| false).is_none(),
+            "it has both ends"
+        );
         let start = |script| {
             let mut shell = Command::new("sh");
             shell.args(["-c", script]).stdin(pipe.try_clone().unwrap());
@@ -141,13 +144,13 @@ mod tests {
             .flatten()
             .find(|others| !others.0.is_empty());
         let others = others.unwrap();
-        assert!(others.wait());
+        assert!(others.are_waiting());
         drop(holder);
-        while others.wait() {
+        while others.are_waiting() {
             std::thread::yield_now();
         }
         waiting.kill().unwrap();
         waiting.wait().unwrap();
-        assert!(others.wait());
+        assert!(others.are_waiting());
     }
 }

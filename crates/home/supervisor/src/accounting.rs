@@ -71,7 +71,7 @@ impl Accounting {
             .iter()
             .filter(|(_, account)| is_parent(account.parent));
         children
-            .filter(|(pid, account)| proc::start_of(**pid) != Some(account.started))
+            .filter(|(pid, account)| proc::start_time(**pid) != Some(account.started))
             .map(|(pid, _)| *pid)
             .collect()
     }
@@ -145,7 +145,7 @@ impl Accounting {
             .filter(|account| account.parent == parent)?
             .total;
         // `wait4` also reports children that have only stopped.
-        if proc::start_of(pid).is_none() {
+        if proc::start_time(pid).is_none() {
             self.close(pid);
         }
         Some(total)
@@ -155,7 +155,7 @@ impl Accounting {
         let mut sum = self
             .accounts
             .get(&pid)
-            .filter(|account| proc::start_of(pid) == Some(account.started))?
+            .filter(|account| proc::start_time(pid) == Some(account.started))?
             .reaped;
         for child in self.reaped_children(|parent| parent == pid) {
             sum.add(&self.accounts.get(&child)?.total);

@@ -65,7 +65,7 @@ impl Connection {
         channel::send_control(self.socket.as_fd(), 0, &Greeting::ours(), None)?;
         channel::send_control(self.socket.as_fd(), 0, request, None)?;
         let greeting: Greeting = wire::decode(&self.incoming.wait_frame(self.socket.as_fd())?.payload)?;
-        match greeting.fits() {
+        match greeting.is_compatible() {
             true => Ok(()),
             false => Err(std::io::Error::other(format!(
                 "it is afield {}, this is {}: stop it with `afield agent stop`",
@@ -97,8 +97,8 @@ impl Connection {
                 continue;
             }
             match self.incoming.receive(self.socket.as_fd(), false)? {
-                Received::Some => {}
-                Received::Nothing => return Ok(None),
+                Received::Data => {}
+                Received::WouldBlock => return Ok(None),
                 Received::End => return Err(ChannelError::Closed),
             }
         }

@@ -25,14 +25,14 @@ pub struct Balance {
     next: Instant,
     current: Option<Move>,
     /// A migration waiting for the program to permit tracing, and the thread that will grant it.
-    allowing: Option<(u32, Order)>,
+    awaiting_permission: Option<(u32, PlannedMove)>,
     /// Number of completed migrations.
     pub moves: u64,
 }
 
 /// A planned migration of one program.
 #[derive(Debug, Clone, Copy)]
-struct Order {
+struct PlannedMove {
     process: u32,
     ticket: Ticket,
     /// The target node, or `None` for home.
@@ -42,7 +42,7 @@ struct Order {
 /// A migration in progress.
 #[derive(Debug)]
 struct Move {
-    order: Order,
+    order: PlannedMove,
     agent: Connection,
 }
 
@@ -51,7 +51,7 @@ impl Default for Balance {
         Self {
             next: Instant::now() + PERIOD,
             current: None,
-            allowing: None,
+            awaiting_permission: None,
             moves: 0,
         }
     }
@@ -60,7 +60,7 @@ impl Default for Balance {
 impl Balance {
     /// Returns whether a migration is in progress or about to start. Only one runs at a time.
     fn is_moving(&self) -> bool {
-        self.current.is_some() || self.allowing.is_some()
+        self.current.is_some() || self.awaiting_permission.is_some()
     }
 
     /// Returns whether an `execve` by `process` is part of a migration home: it is the migrating program's
@@ -77,18 +77,18 @@ impl Supervisor {
     /// Returns when [`balance`](Self::balance) is next due. Needed only for programs on nodes, since those at
     /// home are polled anyway.
     pub(crate) fn next_balance(&self) -> Option<Instant> {
-        let is_worth_it = !self.balance.is_moving() && self.running.is_any_away();
+        let is_worth_it = !self.balance.is_moving() && self.running.any_remote();
         is_worth_it.then_some(self.balance.next)
     }
 
     /// Starts a migration if the planner recommends one.
     pub(crate) fn balance(&mut self, now: Instant) {
-        self.go_on_moving();
+        self.resume_pending_move();
         if now < self.balance.next || self.balance.is_moving() {
             return;
         }
         self.balance.next = now + PERIOD;
-        self.placing.look_at_home(|| self.running.computing_here());
+        self.placing.sample_home_load(|| self.running.computing_here());
         let Some((ticket, node)) = self.placing.relocate() else {
             return;
         };
@@ -96,13 +96,13 @@ impl Supervisor {
             return self.placing.relocated(None);
         };
         // A shell is briefly runnable whenever it starts a program, and then waits for it.
-        if self.is_here(process) && caller::ready_thread(process).is_none() {
+        if self.is_here(process) && caller::runnable_thread(process).is_none() {
             return self.placing.postponed();
         }
         if self.is_here(process) && (ties::must_stay(process) || ties::maps_named_object(process)) {
             return self.placing.relocated(None);
         }
-        let order = Order {
+        let order = PlannedMove {
             process,
             ticket,
             node,
@@ -110,7 +110,7 @@ impl Supervisor {
         match self.needs_permission(&order) {
             false => self.move_program(order),
             true => match self.ask_permission(process) {
-                Some(thread) => self.balance.allowing = Some((thread, order)),
+                Some(thread) => self.balance.awaiting_permission = Some((thread, order)),
                 None => self.placing.relocated(None),
             },
         }
@@ -123,22 +123,22 @@ impl Supervisor {
     }
 
     /// Returns whether the program must grant the agent permission to trace it.
-    fn needs_permission(&self, order: &Order) -> bool {
+    fn needs_permission(&self, order: &PlannedMove) -> bool {
         order.node.is_some()
             && self.is_here(order.process)
             // The job's first process granted permission before its first exec.
             && Some(order.process) != self.child
-            && Scope::here() == Scope::Descendants
+            && Scope::current() == Scope::Descendants
     }
 
     /// Interrupts a thread of `process` so that it can grant tracing permission. Returns the thread id.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
-        let thread = caller::ready_thread(process)?;
+        let thread = caller::runnable_thread(process)?;
         if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
             return None;
         }
         let traced = Traced {
-            step: Step::Allows,
+            step: Step::GrantingPtrace,
             node: 0,
             since: Instant::now(),
         };
@@ -161,31 +161,35 @@ impl Supervisor {
 
     /// Starts a migration that was waiting for tracing permission, once the granting thread has been
     /// released.
-    pub(crate) fn go_on_moving(&mut self) {
-        let waits = |(thread, _): &(u32, Order)| {
+    pub(crate) fn resume_pending_move(&mut self) {
+        let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);
-            traced.is_some_and(|traced| matches!(traced.step, Step::Allows))
+            traced.is_some_and(|traced| matches!(traced.step, Step::GrantingPtrace))
         };
-        if self.balance.allowing.as_ref().is_some_and(|one| !waits(one))
-            && let Some((_, order)) = self.balance.allowing.take()
+        if self
+            .balance
+            .awaiting_permission
+            .as_ref()
+            .is_some_and(|one| !waits(one))
+            && let Some((_, order)) = self.balance.awaiting_permission.take()
         {
             self.move_program(order);
         }
     }
 
-    fn move_program(&mut self, order: Order) {
+    fn move_program(&mut self, order: PlannedMove) {
         match Connection::move_to(&self.spread, order.process, order.node) {
             Ok(agent) if self.wait_for(agent.as_fd(), MOVE).is_ok() => {
                 self.balance.current = Some(Move { order, agent });
                 // Replies may already have been buffered along with the greeting.
-                self.hear_of_move();
+                self.handle_move_messages();
             }
             _ => self.placing.relocated(None),
         }
     }
 
     /// Handles the agent's messages about the current migration.
-    pub(crate) fn hear_of_move(&mut self) {
+    pub(crate) fn handle_move_messages(&mut self) {
         let Some(current) = &mut self.balance.current else {
             return;
         };
@@ -200,7 +204,7 @@ impl Supervisor {
         let Some(Move { order, .. }) = self.balance.current.take() else {
             return;
         };
-        let Order {
+        let PlannedMove {
             process,
             ticket,
             node,
@@ -209,7 +213,7 @@ impl Supervisor {
         if outcome.is_some() {
             self.balance.moves += 1;
             if node.is_some() {
-                self.first_computes(process, Duration::MAX);
+                self.review_home_start(process, Duration::MAX);
             }
             if let Some(running) = self.running.get_mut(process)
                 && running.ticket == ticket

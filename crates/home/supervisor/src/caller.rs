@@ -22,7 +22,7 @@ const TEXT_BYTES_MAX: usize = 4096;
 const PAGE_BYTES: u64 = 4096;
 
 /// The execute permission bits for user, group and others.
-const ANYBODY_EXECUTES: u32 = 0o111;
+const EXECUTE_BITS: u32 = 0o111;
 
 /// Namespaces that a process must share with home, so that the agent interprets its deputy's paths and ids
 /// correctly.
@@ -35,10 +35,10 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
         libc::SYS_execve => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
         _ => (call.arguments[0] as i32, call.arguments[1], call.arguments[2]),
     };
-    let path = text(call.thread, path)?;
+    let path = read_string(call.thread, path)?;
     let at = path_from_here(call.thread, directory, &path);
     // A `PATH` search mostly tries files that do not exist.
-    let is_program = |status: &Metadata| status.is_file() && status.mode() & ANYBODY_EXECUTES != 0;
+    let is_program = |status: &Metadata| status.is_file() && status.mode() & EXECUTE_BITS != 0;
     let status = fs::metadata(&at).ok().filter(is_program)?;
     let path = match path.is_empty() {
         true => fs::read_link(&at).ok()?.as_os_str().as_bytes().to_vec(),
@@ -50,7 +50,7 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
         .chunks_exact(8)
         .map(|address| u64::from_ne_bytes(address.try_into().unwrap_or_default()))
         .take_while(|&address| address != 0)
-        .map_while(|address| text(call.thread, address))
+        .map_while(|address| read_string(call.thread, address))
         .collect();
     let mut program = Program::new(&path, &arguments);
     if has_native_flag(call.thread, &arguments.join(&0)) {
@@ -76,7 +76,7 @@ fn has_native_flag(thread: u32, arguments: &[u8]) -> bool {
 }
 
 /// Reads a NUL-terminated string from a thread's memory, truncating it if it is too long.
-pub fn text(thread: u32, address: u64) -> Option<Vec<u8>> {
+pub fn read_string(thread: u32, address: u64) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let mut piece = [0u8; TEXT_BYTES_MAX];
     while text.len() < TEXT_BYTES_MAX {
@@ -121,7 +121,7 @@ pub fn gains_privilege(status: &Metadata) -> bool {
 
 /// The namespaces, root and user that a process must share with the supervisor to be dispatched to a node.
 #[derive(Debug)]
-pub struct Surroundings {
+pub struct ProcessContext {
     namespaces: [u64; NAMESPACES.len()],
     root: (u64, u64),
     user: u32,
@@ -129,7 +129,7 @@ pub struct Surroundings {
     program: (u64, u64),
 }
 
-impl Surroundings {
+impl ProcessContext {
     /// Reads the namespaces, root, user and executable of `process` (a pid or `self`).
     pub fn of(process: &str) -> io::Result<Self> {
         let mut namespaces = [0; NAMESPACES.len()];
@@ -151,7 +151,7 @@ impl Surroundings {
     }
 
     /// Returns whether `process` has the same namespaces, root and user.
-    pub fn has(&self, process: u32) -> bool {
+    pub fn matches(&self, process: u32) -> bool {
         Self::of(&process.to_string()).is_ok_and(|other| {
             (other.namespaces, other.root, other.user) == (self.namespaces, self.root, self.user)
         })
@@ -170,7 +170,7 @@ pub struct Usage {
     /// Resident set size in bytes.
     pub memory: u64,
     /// Whether the process was runnable when sampled.
-    pub is_ready: bool,
+    pub is_runnable: bool,
 }
 
 impl Usage {
@@ -205,7 +205,7 @@ pub fn state(process: u32) -> Option<(u32, Usage)> {
     let used = Usage {
         cpu: Duration::from_millis(ticks * 1000 / rate),
         memory: pages * rustix::param::page_size() as u64,
-        is_ready,
+        is_runnable: is_ready,
     };
     Some((parent as u32, used))
 }
@@ -219,11 +219,11 @@ pub fn is_stopped(process: u32) -> bool {
 }
 
 /// Returns a runnable thread of `process`, which can be stopped without interrupting a blocking call.
-pub fn ready_thread(process: u32) -> Option<u32> {
+pub fn runnable_thread(process: u32) -> Option<u32> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).ok()?;
     let threads = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     threads.into_iter().find(|&thread| {
-        let is_ready = |(_, used): (u32, Usage)| used.is_ready;
+        let is_ready = |(_, used): (u32, Usage)| used.is_runnable;
         state(thread).is_some_and(is_ready)
     })
 }

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::process;
-use afield_proto::messages::{ToSupervisor, Used};
+use afield_proto::messages::{RemoteUsage, ToSupervisor};
 use afield_sched::{Program, Ticket};
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -20,18 +20,18 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use crate::accounting::Accounting;
 use crate::agent::Connection;
 use crate::balance::Balance;
-use crate::caller::{self, Surroundings};
+use crate::caller::{self, ProcessContext};
 use crate::lending::Loan;
-use crate::order::{Order, WORD};
-use crate::placing::Placing;
+use crate::order::{Dispatch, SUBCOMMAND};
+use crate::placing::Placer;
 use crate::programs::Programs;
 use crate::redirect::{self, Undo};
-use crate::returned::Returning;
+use crate::returned::ReturnChannel;
 use crate::servers::Tool;
 use crate::signals::{Signal, Signals};
-use crate::standby::Keeper;
-use crate::sys::{self, Notification, Waited};
-use crate::{BegunHere, Spread, local_starts};
+use crate::standby::Standby;
+use crate::sys::{self, Notification, WaitEvent};
+use crate::{HomeStart, Spread, local_starts};
 
 /// Maximum number of epoll events handled at once.
 const EVENTS: usize = 64;
@@ -61,10 +61,10 @@ pub enum Supervised {
     /// The supervisor's child and its descendants, with the listener of their seccomp filter.
     Child(u32, OwnedFd),
     /// Processes that migrate home from a node.
-    Returned(Returning),
+    Returned(ReturnChannel),
     /// Processes that migrate home, from a job whose first process is the supervisor's child and starts on a
     /// node.
-    Guest(u32, Returning),
+    Guest(u32, ReturnChannel),
 }
 
 /// The listener of a seccomp filter.
@@ -72,14 +72,14 @@ pub enum Supervised {
 struct Listener {
     file: OwnedFd,
     /// None if it could not be started, or if the listener is borrowed.
-    keeper: Option<Keeper>,
+    standby: Option<Standby>,
 }
 
 impl Listener {
     /// Closes the listener, killing its standby process if the filter is unused.
-    fn leave(self) {
-        if let Some(keeper) = self.keeper {
-            keeper.leave(self.file.as_fd());
+    fn release(self) {
+        if let Some(keeper) = self.standby {
+            keeper.release(self.file.as_fd());
         }
     }
 }
@@ -88,13 +88,13 @@ impl Listener {
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The process is executing its original program at home, using this path.
-    Executes(Vec<u8>),
+    Executing(Vec<u8>),
     /// The process is to be detached.
-    Leaves,
+    Detaching,
     /// The process is executing afield through the injected `execve`.
-    Follows(Box<Undo>),
+    Redirected(Box<Undo>),
     /// The process is to grant the agent tracing permission for a migration.
-    Allows,
+    GrantingPtrace,
 }
 
 #[derive(Debug)]
@@ -110,7 +110,7 @@ struct Node {
     name: String,
     order: CString,
     /// Whether the user has been warned that the node is unusable.
-    trouble: bool,
+    warned: bool,
     /// Number of programs dispatched to the node.
     programs: u64,
 }
@@ -124,34 +124,34 @@ pub struct Supervisor {
     /// Whether programs executed directly by `child` must start at home.
     child_stays: bool,
     /// The channel for processes that migrate home, while more may arrive.
-    pub(crate) returning: Option<Returning>,
+    pub(crate) returning: Option<ReturnChannel>,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
     loans: Vec<Loan>,
     accounting: Accounting,
     /// Build tools whose servers have been checked.
     checked_tools: Vec<&'static str>,
-    pass: u64,
+    bypass_token: u64,
     epoll: OwnedFd,
     signals: Signals,
     pub(crate) agent: Option<Connection>,
     agent_next: Option<Instant>,
     /// A `/proc` path of the afield binary, valid while the supervisor lives.
     program: CString,
-    surroundings: Surroundings,
+    context: ProcessContext,
     nodes: Vec<Node>,
-    pub(crate) placing: Placing,
+    pub(crate) placing: Placer,
     /// Usage reports of remote programs whose exit has not been seen yet, by pid.
-    used: HashMap<u32, Used>,
+    used: HashMap<u32, RemoteUsage>,
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
     pub(crate) traced: HashMap<u32, Traced>,
     /// Number of programs that the job has executed.
     programs: u64,
     /// Whether the user has been warned that the agent is unavailable.
-    told_of_agent: bool,
+    warned_no_agent: bool,
     /// Whether the user has been warned that setuid and setgid programs do not work.
-    told_of_privilege: bool,
+    warned_setuid: bool,
 }
 
 impl Supervisor {
@@ -173,18 +173,18 @@ impl Supervisor {
         };
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let order = |(place, name): &(afield_proto::place::Place, String)| {
-            let order = Order {
+            let order = Dispatch {
                 place: place.clone(),
                 place_name: name.clone(),
                 verbose: spread.verbose,
                 runtime: spread.runtime.path().as_os_str().as_bytes().to_vec(),
                 supervisor: std::process::id(),
-                back: !pass,
+                fallback_token: !pass,
             };
             Ok(Node {
                 name: name.clone(),
                 order: order.encode().map_err(io::Error::other)?,
-                trouble: false,
+                warned: false,
                 programs: 0,
             })
         };
@@ -194,7 +194,7 @@ impl Supervisor {
             .map(order)
             .collect::<io::Result<Vec<Node>>>()?;
         let names = spread.nodes.iter().map(|(_, name)| name.as_str());
-        let placing = Placing::new(names, spread.profiles.clone(), spread.pins.clone());
+        let placing = Placer::new(names, spread.profiles.clone(), spread.pins.clone());
         let mut supervisor = Self {
             child,
             child_stays,
@@ -203,12 +203,12 @@ impl Supervisor {
             loans: Vec::new(),
             accounting: Accounting::default(),
             checked_tools: Vec::new(),
-            pass,
+            bypass_token: pass,
             signals,
             agent: None,
             agent_next: None,
             program: CString::new(format!("/proc/{}/exe", std::process::id()))?,
-            surroundings: Surroundings::of("self")?,
+            context: ProcessContext::of("self")?,
             placing,
             used: HashMap::new(),
             nodes,
@@ -216,8 +216,8 @@ impl Supervisor {
             balance: Balance::default(),
             traced: HashMap::new(),
             programs: 0,
-            told_of_agent: false,
-            told_of_privilege: false,
+            warned_no_agent: false,
+            warned_setuid: false,
             spread,
             epoll,
         };
@@ -235,16 +235,16 @@ impl Supervisor {
             supervisor.wait_for(returning.as_fd(), RETURNED)?;
         }
         // In these cases the user asked for the node explicitly.
-        if supervisor.returning.is_some() || supervisor.spread.begun_here.is_some() {
+        if supervisor.returning.is_some() || supervisor.spread.home_start.is_some() {
             supervisor.placing.prefer_nodes();
         }
         supervisor.wait_for(supervisor.signals.as_fd(), SIGNALS)?;
         if let Some(agent) = agent {
             supervisor.connected(agent);
         }
-        supervisor.let_go_of_descriptors();
+        supervisor.close_inherited();
         if let (Some(_), Some(returning)) = (supervisor.child, &supervisor.returning) {
-            returning.let_begin()?;
+            returning.release_child()?;
         }
         Ok(supervisor)
     }
@@ -252,18 +252,21 @@ impl Supervisor {
     /// Adds a seccomp listener, to intercept each `execve` under its filter.
     pub(crate) fn listen_to(&mut self, file: OwnedFd) {
         // Failure affects only processes that outlive the supervisor.
-        let keeper = Keeper::start(
+        let keeper = Standby::start(
             file.as_fd(),
             self.shares_servers().then_some(&self.spread.runtime),
         )
         .ok();
         sys::wake_near_caller(file.as_fd());
-        self.listeners.push(Listener { file, keeper });
+        self.listeners.push(Listener {
+            file,
+            standby: keeper,
+        });
     }
 
     /// Whether the job takes over the build servers of earlier jobs: only `run --spread` does.
     fn shares_servers(&self) -> bool {
-        self.child_stays && self.spread.begun_here.is_none()
+        self.child_stays && self.spread.home_start.is_none()
     }
 
     fn take_loans(&mut self) {
@@ -272,7 +275,7 @@ impl Supervisor {
                 return false;
             };
             self.listeners
-                .extend(received.map(|file| Listener { file, keeper: None }));
+                .extend(received.map(|file| Listener { file, standby: None }));
             true
         });
     }
@@ -284,7 +287,7 @@ impl Supervisor {
 
     /// Closes the supervisor's copies of the job's descriptors, so that peers see end of file when the job
     /// closes them. Standard error stays open for messages.
-    fn let_go_of_descriptors(&self) {
+    fn close_inherited(&self) {
         let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty());
         if let Ok(null) = null {
             let _ = rustix::stdio::dup2_stdin(&null);
@@ -293,7 +296,7 @@ impl Supervisor {
         let own = [
             Some(self.epoll.as_fd()),
             self.agent.as_ref().map(Connection::as_fd),
-            self.returning.as_ref().map(Returning::as_fd),
+            self.returning.as_ref().map(ReturnChannel::as_fd),
         ];
         let own = own
             .into_iter()
@@ -311,7 +314,7 @@ impl Supervisor {
     /// process needs the supervisor and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
         let status = loop {
-            if let Some(status) = self.turn()? {
+            if let Some(status) = self.step()? {
                 break status;
             }
             if self.child.is_none() && self.listeners.is_empty() && self.returning.is_none() {
@@ -321,22 +324,22 @@ impl Supervisor {
         // Redirections in progress execute afield through the supervisor's `/proc` entry, so wait for them.
         let deadline = Instant::now() + EXECUTE_TIME_MAX;
         while !self.traced.is_empty() && Instant::now() < deadline {
-            self.turn()?;
+            self.step()?;
         }
         // The job's exit may be seen before those of its last programs, which should be profiled too.
         let _ = self.take_events();
-        self.finish_young();
+        self.finish_unsampled();
         if self.spread.verbose {
-            self.sum_up();
+            self.print_summary();
         }
         // If saving fails, the profiles are simply learned again.
-        let _ = self.placing.keep();
-        self.signals.leave();
-        self.listeners.into_iter().for_each(Listener::leave);
+        let _ = self.placing.save();
+        self.signals.shutdown();
+        self.listeners.into_iter().for_each(Listener::release);
         Ok(status)
     }
 
-    fn sum_up(&self) {
+    fn print_summary(&self) {
         let nodes = self
             .nodes
             .iter()
@@ -346,7 +349,7 @@ impl Supervisor {
             0 => String::new(),
             moves => format!("; {moves} moved while they ran"),
         };
-        self.say(&format!(
+        self.print(&format!(
             "{} programs, of these {}{moved}",
             self.programs,
             nodes.join(", ")
@@ -354,9 +357,9 @@ impl Supervisor {
     }
 
     /// Polls once and handles the events. Returns the job's wait status if it has exited.
-    fn turn(&mut self) -> io::Result<Option<i32>> {
+    fn step(&mut self) -> io::Result<Option<i32>> {
         let now = Instant::now();
-        let next = self.running.next_look();
+        let next = self.running.next_sample();
         let slow = self
             .traced
             .values()
@@ -387,16 +390,16 @@ impl Supervisor {
         // Iterate backwards, so that `swap_remove` moves only listeners that were already handled.
         for (index, calls) in heard.iter().skip(1).enumerate().rev() {
             if calls.contains(PollFlags::IN) {
-                self.hear(index)?;
+                self.handle_notification(index)?;
             } else if !calls.is_empty() {
-                self.listeners.swap_remove(index).leave();
+                self.listeners.swap_remove(index).release();
             }
         }
         let ended = match heard[0].is_empty() {
             true => None,
             false => self.take_events()?,
         };
-        self.look();
+        self.run_timers();
         Ok(ended)
     }
 
@@ -413,8 +416,8 @@ impl Supervisor {
         for event in events.iter() {
             match event.data.u64() {
                 SIGNALS => ended = self.take_signals().or(ended),
-                AGENT => self.hear_agent(),
-                MOVE => self.hear_of_move(),
+                AGENT => self.handle_agent_messages(),
+                MOVE => self.handle_move_messages(),
                 RETURNED => self.take_returned(),
                 LOAN => self.take_loans(),
                 pid => drop(self.finish(pid as u32)),
@@ -424,7 +427,7 @@ impl Supervisor {
     }
 
     /// Handles one `execve` notification from a seccomp listener.
-    fn hear(&mut self, listener: usize) -> io::Result<()> {
+    fn handle_notification(&mut self, listener: usize) -> io::Result<()> {
         let call = match sys::receive(self.listeners[listener].file.as_fd()) {
             Ok(call) => call,
             // The caller is no longer waiting.
@@ -432,10 +435,10 @@ impl Supervisor {
             Err(error) => return Err(error),
         };
         match i64::from(call.call) {
-            libc::SYS_execve | libc::SYS_execveat => self.consider(&call),
+            libc::SYS_execve | libc::SYS_execveat => self.handle_exec(&call),
             _ => self.account(&call),
         }
-        sys::let_go(self.listeners[listener].file.as_fd(), call.id);
+        sys::continue_call(self.listeners[listener].file.as_fd(), call.id);
         Ok(())
     }
 
@@ -443,27 +446,27 @@ impl Supervisor {
     fn account(&mut self, call: &Notification) {
         // Deputies do their own accounting.
         if std::fs::metadata(format!("/proc/{}/exe", call.thread))
-            .is_ok_and(|file| !self.surroundings.is_own_program(&file))
+            .is_ok_and(|file| !self.context.is_own_program(&file))
         {
-            self.hear_agent();
+            self.handle_agent_messages();
             self.accounting.intercept(call);
         }
     }
 
-    fn consider(&mut self, call: &Notification) {
+    fn handle_exec(&mut self, call: &Notification) {
         let Some((path, program, file)) = caller::program(call) else {
             return;
         };
         // Ignore afield itself: a migrating process executes it to become a deputy.
-        if self.surroundings.is_own_program(&file) {
+        if self.context.is_own_program(&file) {
             return;
         }
-        if !self.told_of_privilege
+        if !self.warned_setuid
             && caller::gains_privilege(&file)
             && sys::is_without_new_privileges(call.thread)
         {
-            self.told_of_privilege = true;
-            self.say(&format!(
+            self.warned_setuid = true;
+            self.print(&format!(
                 "{}: programs that change the user do not work below `run --spread`; run it before or after",
                 String::from_utf8_lossy(&path)
             ));
@@ -484,18 +487,18 @@ impl Supervisor {
                 (process, end)
             }
         };
-        let came_back = i64::from(call.call) == libc::SYS_execve && call.arguments[3] == !self.pass;
+        let came_back = i64::from(call.call) == libc::SYS_execve && call.arguments[3] == !self.bypass_token;
         if self.balance.brings_home(process) {
             return;
         }
         if came_back {
-            self.came_back(process, call);
+            self.handle_fallback(process, call);
             return;
         }
-        self.finish_young();
+        self.finish_unsampled();
         let before = self.finish(process);
         self.programs += 1;
-        if !self.running.has_room() {
+        if !self.running.has_capacity() {
             return;
         }
         let (ticket, node) = self.place((path, program), process, call.thread);
@@ -511,12 +514,12 @@ impl Supervisor {
         process: u32,
         thread: u32,
     ) -> (Ticket, Option<usize>) {
-        self.placing.look_at_home(|| self.running.computing_here());
+        self.placing.sample_home_load(|| self.running.computing_here());
         let tool = Tool::of_client(program.name()).filter(|_| self.shares_servers());
         if let Some(tool) = tool.filter(|tool| !self.checked_tools.contains(&tool.name)) {
             self.checked_tools.push(tool.name);
             if let Some(advice) = tool.advice() {
-                self.say(&advice);
+                self.print(&advice);
             }
         }
         let (ticket, node) = self.placing.place(program);
@@ -528,15 +531,14 @@ impl Supervisor {
         let Some(node) = node.filter(|_| !stays) else {
             // The thread may still be traced from an earlier `execve` that failed.
             if let Some(traced) = self.traced.get_mut(&thread) {
-                traced.step = Step::Leaves;
+                traced.step = Step::Detaching;
             }
             return (ticket, None);
         };
         // A process that already has another tracer stays at home.
-        if self.surroundings.has(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok())
-        {
+        if self.context.matches(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok()) {
             let traced = Traced {
-                step: Step::Executes(path),
+                step: Step::Executing(path),
                 node,
                 since: Instant::now(),
             };
@@ -548,38 +550,38 @@ impl Supervisor {
     }
 
     /// Handles a program that failed to start on its node and falls back to home.
-    fn came_back(&mut self, process: u32, call: &Notification) {
-        let why = caller::text(call.thread, call.arguments[4]).unwrap_or_default();
+    fn handle_fallback(&mut self, process: u32, call: &Notification) {
+        let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
         let Some(running) = self.running.get_mut(process) else {
             return;
         };
         if let Some(node) = running.node.take() {
             self.placing.stayed(running.ticket);
             self.placing.refused(node);
-            self.trouble(node, &String::from_utf8_lossy(&why));
+            self.warn_unusable(node, &String::from_utf8_lossy(&why));
         }
     }
 
     /// Warns the user once that a node is unusable.
-    fn trouble(&mut self, node: usize, why: &str) {
+    fn warn_unusable(&mut self, node: usize, why: &str) {
         if let Some(node) = self.nodes.get_mut(node)
-            && !std::mem::replace(&mut node.trouble, true)
+            && !std::mem::replace(&mut node.warned, true)
         {
             let text = match why.contains(&node.name) {
                 true => format!("{why}; programs run elsewhere meanwhile"),
                 false => format!("node {}: {why}; programs run elsewhere meanwhile", node.name),
             };
-            self.say(&text);
+            self.print(&text);
         }
     }
 
-    fn say(&self, text: &str) {
+    fn print(&self, text: &str) {
         let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
     }
 
     /// Collects programs that exited before their first sample, since they do not wake the supervisor.
-    fn finish_young(&mut self) {
-        for ended in self.running.ended_young() {
+    fn finish_unsampled(&mut self) {
+        for ended in self.running.exited_unsampled() {
             self.finish(ended);
         }
     }
@@ -592,7 +594,7 @@ impl Supervisor {
         };
         if running.node.is_none() {
             // Reading `/proc` is not worthwhile for a short program.
-            let now = running.is_old.then(|| caller::state(process)).flatten();
+            let now = running.is_sampled.then(|| caller::state(process)).flatten();
             let used = now.map_or(running.used, |(_, used)| used.since(running.before));
             let cpu = used.cpu.max(running.used.cpu);
             self.placing
@@ -600,17 +602,17 @@ impl Supervisor {
             return running.before + cpu;
         }
         // The agent sent the usage report before the process could exit.
-        self.hear_agent();
+        self.handle_agent_messages();
         let used = self.used.remove(&process);
         self.placing.ended_on_node(running.ticket, used);
         Duration::ZERO
     }
 
     /// Performs periodic work: samples long-running programs, handles timeouts and balances load.
-    fn look(&mut self) {
+    fn run_timers(&mut self) {
         let now = Instant::now();
         while let Some(process) = self.running.due(now) {
-            let is_first = self.running.grow_old(process, &self.epoll);
+            let is_first = self.running.mark_long_running(process, &self.epoll);
             let Some((parent, used)) = caller::state(process) else {
                 continue;
             };
@@ -624,14 +626,15 @@ impl Supervisor {
             {
                 let used = used.since(running.before);
                 running.used = used;
-                self.placing.computes(running.ticket, used.cpu, used.is_ready);
-                self.first_computes(process, used.cpu);
+                self.placing
+                    .record_progress(running.ticket, used.cpu, used.is_runnable);
+                self.review_home_start(process, used.cpu);
             }
         }
         for (&thread, traced) in &mut self.traced {
             if traced.since + EXECUTE_TIME_MAX <= now {
-                if matches!(traced.step, Step::Executes(_) | Step::Allows) {
-                    traced.step = Step::Leaves;
+                if matches!(traced.step, Step::Executing(_) | Step::GrantingPtrace) {
+                    traced.step = Step::Detaching;
                 }
                 traced.since = now;
                 let _ = sys::interrupt(thread);
@@ -646,10 +649,10 @@ impl Supervisor {
 
     /// Checks the CPU time of the first process of a job that started at home instead of on its node. If it
     /// exceeds the time the job lost on the node, the next run starts there again.
-    pub(crate) fn first_computes(&mut self, process: u32, cpu: Duration) {
-        let is_much = |begun: &mut BegunHere| cpu >= begun.lost;
+    pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
+        let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child
-            && let Some(begun) = self.spread.begun_here.take_if(is_much)
+            && let Some(begun) = self.spread.home_start.take_if(is_much)
             && let Some((_, node)) = self.spread.nodes.first()
         {
             // On failure, the next run retries.
@@ -666,7 +669,7 @@ impl Supervisor {
             match signal {
                 Signal::Child => {
                     while let Some(waited) = sys::wait_any() {
-                        ended = self.waited(waited).or(ended);
+                        ended = self.handle_wait_status(waited).or(ended);
                     }
                 }
                 Signal::ForJob(signal) => {
@@ -674,7 +677,7 @@ impl Supervisor {
                         let _ = process::kill(child, signal);
                     }
                 }
-                Signal::Known => {}
+                Signal::GroupDirected => {}
             }
         }
         ended
@@ -682,7 +685,7 @@ impl Supervisor {
 
     /// Handles a state change of a child or tracee. Returns the wait status if the job's first process has
     /// exited.
-    fn waited(&mut self, Waited { pid, status }: Waited) -> Option<i32> {
+    fn handle_wait_status(&mut self, WaitEvent { pid, status }: WaitEvent) -> Option<i32> {
         if libc::WIFSTOPPED(status) {
             if status >> 16 == libc::PTRACE_EVENT_EXEC
                 && let Ok(former) = sys::former_thread(pid)
@@ -692,10 +695,10 @@ impl Supervisor {
                 self.traced.insert(pid, traced);
             }
             if self.traced.contains_key(&pid) {
-                self.stopped(pid, status);
+                self.handle_ptrace_stop(pid, status);
             } else if self.accounting.traces(pid) {
                 // The agent reports usage before it lets the deputy exit.
-                self.hear_agent();
+                self.handle_agent_messages();
                 // If the caller has been killed, its exit follows.
                 let _ = self.accounting.stopped(pid, status);
             } else if status >> 16 != 0 {
@@ -726,47 +729,47 @@ impl Supervisor {
     }
 
     /// Handles a ptrace stop.
-    fn stopped(&mut self, pid: u32, status: i32) {
+    fn handle_ptrace_stop(&mut self, pid: u32, status: i32) {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return;
         };
         let signal = libc::WSTOPSIG(status);
         let outcome = match (status >> 16, &traced.step) {
-            (libc::PTRACE_EVENT_EXEC, Step::Follows(_)) => {
+            (libc::PTRACE_EVENT_EXEC, Step::Redirected(_)) => {
                 if let Some(node) = self.nodes.get_mut(traced.node) {
                     node.programs += 1;
                 }
                 self.traced.remove(&pid);
                 sys::detach(pid, 0)
             }
-            (libc::PTRACE_EVENT_EXEC, Step::Executes(given)) => {
+            (libc::PTRACE_EVENT_EXEC, Step::Executing(given)) => {
                 let given = given.clone();
                 self.redirect(pid, &given)
             }
-            (libc::PTRACE_EVENT_EXEC, Step::Leaves | Step::Allows) => {
+            (libc::PTRACE_EVENT_EXEC, Step::Detaching | Step::GrantingPtrace) => {
                 self.traced.remove(&pid);
                 sys::detach(pid, 0)
             }
             (sys::EVENT_STOP, _) if signal != libc::SIGTRAP => sys::listen(pid),
-            (sys::EVENT_STOP, Step::Leaves) => {
+            (sys::EVENT_STOP, Step::Detaching) => {
                 self.traced.remove(&pid);
                 sys::detach(pid, 0)
             }
-            (sys::EVENT_STOP, Step::Allows) => {
+            (sys::EVENT_STOP, Step::GrantingPtrace) => {
                 let signal = self.allow_agent(pid);
                 self.traced.remove(&pid);
                 let outcome = sys::detach(pid, signal);
-                self.go_on_moving();
+                self.resume_pending_move();
                 outcome
             }
-            (0, Step::Follows(undo)) if signal == libc::SIGTRAP => {
-                let outcome = redirect::put_back(pid, undo).and_then(|()| sys::detach(pid, 0));
+            (0, Step::Redirected(undo)) if signal == libc::SIGTRAP => {
+                let outcome = redirect::restore(pid, undo).and_then(|()| sys::detach(pid, 0));
                 self.traced.remove(&pid);
-                self.stays(pid);
+                self.mark_at_home(pid);
                 outcome
             }
             // This signal stop cancelled the pending `PTRACE_INTERRUPT`.
-            (0, Step::Allows) => sys::interrupt(pid).and_then(|()| sys::resume(pid, signal)),
+            (0, Step::GrantingPtrace) => sys::interrupt(pid).and_then(|()| sys::resume(pid, signal)),
             (0, _) => sys::resume(pid, signal),
             _ => sys::resume(pid, 0),
         };
@@ -791,25 +794,25 @@ impl Supervisor {
             .flatten()
             .find(|path| is_file_of(path, pid))
             .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
-        if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(WORD))
+        if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(SUBCOMMAND))
             && !super::ties::must_stay(pid)
             && let Ok(undo) = redirect::redirect(
                 pid,
                 &self.program,
                 &[c"afield".to_owned(), word, order, path],
-                self.pass,
+                self.bypass_token,
             )
         {
-            traced.step = Step::Follows(Box::new(undo));
+            traced.step = Step::Redirected(Box::new(undo));
             return sys::resume(pid, 0);
         }
         self.traced.remove(&pid);
-        self.stays(pid);
+        self.mark_at_home(pid);
         sys::detach(pid, 0)
     }
 
     /// Records that a program assigned to a node now runs at home.
-    fn stays(&mut self, process: u32) {
+    fn mark_at_home(&mut self, process: u32) {
         if let Some(running) = self.running.get_mut(process)
             && running.node.take().is_some()
         {
@@ -831,9 +834,9 @@ impl Supervisor {
             Ok(agent) => match self.wait_for(agent.as_fd(), AGENT) {
                 Ok(()) => {
                     self.agent = Some(agent);
-                    self.told_of_agent = false;
+                    self.warned_no_agent = false;
                     // Messages may already have been buffered along with the greeting.
-                    self.hear_agent();
+                    self.handle_agent_messages();
                 }
                 Err(error) => self.without_agent(&error.to_string()),
             },
@@ -847,13 +850,13 @@ impl Supervisor {
         for node in 0..self.nodes.len() {
             self.placing.node(node, None);
         }
-        if !self.nodes.is_empty() && !std::mem::replace(&mut self.told_of_agent, true) {
-            self.say(&format!("agent: {why}; programs run here meanwhile"));
+        if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
+            self.print(&format!("agent: {why}; programs run here meanwhile"));
         }
     }
 
     /// Handles the agent's pending updates on nodes and remote programs.
-    fn hear_agent(&mut self) {
+    fn handle_agent_messages(&mut self) {
         while let Some(agent) = &mut self.agent {
             match agent.next() {
                 Ok(Some(ToSupervisor::Node { index, state })) => {
@@ -862,22 +865,22 @@ impl Supervisor {
                     match state {
                         Ok(_) => {
                             if let Some(node) = self.nodes.get_mut(index) {
-                                node.trouble = false;
+                                node.warned = false;
                             }
                         }
-                        Err(why) => self.trouble(index, &why),
+                        Err(why) => self.warn_unusable(index, &why),
                     }
                 }
-                Ok(Some(ToSupervisor::Computing(all))) => {
+                Ok(Some(ToSupervisor::CpuTimes(all))) => {
                     for (process, cpu) in all {
                         if let Some(running) = self.running.get(process)
                             && running.node.is_some()
                         {
-                            self.placing.computes(running.ticket, cpu, false);
+                            self.placing.record_progress(running.ticket, cpu, false);
                         }
                     }
                 }
-                Ok(Some(ToSupervisor::Returned(process))) => self.stays(process),
+                Ok(Some(ToSupervisor::Returned(process))) => self.mark_at_home(process),
                 Ok(Some(ToSupervisor::MissingInstruction(process))) => {
                     if let Some(running) = self.running.get(process) {
                         self.placing.missed_instruction(running.ticket);

@@ -45,14 +45,14 @@ use afield_proto::client;
 use afield_proto::messages::ParentSupervisor;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
-use afield_proto::text::without_numbers;
-use afield_sched::{Known, Pins, Program};
+use afield_proto::text::strip_os_error_codes;
+use afield_sched::{Pins, Program, ProgramSummary};
 use rustix::fs::{Mode, OFlags};
 use thiserror::Error;
 
 pub use caller::parent;
 use event_loop::{Supervised, Supervisor};
-use returned::Returning;
+use returned::ReturnChannel;
 pub use sys::{FILTER_FLAGS, filter_bytes};
 
 /// The configuration of a job whose programs are distributed over nodes.
@@ -61,7 +61,7 @@ pub struct Spread {
     /// The nodes available to the job, each with its user-visible name.
     pub nodes: Vec<(Place, String)>,
     /// Set if the job starts at home although the user named a node for it.
-    pub begun_here: Option<BegunHere>,
+    pub home_start: Option<HomeStart>,
     /// The `run --verbose` flag.
     pub verbose: bool,
     /// The agent's runtime directory.
@@ -76,7 +76,7 @@ pub struct Spread {
 
 /// A job that was started at home because it ran poorly on its node before.
 #[derive(Debug, Clone)]
-pub struct BegunHere {
+pub struct HomeStart {
     /// The program identity used to recognize later runs of the job.
     pub program: Program,
     /// The time that an earlier run lost on the node waiting for home. If this run uses more CPU time than
@@ -105,7 +105,7 @@ pub enum SpreadError {
 }
 
 /// Returns the program summaries stored in `profiles`, by descending CPU time.
-pub fn known(profiles: &Path) -> Vec<Known> {
+pub fn program_summaries(profiles: &Path) -> Vec<ProgramSummary> {
     placing::read(profiles).unwrap_or_default().by_name()
 }
 
@@ -118,7 +118,7 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> SpreadError {
 ///
 /// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors.
 pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, SpreadError> {
-    process::frugal_memory();
+    process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
     // Start the agent first, so that it does not inherit the filter.
     let agent = agent::Connection::open(&spread);
@@ -144,13 +144,13 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
             false => process::EXIT_OWN_FAILURE,
         }
     };
-    let (child, ours, inherited) = Inherited::fork(ours, first)?;
+    let (child, ours, inherited) = InheritedSignals::fork(ours, first)?;
     drop(theirs);
     let listener = match take_listener(&ours, &spread.runtime) {
         Ok(listener) => listener,
         Err(why) => {
             process::kill_and_reap(child);
-            inherited.put_back();
+            inherited.restore();
             return Err(why);
         }
     };
@@ -170,7 +170,7 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
 ///
 /// The preconditions of [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
-    process::frugal_memory();
+    process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
@@ -189,8 +189,8 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
             false => process::EXIT_OWN_FAILURE,
         }
     };
-    let (child, ours, _) = Inherited::fork(ours, first)?;
-    let job = Supervised::Guest(child, Returning::new(ours.into()));
+    let (child, ours, _) = InheritedSignals::fork(ours, first)?;
+    let job = Supervised::Guest(child, ReturnChannel::new(ours.into()));
     serve(spread, (child, job), pass, None)
 }
 
@@ -205,7 +205,10 @@ fn serve(
         Ok(status) => process::die(status),
         Err(error) => {
             process::kill_and_reap(child);
-            let text = format!("afield: supervisor: {}\n", without_numbers(&error.to_string()));
+            let text = format!(
+                "afield: supervisor: {}\n",
+                strip_os_error_codes(&error.to_string())
+            );
             let _ = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
             process::exit(process::EXIT_OWN_FAILURE.into())
         }
@@ -213,12 +216,12 @@ fn serve(
 }
 
 /// Inherited signal settings that the supervisor preserves for the job but changes for itself.
-struct Inherited {
+struct InheritedSignals {
     mask: masks::Set,
     ignores_children: bool,
 }
 
-impl Inherited {
+impl InheritedSignals {
     /// Forks the job's first process. The child keeps the inherited settings, closes `ours`, and exits with
     /// the result of `first`.
     fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
@@ -246,7 +249,7 @@ impl Inherited {
         }
     }
 
-    fn put_back(self) {
+    fn restore(self) {
         if self.ignores_children {
             let _ = masks::set_disposition(libc::SIGCHLD, masks::Disposition::Ignore, 0);
         }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use afield_sched::Starts;
+use afield_sched::HomeStarts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
@@ -22,13 +22,13 @@ fn file(profiles: &Path) -> PathBuf {
 }
 
 /// Reads the `starts` file. A missing or malformed file counts as empty.
-pub fn read(profiles: &Path) -> Starts {
+pub fn read(profiles: &Path) -> HomeStarts {
     let stored = fs::read(file(profiles)).unwrap_or_default();
-    Starts::decode(&stored).unwrap_or_default()
+    HomeStarts::decode(&stored).unwrap_or_default()
 }
 
 /// Applies `change` to the `starts` file under its lock.
-pub fn change(profiles: &Path, change: impl FnOnce(&mut Starts)) -> io::Result<()> {
+pub fn change(profiles: &Path, change: impl FnOnce(&mut HomeStarts)) -> io::Result<()> {
     let path = file(profiles);
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder)?;

@@ -1,5 +1,5 @@
 //! Starts a redirected program on its node. afield is executed in the program's place and receives an
-//! [`Order`].
+//! [`Dispatch`].
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -16,11 +16,11 @@ use crate::sys;
 
 /// The command-line word that marks afield as executed in place of another program. It is followed by the
 /// encoded order, the program's path, and its arguments including `argv[0]`.
-pub const WORD: &str = "spread-program";
+pub const SUBCOMMAND: &str = "spread-program";
 
 /// Specifies the node for a redirected program, and how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Order {
+pub struct Dispatch {
     /// The target node.
     pub place: Place,
     /// The target node's user-visible name.
@@ -33,28 +33,28 @@ pub struct Order {
     pub runtime: Vec<u8>,
     /// The token, passed as fourth argument of `execve`, by which the supervisor recognizes a fallback to
     /// home.
-    pub back: u64,
+    pub fallback_token: u64,
 }
 
-impl Order {
+impl Dispatch {
     /// Encodes the order as a command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
-        Ok(to_digits(&wire::encode(self)?))
+        Ok(to_hex(&wire::encode(self)?))
     }
 
     fn decode(text: &[u8]) -> Option<Self> {
-        wire::decode(&from_digits(text)?).ok()
+        wire::decode(&from_hex(text)?).ok()
     }
 }
 
 /// Hex-encodes `bytes` for use as a command-line argument.
-pub(crate) fn to_digits(bytes: &[u8]) -> CString {
+pub(crate) fn to_hex(bytes: &[u8]) -> CString {
     let digits = |byte: &u8| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
     CString::new(bytes.iter().flat_map(digits).collect::<Vec<u8>>()).unwrap_or_default()
 }
 
 /// Decodes a hex string.
-pub(crate) fn from_digits(text: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     let byte = |pair: &[u8]| match pair {
         [high, low] => Some((digit(high)? << 4 | digit(low)?) as u8),
@@ -65,15 +65,15 @@ pub(crate) fn from_digits(text: &[u8]) -> Option<Vec<u8>> {
 
 /// Runs the redirected program on its node, falling back to executing it at home. Returns only if both fail
 /// or the arguments are invalid.
-pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
+pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let mut words = words.into_iter();
-    let order = words.next().and_then(|text| Order::decode(&text.into_vec()));
+    let order = words.next().and_then(|text| Dispatch::decode(&text.into_vec()));
     let (Some(order), Some(program)) = (order, words.next()) else {
         return Err(format!(
-            "`{WORD}` is for programs that `run --spread` sends to nodes"
+            "`{SUBCOMMAND}` is for programs that `run --spread` sends to nodes"
         ));
     };
-    let back = order.back;
+    let back = order.fallback_token;
     let job = Job {
         program: Some(program.clone()),
         command: words.collect(),
@@ -84,7 +84,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
         instances: 1,
         verbose: order.verbose,
         stay: false,
-        may_begin_here: false,
+        may_start_at_home: false,
         may_have_parent: false,
         parent: None,
         runtime: RuntimeDir::at(OsString::from_vec(order.runtime)),
@@ -96,7 +96,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
     let arguments: Vec<CString> = job.command.into_iter().map(text).collect();
     let program = text(program);
     let why = CString::new(why).unwrap_or_default();
-    let errno = sys::execute_past(&program, &arguments, &process::environment(), back, &why);
+    let errno = sys::execute_with_token(&program, &arguments, &process::environment(), back, &why);
     Err(format!(
         "{}: {}",
         program.to_string_lossy(),
@@ -110,19 +110,19 @@ mod tests {
 
     #[test]
     fn orders_are_read_back() {
-        let order = Order {
+        let order = Dispatch {
             place: Place::Ssh("ssh://host".to_owned()),
             place_name: "far".to_owned(),
             supervisor: 7,
             verbose: true,
             runtime: b"/run/\xff".to_vec(),
-            back: 0x0123_4567_89ab_cdef,
+            fallback_token: 0x0123_4567_89ab_cdef,
         };
         let text = order.encode().unwrap();
-        let again = Order::decode(text.as_bytes()).unwrap();
+        let again = Dispatch::decode(text.as_bytes()).unwrap();
         assert_eq!(format!("{order:?}"), format!("{again:?}"));
         for wrong in [&b""[..], b"0", b"zz", b"00"] {
-            assert!(Order::decode(wrong).is_none(), "{wrong:?}");
+            assert!(Dispatch::decode(wrong).is_none(), "{wrong:?}");
         }
     }
 }

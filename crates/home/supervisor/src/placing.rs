@@ -4,19 +4,19 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use afield_link::control::Openness;
+use afield_link::control::Availability;
 use afield_link::machine::Cpus;
-use afield_proto::messages::{Capacity, Used};
-use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Site, Ticket, Use};
+use afield_proto::messages::{Capacity, RemoteUsage};
+use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, RunUsage, Site, Ticket};
 
 /// The round-trip time assumed until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// How long to avoid a node after it rejects a program.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Interval between samples of home's load.
-const HOME_PAUSE: Duration = Duration::from_millis(250);
+const HOME_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The last reported state of a node.
 #[derive(Debug, Clone, Copy)]
@@ -24,18 +24,18 @@ struct Node {
     id: NodeId,
     load: Option<Load>,
     /// When to retry the node after it rejected a program.
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 /// The planner together with its inputs: clock, machine loads and stored profiles.
 #[derive(Debug)]
-pub struct Placing {
+pub struct Placer {
     planner: Planner,
     began: Instant,
     nodes: Vec<Node>,
     home: Load,
     /// Smoothed number of CPUs demanded by other work at home.
-    others: f64,
+    external_load: f64,
     /// When to sample home's load next.
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
@@ -44,14 +44,14 @@ pub struct Placing {
     changes: u64,
 }
 
-impl Placing {
+impl Placer {
     /// Creates a planner for the named nodes. A node is used once its state has been reported.
     pub fn new<'a>(names: impl Iterator<Item = &'a str>, file: PathBuf, pins: Pins) -> Self {
         let cpus = Cpus::now();
         let profiles = read(&file).unwrap_or_default();
         let changes = profiles.changes();
         let home = Load {
-            part: cpus.part(),
+            cpu_fraction: cpus.fraction_max(),
             ..load(cpus.whole(), Duration::ZERO)
         };
         let mut planner = Planner::new(home, profiles, pins, std::process::id().into());
@@ -59,7 +59,7 @@ impl Placing {
             .map(|name| Node {
                 id: planner.node(name),
                 load: None,
-                again: None,
+                retry_at: None,
             })
             .collect();
         Self {
@@ -67,7 +67,7 @@ impl Placing {
             began: Instant::now(),
             nodes,
             home,
-            others: 0.0,
+            external_load: 0.0,
             home_next: Instant::now(),
             file,
             changes,
@@ -83,17 +83,17 @@ impl Placing {
         if let Some(state) = &state {
             self.planner.set_cpu(node.id, state.cpu);
         }
-        let taken = self.planner.most_taken(node.id);
+        let taken = self.planner.take_peak_usage(node.id);
         node.load = state.map(|state| node_load(&state, taken));
         if node.load.is_none() {
-            node.again = None;
+            node.retry_at = None;
         }
-        if node.again.is_some() {
+        if node.retry_at.is_some() {
             return;
         }
         match node.load {
-            Some(load) => self.planner.heard(Site::Node(node.id), load, now),
-            None => self.planner.lost(node.id, now),
+            Some(load) => self.planner.record_load(Site::Node(node.id), load, now),
+            None => self.planner.mark_unreachable(node.id, now),
         }
     }
 
@@ -137,25 +137,25 @@ impl Placing {
         self.planner.shares(ticket);
     }
 
-    /// Records that a node rejected a program, and avoids it for `REFUSED_PAUSE`.
+    /// Records that a node rejected a program, and avoids it for `REFUSAL_BACKOFF`.
     pub fn refused(&mut self, index: usize) {
         let now = self.began.elapsed();
         if let Some(node) = self.nodes.get_mut(index)
             && node.load.is_some()
         {
-            node.again = Some(Instant::now() + REFUSED_PAUSE);
-            self.planner.lost(node.id, now);
+            node.retry_at = Some(Instant::now() + REFUSAL_BACKOFF);
+            self.planner.mark_unreachable(node.id, now);
         }
     }
 
-    /// Samples home's load from other work, at most once per `HOME_PAUSE`. `own` returns the number of this
+    /// Samples home's load from other work, at most once per `HOME_SAMPLE_INTERVAL`. `own` returns the number of this
     /// job's programs to exclude.
-    pub fn look_at_home(&mut self, own: impl FnOnce() -> usize) {
+    pub fn sample_home_load(&mut self, own: impl FnOnce() -> usize) {
         let now = Instant::now();
         if now < self.home_next {
             return;
         }
-        self.home_next = now + HOME_PAUSE;
+        self.home_next = now + HOME_SAMPLE_INTERVAL;
         // In "0.20 0.18 0.12 1/80 11206", the fourth number counts runnable threads.
         let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let wanting = text
@@ -165,22 +165,22 @@ impl Placing {
         // Subtract one for the supervisor itself.
         let others = (wanting.unwrap_or(0.0) - 1.0 - own() as f64).max(0.0);
         let others = Cpus::now().taken_by(others);
-        self.others += (others - self.others) * 0.5;
+        self.external_load += (others - self.external_load) * 0.5;
         let home = Load {
-            busy: self.others,
+            busy: self.external_load,
             ..self.home
         };
-        self.planner.heard(Site::Home, home, self.began.elapsed());
+        self.planner.record_load(Site::Home, home, self.began.elapsed());
     }
 
     /// Re-enables nodes whose back-off has expired.
     pub fn try_again(&mut self) {
         let (now, time) = (self.began.elapsed(), Instant::now());
         for node in &mut self.nodes {
-            if node.again.is_some_and(|again| again <= time) {
-                node.again = None;
+            if node.retry_at.is_some_and(|again| again <= time) {
+                node.retry_at = None;
                 if let Some(load) = node.load {
-                    self.planner.heard(Site::Node(node.id), load, now);
+                    self.planner.record_load(Site::Node(node.id), load, now);
                 }
             }
         }
@@ -188,8 +188,9 @@ impl Placing {
 
     /// Reports a running program's CPU time on its current machine. `is_ready` means that it is runnable,
     /// which is known only at home.
-    pub fn computes(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
-        self.planner.used(ticket, cpu, is_ready, self.began.elapsed());
+    pub fn record_progress(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
+        self.planner
+            .record_progress(ticket, cpu, is_ready, self.began.elapsed());
     }
 
     /// Returns the program to migrate, if any, and the target node's index (`None` for home).
@@ -214,12 +215,12 @@ impl Placing {
 
     /// Stops tracking a program without learning from it.
     pub fn forget(&mut self, ticket: Ticket) {
-        self.planner.forgotten(ticket);
+        self.planner.forget(ticket);
     }
 
     /// Records the exit and resource usage of a program at home.
     pub fn ended_at_home(&mut self, ticket: Ticket, cpu: Duration, memory: u64) {
-        let run = Use {
+        let run = RunUsage {
             cpu,
             memory,
             home: None,
@@ -228,15 +229,15 @@ impl Placing {
     }
 
     /// Records the exit of a program on a node, with its resource usage if known.
-    pub fn ended_on_node(&mut self, ticket: Ticket, used: Option<Used>) {
+    pub fn ended_on_node(&mut self, ticket: Ticket, used: Option<RemoteUsage>) {
         match used {
-            None => self.planner.forgotten(ticket),
+            None => self.planner.forget(ticket),
             Some(used) => {
                 // Otherwise a busy home would dispatch a build tool every time, and its whole build with it.
                 if used.executes {
                     self.planner.executes(ticket);
                 }
-                let run = Use {
+                let run = RunUsage {
                     cpu: used.cpu,
                     memory: used.memory_bytes,
                     home: Some((used.home_calls, used.home_bytes)),
@@ -247,7 +248,7 @@ impl Placing {
     }
 
     /// Saves the profiles for later jobs if they have changed.
-    pub fn keep(&self) -> io::Result<()> {
+    pub fn save(&self) -> io::Result<()> {
         let mut profiles = self.planner.profiles().clone();
         if profiles.changes() == self.changes {
             return Ok(());
@@ -282,10 +283,10 @@ fn node_load(state: &Capacity, taken: f64) -> Load {
         memory_free: said.memory_free,
         // Relative to home, whose speed is 1.
         speed: said.speed / state.home_speed,
-        part: said.part,
+        cpu_fraction: said.part,
         round_trip,
         rate: None,
-        closed: said.openness != Openness::Open,
+        closed: said.openness != Availability::Open,
     }
 }
 
@@ -295,7 +296,7 @@ fn load(cpus: u32, round_trip: Duration) -> Load {
         busy: 0.0,
         memory_free: u64::MAX,
         speed: 1.0,
-        part: 1.0,
+        cpu_fraction: 1.0,
         round_trip,
         rate: None,
         closed: false,

@@ -1,7 +1,7 @@
 //! Tracks a job's running programs and schedules the sampling of their resource usage.
 //!
 //! A typical program exits within milliseconds and costs little more than a descriptor. A program that runs
-//! for [`LOOK_FIRST`] is sampled from then on, and its exit wakes the supervisor.
+//! for [`SAMPLE_INTERVAL_MIN`] is sampled from then on, and its exit wakes the supervisor.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -18,13 +18,13 @@ use crate::caller::Usage;
 const PROGRAMS_MAX: usize = 16 << 10;
 
 /// Delay before a program's first sample. The interval then doubles with each sample.
-const LOOK_FIRST: Duration = Duration::from_millis(25);
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(25);
 
 /// Maximum interval between samples of a program.
-const LOOK_LAST: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of exit events collected at once.
-const ENDS: usize = 64;
+const EXIT_BATCH: usize = 64;
 
 /// A running program that the supervisor tracks.
 #[derive(Debug)]
@@ -38,20 +38,20 @@ pub struct Running {
     /// The program's resource usage at the last sample.
     pub used: Usage,
     /// Whether the program has been sampled at least once.
-    pub is_old: bool,
+    pub is_sampled: bool,
     started: Instant,
-    look: Instant,
+    next_sample: Instant,
     /// A pidfd that reports the process's exit.
-    end: OwnedFd,
+    pidfd: OwnedFd,
 }
 
 /// The job's running programs, by pid.
 #[derive(Debug)]
 pub struct Programs {
     running: HashMap<u32, Running>,
-    looks: BTreeSet<(Instant, u32)>,
+    schedule: BTreeSet<(Instant, u32)>,
     /// An epoll instance for the exits of programs not yet sampled. It is only polled, never waited on.
-    young: OwnedFd,
+    unsampled_epoll: OwnedFd,
 }
 
 impl Programs {
@@ -59,18 +59,18 @@ impl Programs {
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             running: HashMap::new(),
-            looks: BTreeSet::new(),
-            young: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            schedule: BTreeSet::new(),
+            unsampled_epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         })
     }
 
     /// Returns the internal epoll descriptor, which must stay open.
     pub fn descriptor(&self) -> RawFd {
-        self.young.as_raw_fd()
+        self.unsampled_epoll.as_raw_fd()
     }
 
     /// Returns whether another program can be tracked.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.running.len() < PROGRAMS_MAX
     }
 
@@ -83,19 +83,19 @@ impl Programs {
         end: OwnedFd,
     ) -> io::Result<()> {
         let data = epoll::EventData::new_u64(process.into());
-        epoll::add(&self.young, &end, data, epoll::EventFlags::IN)?;
+        epoll::add(&self.unsampled_epoll, &end, data, epoll::EventFlags::IN)?;
         let started = Instant::now();
-        let look = started + LOOK_FIRST;
-        self.looks.insert((look, process));
+        let look = started + SAMPLE_INTERVAL_MIN;
+        self.schedule.insert((look, process));
         let running = Running {
             ticket,
             node,
             before,
             used: Usage::default(),
-            is_old: false,
+            is_sampled: false,
             started,
-            look,
-            end,
+            next_sample: look,
+            pidfd: end,
         };
         self.running.insert(process, running);
         Ok(())
@@ -121,7 +121,7 @@ impl Programs {
     /// Stops tracking the program in `process` and returns its record.
     pub fn take(&mut self, process: u32) -> Option<Running> {
         let running = self.running.remove(&process)?;
-        self.looks.remove(&(running.look, process));
+        self.schedule.remove(&(running.next_sample, process));
         Some(running)
     }
 
@@ -132,53 +132,57 @@ impl Programs {
     }
 
     /// Returns the processes that exited before their first sample.
-    pub fn ended_young(&self) -> Vec<u32> {
-        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; ENDS];
+    pub fn exited_unsampled(&self) -> Vec<u32> {
+        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EXIT_BATCH];
         let now = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
         };
         // Any further exits are collected by the next call.
-        match epoll::wait(&self.young, &mut events[..], Some(&now)) {
+        match epoll::wait(&self.unsampled_epoll, &mut events[..], Some(&now)) {
             Ok((ended, _)) => ended.iter().map(|event| event.data.u64() as u32).collect(),
             Err(_) => Vec::new(),
         }
     }
 
     /// Returns whether any program is running on a node.
-    pub fn is_any_away(&self) -> bool {
+    pub fn any_remote(&self) -> bool {
         self.running.values().any(|running| running.node.is_some())
     }
 
     /// Returns when the next sample is due.
-    pub fn next_look(&self) -> Option<Instant> {
-        self.looks.first().map(|(at, _)| *at)
+    pub fn next_sample(&self) -> Option<Instant> {
+        self.schedule.first().map(|(at, _)| *at)
     }
 
     /// Returns a process whose sample is due, and schedules its next one.
     pub fn due(&mut self, now: Instant) -> Option<u32> {
-        let (at, process) = self.looks.first().copied().filter(|(at, _)| *at <= now)?;
-        self.looks.remove(&(at, process));
+        let (at, process) = self.schedule.first().copied().filter(|(at, _)| *at <= now)?;
+        self.schedule.remove(&(at, process));
         if let Some(running) = self.running.get_mut(&process) {
-            running.look = now + running.started.elapsed().clamp(LOOK_FIRST, LOOK_LAST);
-            self.looks.insert((running.look, process));
+            running.next_sample = now
+                + running
+                    .started
+                    .elapsed()
+                    .clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
+            self.schedule.insert((running.next_sample, process));
         }
         Some(process)
     }
 
     /// Marks a program as long-running by moving its pidfd to `epoll`. Returns `false` if it is already
     /// marked or unknown.
-    pub fn grow_old(&mut self, process: u32, epoll: impl AsFd) -> bool {
+    pub fn mark_long_running(&mut self, process: u32, epoll: impl AsFd) -> bool {
         let Some(running) = self.running.get_mut(&process) else {
             return false;
         };
-        if std::mem::replace(&mut running.is_old, true) {
+        if std::mem::replace(&mut running.is_sampled, true) {
             return false;
         }
         let data = epoll::EventData::new_u64(process.into());
-        let _ = epoll::delete(&self.young, &running.end);
+        let _ = epoll::delete(&self.unsampled_epoll, &running.pidfd);
         // If this fails, the program's end is noticed only if its process calls `execve` again.
-        let _ = epoll::add(epoll, &running.end, data, epoll::EventFlags::IN);
+        let _ = epoll::add(epoll, &running.pidfd, data, epoll::EventFlags::IN);
         true
     }
 }

@@ -81,14 +81,14 @@ pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io
     match made {
         Ok(()) => Ok(undo),
         Err(error) => {
-            put_back(pid, &undo)?;
+            restore(pid, &undo)?;
             Err(error)
         }
     }
 }
 
 /// Restores a stopped process after the injected `execve` failed, so that it runs its original program.
-pub fn put_back(pid: u32, undo: &Undo) -> io::Result<()> {
+pub fn restore(pid: u32, undo: &Undo) -> io::Result<()> {
     sys::write_memory(pid, undo.registers.rsp, &undo.arguments.to_ne_bytes())?;
     sys::poke(pid, undo.registers.rip, undo.code)?;
     let registers = Registers {

@@ -2,10 +2,10 @@
 //! trips.
 //!
 //! The job is treated as [spread](super) over that one node: short programs run at home, and CPU-bound ones
-//! return to the node. The agent sends the supervisor each process that migrates home ([`Returning`]), with
+//! return to the node. The agent sends the supervisor each process that migrates home ([`ReturnChannel`]), with
 //! the listener of its seccomp filter. The supervisor may outlive the agent.
 //!
-//! Normally the agent starts the supervisor on demand ([`follow`]), and it exits when no process uses its
+//! Normally the agent starts the supervisor on demand ([`main`]), and it exits when no process uses its
 //! filters. Where only ancestors may trace a process, it is instead the parent of the job's first process
 //! from the start ([`supervise`](super::supervise)).
 
@@ -27,16 +27,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::Connection;
 use crate::event_loop::{Supervised, Supervisor};
-use crate::order::{from_digits, to_digits};
+use crate::order::{from_hex, to_hex};
 use crate::{Spread, caller};
 
-/// The command-line word that runs afield as the supervisor of a job that migrated home. An [`Instruction`]
+/// The command-line word that runs afield as the supervisor of a job that migrated home. An [`SupervisorArgs`]
 /// follows it, and standard input is the channel from the agent.
-pub const WORD: &str = "supervise-returned";
+pub const SUBCOMMAND: &str = "supervise-returned";
 
 /// The startup parameters that the agent passes to the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Instruction {
+pub struct SupervisorArgs {
     /// The node to which programs are dispatched.
     pub place: Place,
     /// The node's user-visible name.
@@ -48,13 +48,13 @@ pub struct Instruction {
     /// Names of the programs pinned to home, and of those pinned to nodes.
     pub pins: (Vec<String>, Vec<String>),
     /// The token that lets an `execve` bypass the job's seccomp filters.
-    pub pass: u64,
+    pub bypass_token: u64,
 }
 
-impl Instruction {
+impl SupervisorArgs {
     /// Encodes the parameters as a command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
-        Ok(to_digits(&wire::encode(self)?))
+        Ok(to_hex(&wire::encode(self)?))
     }
 }
 
@@ -69,12 +69,12 @@ pub struct Returned {
 
 /// The channel on which the agent announces processes that migrate home.
 #[derive(Debug)]
-pub struct Returning {
+pub struct ReturnChannel {
     socket: OwnedFd,
     incoming: Incoming,
 }
 
-impl Returning {
+impl ReturnChannel {
     /// Wraps a socket whose other end belongs to the agent.
     pub fn new(socket: OwnedFd) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl Returning {
 
     /// Releases the job's first process, which waits for a byte on the other end before passing that end to
     /// the agent.
-    pub fn let_begin(&self) -> std::io::Result<()> {
+    pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())
     }
@@ -106,8 +106,8 @@ impl Returning {
                 continue;
             }
             match self.incoming.receive(self.socket.as_fd(), false)? {
-                Received::Some => {}
-                Received::Nothing => return Ok(None),
+                Received::Data => {}
+                Received::WouldBlock => return Ok(None),
                 Received::End => return Err(ChannelError::Closed),
             }
         }
@@ -115,13 +115,13 @@ impl Returning {
 }
 
 /// Runs this process as the supervisor of a job that migrated home. Returns only on failure.
-pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
-    process::frugal_memory();
+pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
+    process::tune_allocator();
     let word = words.into_iter().next().unwrap_or_default().into_vec();
-    let instruction = from_digits(&word).and_then(|bytes| wire::decode::<Instruction>(&bytes).ok());
+    let instruction = from_hex(&word).and_then(|bytes| wire::decode::<SupervisorArgs>(&bytes).ok());
     let input = rustix::stdio::stdin();
     let Some(instruction) = instruction.filter(|_| rustix::net::sockopt::socket_type(input).is_ok()) else {
-        return Err(format!("`{WORD}` is for the agent"));
+        return Err(format!("`{SUBCOMMAND}` is for the agent"));
     };
     let failed = |error: std::io::Error| format!("supervisor: {error}");
     // Duplicate the channel, because the supervisor replaces its standard input.
@@ -131,7 +131,7 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
     let spread = Spread {
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,
-        begun_here: None,
+        home_start: None,
         runtime: RuntimeDir::at(OsString::from_vec(instruction.runtime)),
         pins: Pins { stay, go },
         profiles: PathBuf::from(OsString::from_vec(instruction.profiles)),
@@ -140,8 +140,8 @@ pub fn follow(words: Vec<OsString>) -> Result<Infallible, String> {
     };
     signals::set_blocked(signals::ALL);
     let agent = Connection::open(&spread);
-    let job = Supervised::Returned(Returning::new(socket));
-    let status = Supervisor::new(spread, job, instruction.pass, Some(agent))
+    let job = Supervised::Returned(ReturnChannel::new(socket));
+    let status = Supervisor::new(spread, job, instruction.bypass_token, Some(agent))
         .and_then(Supervisor::serve)
         .map_err(failed)?;
     process::die(status)
@@ -154,7 +154,7 @@ impl Supervisor {
             match returning.next() {
                 Ok(Some((returned, listener))) => {
                     self.listen_to(listener);
-                    self.follow_returned(&returned);
+                    self.track_returned(&returned);
                     // Until now the supervisor has not needed the node.
                     self.connect_first();
                 }
@@ -166,7 +166,7 @@ impl Supervisor {
     }
 
     /// Tracks a process that has migrated home, so that it can move back if it becomes CPU-bound.
-    fn follow_returned(&mut self, returned: &Returned) {
+    fn track_returned(&mut self, returned: &Returned) {
         let process = returned.pid;
         let end = Pid::from_raw(process as i32).map(|pid| pidfd_open(pid, PidfdFlags::empty()));
         let path = std::fs::read_link(format!("/proc/{process}/exe"));

@@ -68,7 +68,7 @@ impl Tool {
         let Self {
             name, stop_command, ..
         } = self;
-        if Scope::here() == Scope::Descendants {
+        if Scope::current() == Scope::Descendants {
             return Some(format!(
                 "programs that a detached {name} server starts are not spread, because only ancestors may \
                  trace them; `sysctl kernel.yama.ptrace_scope=0` allows it"

@@ -21,7 +21,7 @@ const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
-    question: UnixStream,
+    witness_socket: UnixStream,
     /// Sequence number of the last query to the witness process. Replies echo it, so that a late reply is not
     /// mistaken for the next.
     number: u8,
@@ -35,7 +35,7 @@ pub enum Signal {
     /// The signal must be forwarded to the job's first process.
     ForJob(i32),
     /// The signal went to the process group, so the job already has it.
-    Known,
+    GroupDirected,
 }
 
 impl Signals {
@@ -56,11 +56,11 @@ impl Signals {
                 let mut taken = Self {
                     descriptor: signals::descriptor(signals::ALL)?,
                     witness,
-                    question,
+                    witness_socket: question,
                     number: 0,
                 };
                 // The first reply proves that the witness has closed the job's descriptors.
-                let _ = taken.seen();
+                let _ = taken.query_witness();
                 Ok(taken)
             }
         }
@@ -73,7 +73,7 @@ impl Signals {
 
     /// Returns the internal descriptors, which must stay open.
     pub fn descriptors(&self) -> [RawFd; 2] {
-        [self.descriptor.as_raw_fd(), self.question.as_raw_fd()]
+        [self.descriptor.as_raw_fd(), self.witness_socket.as_raw_fd()]
     }
 
     /// Returns the pid of the helper process that detects group-directed signals.
@@ -95,20 +95,20 @@ impl Signals {
         // The kernel holds a lock until a group signal has reached every member. This no-op call waits for
         // that lock.
         let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
-        match self.seen() {
+        match self.query_witness() {
             Ok(seen) if seen & signals::only(signal) == 0 => Some(Signal::ForJob(signal)),
-            _ => Some(Signal::Known),
+            _ => Some(Signal::GroupDirected),
         }
     }
 
     /// Returns the signals that the witness process has received since its last timely reply.
-    fn seen(&mut self) -> io::Result<Set> {
+    fn query_witness(&mut self) -> io::Result<Set> {
         self.number = self.number.wrapping_add(1);
-        self.question.write_all(&[self.number])?;
+        self.witness_socket.write_all(&[self.number])?;
         let mut seen = 0;
         loop {
             let mut answer = [0; 9];
-            self.question.read_exact(&mut answer)?;
+            self.witness_socket.read_exact(&mut answer)?;
             let [number, set @ ..] = answer;
             seen |= Set::from_ne_bytes(set);
             if number == self.number {
@@ -118,7 +118,7 @@ impl Signals {
     }
 
     /// Kills and reaps the witness process.
-    pub fn leave(self) {
+    pub fn shutdown(self) {
         process::kill_and_reap(self.witness);
     }
 }
@@ -146,18 +146,18 @@ mod tests {
         let mut signals = Signals {
             descriptor: question.try_clone().unwrap().into(),
             witness: 0,
-            question,
+            witness_socket: question,
             number: 0,
         };
         let mut answer = |number: u8, set: Set| {
             let answer = [&[number][..], &set.to_ne_bytes()].concat();
             witness.write_all(&answer).unwrap();
         };
-        assert!(signals.seen().is_err());
+        assert!(signals.query_witness().is_err());
         answer(1, 0b01);
         answer(2, 0b10);
-        assert_eq!(signals.seen().unwrap(), 0b11);
+        assert_eq!(signals.query_witness().unwrap(), 0b11);
         answer(3, 0);
-        assert_eq!(signals.seen().unwrap(), 0);
+        assert_eq!(signals.query_witness().unwrap(), 0);
     }
 }

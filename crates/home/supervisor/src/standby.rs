@@ -13,9 +13,9 @@ use crate::{lending, sys};
 
 /// A standby process that takes over the seccomp listener when the supervisor exits, even if it is killed.
 #[derive(Debug)]
-pub struct Keeper(u32);
+pub struct Standby(u32);
 
-impl Keeper {
+impl Standby {
     /// Starts it. The caller has one thread. With a runtime directory it [lends](lending) the listener to later jobs.
     pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
@@ -32,7 +32,7 @@ impl Keeper {
                 process::close_all_but(&own);
                 // Without the socket, programs below this filter run at home.
                 let offer = runtime.and_then(|runtime| lending::offer(runtime).ok());
-                keep(listener, supervisor, offer.as_ref());
+                serve_after_supervisor(listener, supervisor, offer.as_ref());
                 process::exit(0)
             }
         }
@@ -40,7 +40,7 @@ impl Keeper {
 
     /// Kills the standby process if no process uses the filter any more. Called when the supervisor is done
     /// with `listener`.
-    pub fn leave(self, listener: BorrowedFd<'_>) {
+    pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);
         }
@@ -56,7 +56,7 @@ fn is_unused(listener: BorrowedFd<'_>) -> bool {
     poll(&mut polls, Some(&now)).is_ok() && polls[0].revents().contains(PollFlags::HUP)
 }
 
-fn keep(listener: BorrowedFd<'_>, supervisor: OwnedFd, offer: Option<&OwnedFd>) {
+fn serve_after_supervisor(listener: BorrowedFd<'_>, supervisor: OwnedFd, offer: Option<&OwnedFd>) {
     // Becomes readable when the supervisor that serves the filter has exited.
     let mut supervisor = Some(supervisor);
     loop {
@@ -77,7 +77,7 @@ fn keep(listener: BorrowedFd<'_>, supervisor: OwnedFd, offer: Option<&OwnedFd>) 
             && events.contains(PollFlags::IN)
             && let Ok(call) = sys::receive(listener)
         {
-            sys::let_go(listener, call.id);
+            sys::continue_call(listener, call.id);
         }
     }
 }

@@ -146,7 +146,7 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Notification> {
 }
 
 /// Lets the intercepted system call `id` continue.
-pub fn let_go(listener: BorrowedFd<'_>, id: u64) {
+pub fn continue_call(listener: BorrowedFd<'_>, id: u64) {
     let response = Response {
         id,
         value: 0,
@@ -197,7 +197,7 @@ pub type Registers = libc::user_regs_struct;
 
 /// A state change reported by `waitpid`.
 #[derive(Debug, Clone, Copy)]
-pub struct Waited {
+pub struct WaitEvent {
     /// The process or thread that changed state.
     pub pid: u32,
     /// The raw wait status.
@@ -205,7 +205,7 @@ pub struct Waited {
 }
 
 /// Returns the next state change of any child or tracee, without blocking.
-pub fn wait_any() -> Option<Waited> {
+pub fn wait_any() -> Option<WaitEvent> {
     let mut status = 0;
     // SAFETY: `status` is valid for writes.
     let pid = unsafe {
@@ -215,7 +215,7 @@ pub fn wait_any() -> Option<Waited> {
             libc::WNOHANG | libc::WUNTRACED | libc::WCONTINUED | libc::__WALL,
         )
     };
-    (pid > 0).then_some(Waited {
+    (pid > 0).then_some(WaitEvent {
         pid: pid as u32,
         status,
     })
@@ -302,7 +302,7 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
 
 /// Calls `execve` with two extra arguments: the token `fourth` for the seccomp filter and supervisor, and the
 /// message `fifth` for the supervisor. Returns the errno on failure.
-pub fn execute_past(
+pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],
     environment: &[CString],

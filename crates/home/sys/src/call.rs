@@ -61,7 +61,7 @@ impl CallError {
 /// Calls of class `Event` that the node inspects first and may then forward home: signals to other processes'
 /// threads, and file operations that the node's kernel does not pass to the FUSE server (ACLs and privileged
 /// operations).
-const PASSED_ON: [u32; 11] = [
+const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,
     nr::RT_TGSIGQUEUEINFO,
@@ -98,7 +98,7 @@ pub struct Prepared {
     blocks: bool,
     opens: bool,
     /// The new descriptor that the call returned.
-    made: Option<OwnedFd>,
+    new_descriptor: Option<OwnedFd>,
 }
 
 impl Prepared {
@@ -119,8 +119,8 @@ impl Prepared {
             numbers: [false; 6],
             files: Vec::new(),
             blocks: row.blocks,
-            opens: row.gives(&registers).is_some(),
-            made: None,
+            opens: row.new_descriptor(&registers).is_some(),
+            new_descriptor: None,
         };
         if matches!(number, nr::SETSOCKOPT | nr::GETSOCKOPT) {
             check_option(number, &registers)?;
@@ -256,7 +256,7 @@ impl Prepared {
     }
 
     /// Executes the call and returns its result or a negated errno.
-    pub fn make(&mut self, flag: &Flag) -> i64 {
+    pub fn execute(&mut self, flag: &Flag) -> i64 {
         let mut arguments = self.registers;
         for (argument, memory) in arguments.iter_mut().zip(&mut self.memory) {
             if let Some(memory) = memory {
@@ -271,14 +271,14 @@ impl Prepared {
             // owner.
             let descriptor = unsafe { OwnedFd::from_raw_fd(number) };
             let _ = rustix::io::fcntl_setfd(&descriptor, rustix::io::FdFlags::CLOEXEC);
-            self.made = Some(descriptor);
+            self.new_descriptor = Some(descriptor);
         }
         result
     }
 
     /// Takes the new descriptor that the call returned, if any.
     pub fn take_descriptor(&mut self) -> Option<OwnedFd> {
-        self.made.take()
+        self.new_descriptor.take()
     }
 
     /// Returns the output buffers in reply order.
@@ -316,7 +316,7 @@ fn check_option(number: u32, registers: &[u64; 6]) -> Result<(), CallError> {
 fn shape_of<'a>(row: &'a Row, registers: &[u64; 6]) -> Result<&'a [Arg; 6], CallError> {
     match row.class(registers) {
         Class::Home | Class::Both => Ok(row.shape(registers)),
-        _ if PASSED_ON.contains(&row.number) => match row.shape(registers) {
+        _ if FORWARDED_EVENTS.contains(&row.number) => match row.shape(registers) {
             // The call is not forwarded with these arguments.
             [Arg::None, ..] => Err(CallError::NotHome(row.number)),
             shape => Ok(shape),
@@ -357,9 +357,9 @@ mod tests {
     fn pointers_are_the_deputys_own() {
         let mut call = Prepared::new(nr::UNAME, [0xdead_beef; 6], &[], |_| None).unwrap();
         assert_eq!(call.registers(), &[0; 6]);
-        assert_eq!(call.make(&Flag::default()), -i64::from(libc::EFAULT));
+        assert_eq!(call.execute(&Flag::default()), -i64::from(libc::EFAULT));
         let mut call = Prepared::new(nr::UNAME, [1; 6], &[buffer(0, 2, 390, &[])], |_| None).unwrap();
-        assert_eq!(call.make(&Flag::default()), 0);
+        assert_eq!(call.execute(&Flag::default()), 0);
         let output: Vec<_> = call.output().collect();
         assert_eq!(output.len(), 1);
         assert!(output[0].starts_with(b"Linux\0"));
@@ -384,7 +384,7 @@ mod tests {
                 &[buffer(3, 2, room, &[]), buffer(4, 3, 4, &count.to_ne_bytes())],
                 object,
             )
-            .map(|mut call| call.make(&Flag::default()))
+            .map(|mut call| call.execute(&Flag::default()))
         };
         assert_eq!(get(7, libc::SO_TYPE, 4, 4), Ok(0));
         assert_eq!(get(7, libc::SO_TYPE, 2, 2), Ok(0));

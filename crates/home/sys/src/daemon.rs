@@ -1,7 +1,7 @@
 //! Sets up the agent as a daemon and starts its child processes.
 //!
 //! The descriptors through which the agent does I/O for guests live in a table that its main thread does not
-//! share ([`out_of_sight`]), so that tools that list or kill a file's users do not find the agent.
+//! share ([`with_private_fd_table`]), so that tools that list or kill a file's users do not find the agent.
 
 use std::ffi::OsString;
 use std::io;
@@ -17,21 +17,21 @@ use crate::signals::{self, Disposition, set_disposition};
 
 /// Sets the agent's command name and drops the CPU affinity and resource limits inherited from the job that
 /// started it.
-pub fn free_of_its_starter() {
+pub fn reset_inherited_state() {
     let _ = std::fs::write("/proc/self/comm", "afield-agent");
     let mut all = CpuSet::new();
     for cpu in 0..CpuSet::MAX_CPU {
         all.set(cpu);
     }
     let _ = sched_setaffinity(None, &all);
-    free_of_limits();
+    lift_limits();
     // If a file size limit remains, exceeding it should fail one operation, not kill all jobs.
     let _ = set_disposition(libc::SIGXFSZ, Disposition::Ignore, 0);
 }
 
 /// Lifts inherited resource limits, which would otherwise affect all later jobs. Only a privileged process
 /// can raise hard limits.
-fn free_of_limits() {
+fn lift_limits() {
     let files_max = std::fs::read_to_string("/proc/sys/fs/nr_open")
         .ok()
         .and_then(|text| text.trim().parse().ok())
@@ -66,7 +66,7 @@ fn free_of_limits() {
 /// `fuser -k` should kill those guests rather than the agent. The process should be single-threaded.
 ///
 /// `work` must use `/proc/thread-self/fd` instead of `/proc/self/fd`.
-pub fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+pub fn with_private_fd_table<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new()
             .name("agent".to_owned())

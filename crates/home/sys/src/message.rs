@@ -4,25 +4,25 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::null_mut;
 
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX};
-use afield_link::sys::{Data, Room};
+use afield_link::sys::{RawSlice, RawSliceMut};
 
 use crate::interrupt::{self, Flag};
 use crate::object::last_errno;
 
 /// The arguments of a `sendmsg` call.
 #[derive(Debug)]
-pub struct Parcel<'a> {
+pub struct OutgoingMessage<'a> {
     /// The destination address, or `None` for NULL.
     pub name: Option<&'a [u8]>,
     /// Ancillary data in the kernel's `cmsghdr` format.
     pub control: &'a [u8],
     /// The message payload.
-    pub data: Data<'a>,
+    pub data: RawSlice<'a>,
 }
 
 /// The buffers for a `recvmsg` call, which hold the message afterwards.
 #[derive(Debug, Default)]
-pub struct Letterbox {
+pub struct ReceiveBuffers {
     /// The buffer for the sender's address, or `None` for NULL. The call truncates it to the received length.
     pub name: Option<Vec<u8>>,
     /// The full length of the address, which may exceed the buffer.
@@ -40,7 +40,12 @@ fn result(value: i64) -> Result<usize, i32> {
 }
 
 /// Calls `sendmsg` interruptibly.
-pub fn send(flag: &Flag, socket: BorrowedFd<'_>, parcel: &Parcel<'_>, flags: u32) -> Result<usize, i32> {
+pub fn send(
+    flag: &Flag,
+    socket: BorrowedFd<'_>,
+    parcel: &OutgoingMessage<'_>,
+    flags: u32,
+) -> Result<usize, i32> {
     let mut piece = libc::iovec {
         iov_base: parcel.data.start().cast_mut().cast(),
         iov_len: parcel.data.length(),
@@ -75,8 +80,8 @@ pub fn send(flag: &Flag, socket: BorrowedFd<'_>, parcel: &Parcel<'_>, flags: u32
 pub fn receive(
     flag: &Flag,
     socket: BorrowedFd<'_>,
-    room: &mut Letterbox,
-    contents: Option<Room<'_>>,
+    room: &mut ReceiveBuffers,
+    contents: Option<RawSliceMut<'_>>,
     flags: u32,
 ) -> Result<usize, i32> {
     let contents = contents.unwrap_or_else(|| room.data.as_mut_slice().into());

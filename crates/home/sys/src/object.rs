@@ -7,7 +7,7 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use afield_link::sys::{Data, Room};
+use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::fs::OFlags;
 
 use crate::interrupt::{self, Flag};
@@ -18,7 +18,12 @@ fn result(value: i64) -> Result<i64, i32> {
 }
 
 /// Calls `read`, or `pread` if `offset` is given.
-pub fn read(flag: &Flag, file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> Result<usize, i32> {
+pub fn read(
+    flag: &Flag,
+    file: BorrowedFd<'_>,
+    room: &RawSliceMut<'_>,
+    offset: Option<i64>,
+) -> Result<usize, i32> {
     let mut arguments = [
         file.as_raw_fd() as u64,
         room.start() as u64,
@@ -39,7 +44,12 @@ pub fn read(flag: &Flag, file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i
 }
 
 /// Calls `write`, or `pwrite` if `offset` is given.
-pub fn write(flag: &Flag, file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i64>) -> Result<usize, i32> {
+pub fn write(
+    flag: &Flag,
+    file: BorrowedFd<'_>,
+    data: RawSlice<'_>,
+    offset: Option<i64>,
+) -> Result<usize, i32> {
     let mut arguments = [
         file.as_raw_fd() as u64,
         data.start() as u64,
@@ -60,7 +70,7 @@ pub fn write(flag: &Flag, file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i
 }
 
 /// Reads with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
-pub fn read_now(file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> Result<usize, i32> {
+pub fn read_now(file: BorrowedFd<'_>, room: &RawSliceMut<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let piece = libc::iovec {
         iov_base: room.start().cast(),
         iov_len: room.length(),
@@ -79,7 +89,7 @@ pub fn read_now(file: BorrowedFd<'_>, room: &Room<'_>, offset: Option<i64>) -> R
 }
 
 /// Writes with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
-pub fn write_now(file: BorrowedFd<'_>, data: Data<'_>, offset: Option<i64>) -> Result<usize, i32> {
+pub fn write_now(file: BorrowedFd<'_>, data: RawSlice<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let piece = libc::iovec {
         iov_base: data.start().cast_mut().cast(),
         iov_len: data.length(),

@@ -8,26 +8,26 @@ use std::sync::OnceLock;
 use rustix::fs::{CWD, Mode, OFlags};
 
 /// A descriptor of `/proc`, opened before the first `chroot` and inherited by children.
-static KEPT: OnceLock<OwnedFd> = OnceLock::new();
+static PROC_DIR: OnceLock<OwnedFd> = OnceLock::new();
 
 /// Saves a descriptor of `/proc`. Call before `chroot`.
-pub fn keep(out_of_the_way: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<()> {
-    if KEPT.get().is_none() {
+pub fn save_dir(out_of_the_way: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<()> {
+    if PROC_DIR.get().is_none() {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::openat(CWD, "/proc", flags, Mode::empty())?;
-        let _ = KEPT.set(out_of_the_way(opened));
+        let _ = PROC_DIR.set(out_of_the_way(opened));
     }
     Ok(())
 }
 
 /// Returns the saved descriptor of `/proc`, if any. It must not be closed.
-pub fn kept() -> Option<RawFd> {
-    KEPT.get().map(AsRawFd::as_raw_fd)
+pub fn saved_dir() -> Option<RawFd> {
+    PROC_DIR.get().map(AsRawFd::as_raw_fd)
 }
 
 /// Returns the directory descriptor and path with which `*at` calls reach `/proc/{entry}`.
-pub fn place(entry: &str) -> (BorrowedFd<'static>, CString) {
-    let (directory, path) = match KEPT.get() {
+pub fn resolve(entry: &str) -> (BorrowedFd<'static>, CString) {
+    let (directory, path) = match PROC_DIR.get() {
         Some(kept) => (kept.as_fd(), entry.to_owned()),
         None => (CWD, format!("/proc/{entry}")),
     };
@@ -37,13 +37,13 @@ pub fn place(entry: &str) -> (BorrowedFd<'static>, CString) {
 
 /// Reads the symbolic link `/proc/{entry}`.
 pub fn link(entry: &str) -> io::Result<Vec<u8>> {
-    let (directory, path) = place(entry);
+    let (directory, path) = resolve(entry);
     Ok(rustix::fs::readlinkat(directory, path, Vec::new())?.into_bytes())
 }
 
 /// Opens `/proc/{entry}`.
 pub fn open(entry: &str, flags: OFlags) -> io::Result<std::fs::File> {
-    let (directory, path) = place(entry);
+    let (directory, path) = resolve(entry);
     Ok(rustix::fs::openat(directory, path, flags | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
@@ -76,7 +76,7 @@ pub fn stat_field(pid: u32, number: usize) -> Option<String> {
 
 /// Returns a process's start time in clock ticks, or `None` if it does not exist. Together with the pid it
 /// identifies the process uniquely.
-pub fn start_of(pid: u32) -> Option<u64> {
+pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 

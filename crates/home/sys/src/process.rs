@@ -186,7 +186,7 @@ pub fn join_group(pid: u32, group: u32) {
 }
 
 /// Gives a child the process group, limits and scheduling that it would have if it were forked now.
-pub fn liken_child(pid: u32) {
+pub fn sync_child_attributes(pid: u32) {
     /// Buffer size for `struct sched_attr`, larger than any current kernel needs.
     const SCHEDULING_BYTES: usize = 128;
     /// Number of `RLIMIT_*` resources in current kernels.
@@ -294,7 +294,7 @@ pub fn kill(pid: u32, signal: i32) -> io::Result<()> {
 }
 
 /// Peeks at a waitable child's state change without blocking or consuming it.
-fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> {
+fn peek_child(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> {
     let stops = if stops {
         libc::WSTOPPED | libc::WCONTINUED
     } else {
@@ -312,13 +312,13 @@ fn look(kind: libc::idtype_t, pid: u32, stops: bool) -> Option<libc::siginfo_t> 
 /// Returns the pid of a child that has exited or, if `stops` is set, has stopped or continued.
 pub fn waitable_child(stops: bool) -> Option<u32> {
     // SAFETY: `si_pid` is valid in a `siginfo_t` from `waitid`.
-    look(libc::P_ALL, 0, stops).map(|info| unsafe { info.si_pid() } as u32)
+    peek_child(libc::P_ALL, 0, stops).map(|info| unsafe { info.si_pid() } as u32)
 }
 
 /// Returns a child's pending state change as a `SIGCHLD` siginfo, without consuming it.
-pub fn news_of(pid: u32, stops: bool) -> Option<[u8; INFO_BYTES]> {
+pub fn child_siginfo(pid: u32, stops: bool) -> Option<[u8; INFO_BYTES]> {
     // SAFETY: the sizes match, and every byte is initialized because the structure was zeroed first.
-    look(libc::P_PID, pid, stops).map(|info| unsafe { std::mem::transmute(info) })
+    peek_child(libc::P_PID, pid, stops).map(|info| unsafe { std::mem::transmute(info) })
 }
 
 /// The kernel's `struct prctl_mm_map`. `PR_SET_MM_MAP` requires all fields, including unchanged ones.
@@ -465,14 +465,14 @@ pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
 }
 
 /// Duplicates `file` to descriptor `number` without close-on-exec, closing any previous file at that number.
-pub fn place(file: &OwnedFd, number: RawFd) {
+pub fn dup_to(file: &OwnedFd, number: RawFd) {
     // SAFETY: the call takes only integers, and the process is about to exec, so the replaced descriptor is
     // unused.
     unsafe { libc::dup2(file.as_raw_fd(), number) };
 }
 
 /// Clears a descriptor's close-on-exec flag.
-pub fn keep(file: &OwnedFd) {
+pub fn clear_cloexec(file: &OwnedFd) {
     let _ = rustix::io::fcntl_setfd(file, rustix::io::FdFlags::empty());
 }
 
@@ -530,7 +530,7 @@ pub fn same_open_file(one: RawFd, other: RawFd) -> bool {
 }
 
 /// Tunes `malloc` for a small footprint: one arena, and large blocks are released immediately.
-pub fn frugal_memory() {
+pub fn tune_allocator() {
     // SAFETY: `mallopt` takes only integer arguments.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);

@@ -7,7 +7,7 @@ use afield_export::files::rights::Rights;
 const VARIABLE: &str = "AFIELD_PTRACE_SCOPE";
 
 /// The capability bit of `CAP_SYS_PTRACE`.
-const TRACES: u64 = 1 << 19;
+const CAP_SYS_PTRACE: u64 = 1 << 19;
 
 /// The set of the user's processes that this process may trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Scope {
 
 impl Scope {
     /// Returns the scope that applies to the calling process.
-    pub fn here() -> Self {
+    pub fn current() -> Self {
         if let Ok(setting) = std::env::var(VARIABLE) {
             return Self::of(&setting, false);
         }
@@ -42,7 +42,7 @@ impl Scope {
 }
 
 fn is_privileged() -> bool {
-    Rights::of(std::process::id()).is_some_and(|rights| rights.sets()[0] & TRACES != 0)
+    Rights::of(std::process::id()).is_some_and(|rights| rights.sets()[0] & CAP_SYS_PTRACE != 0)
 }
 
 #[cfg(test)]

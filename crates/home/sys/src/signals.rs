@@ -109,7 +109,7 @@ extern "C" fn on_caught(signal: i32, _info: *mut libc::siginfo_t, _context: *mut
 }
 
 /// Returns the total number of signals caught by the handler.
-pub fn catches() -> u64 {
+pub fn caught_count() -> u64 {
     CATCHES.load(Ordering::SeqCst)
 }
 
@@ -191,7 +191,7 @@ pub fn allow_tracer(pid: u32) {
 
 /// Sends the calling process its parent-death signal, if one is set, with the siginfo that the kernel would
 /// use.
-pub fn tell_of_parents_end() -> io::Result<()> {
+pub fn raise_parent_death_signal() -> io::Result<()> {
     let mut signal = 0i32;
     // SAFETY: the call writes one integer to `signal`.
     if unsafe { libc::prctl(libc::PR_GET_PDEATHSIG, &raw mut signal) } != 0 {
@@ -251,7 +251,7 @@ mod tests {
         send();
         let mut raw = [0u8; INFO_BYTES];
         rustix::io::read(&descriptor, &mut raw).unwrap();
-        assert_eq!(afield_abi::siginfo::from_descriptor(&raw), direct);
+        assert_eq!(afield_abi::siginfo::from_signalfd(&raw), direct);
         assert_eq!(&direct[..32], &sent[..32]);
         set_blocked(old);
     }

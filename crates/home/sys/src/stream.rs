@@ -36,7 +36,7 @@ fn option<T: Copy>(socket: BorrowedFd<'_>, level: i32, name: i32, value: &mut T)
 }
 
 /// Returns the bytes of send buffer memory that can be filled before the socket stops polling as writable.
-pub fn room(socket: BorrowedFd<'_>) -> u64 {
+pub fn send_capacity(socket: BorrowedFd<'_>) -> u64 {
     let mut info = [0u32; MEMINFO_COUNT];
     match option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info) {
         // `sk_stream_is_writeable` requires a third of the buffer to be free.
@@ -49,7 +49,7 @@ pub fn room(socket: BorrowedFd<'_>) -> u64 {
 ///
 /// # Errors
 /// Returns the errno of `FIONREAD`.
-pub fn waiting(socket: BorrowedFd<'_>) -> Result<usize, i32> {
+pub fn unread_bytes(socket: BorrowedFd<'_>) -> Result<usize, i32> {
     let count = rustix::io::ioctl_fionread(socket).map_err(rustix::io::Errno::raw_os_error)?;
     usize::try_from(count).map_err(|_| libc::EIO)
 }
@@ -104,12 +104,13 @@ pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
 }
 
 /// A snapshot of a connection for detecting changes: bytes received, TCP state and readiness.
-pub type Course = (u64, u8, u16);
+pub type ConnectionSnapshot = (u64, u8, u16);
 
 /// Returns a snapshot of the connection's progress, combined with the readiness bits `ready`.
-pub fn course(socket: BorrowedFd<'_>, ready: u16) -> Course {
+pub fn snapshot(socket: BorrowedFd<'_>, ready: u16) -> ConnectionSnapshot {
     // For a Unix socket the kernel reports only the unread bytes.
-    let (received, state) = progress(socket).unwrap_or_else(|_| (waiting(socket).unwrap_or(0) as u64, 0));
+    let (received, state) =
+        progress(socket).unwrap_or_else(|_| (unread_bytes(socket).unwrap_or(0) as u64, 0));
     (received, state, ready)
 }
 
@@ -137,11 +138,11 @@ pub fn received(socket: BorrowedFd<'_>) -> Result<u64, i32> {
 ///
 /// # Errors
 /// Returns the errno, or `EAGAIN` if data arrives too fast for a consistent sample.
-pub fn taken(socket: BorrowedFd<'_>) -> Result<u64, i32> {
-    const LOOKS: usize = 64;
+pub fn bytes_consumed(socket: BorrowedFd<'_>) -> Result<u64, i32> {
+    const ATTEMPTS: usize = 64;
     let mut before = received(socket)?;
-    for _ in 0..LOOKS {
-        let there = waiting(socket)?;
+    for _ in 0..ATTEMPTS {
+        let there = unread_bytes(socket)?;
         let after = received(socket)?;
         if before == after {
             return before.checked_sub(there as u64).ok_or(libc::EIO);
@@ -152,7 +153,7 @@ pub fn taken(socket: BorrowedFd<'_>) -> Result<u64, i32> {
 }
 
 /// Returns whether a TCP connection is established and not shut down by either end.
-pub fn is_whole(socket: BorrowedFd<'_>) -> bool {
+pub fn is_established(socket: BorrowedFd<'_>) -> bool {
     const TCP_ESTABLISHED: u8 = 1;
     let mut state = 0u8;
     option(socket, libc::SOL_TCP, libc::TCP_INFO, &mut state).is_ok() && state == TCP_ESTABLISHED
@@ -269,8 +270,8 @@ pub fn ready_for(file: BorrowedFd<'_>, events: PollFlags) -> PollFlags {
 }
 
 /// Returns a snapshot of a connection's progress and readiness.
-pub fn course_of(file: BorrowedFd<'_>) -> Course {
-    stream::course(file, ready_for(file, watched_events()).bits())
+pub fn snapshot_of(file: BorrowedFd<'_>) -> ConnectionSnapshot {
+    stream::snapshot(file, ready_for(file, watched_events()).bits())
 }
 
 pub fn watched_events() -> PollFlags {

@@ -84,7 +84,7 @@ pub enum BridgeError {
 #[derive(Debug)]
 pub struct Bridge {
     directory: PathBuf,
-    keeping: Policy,
+    cache_policy: Policy,
 }
 
 impl Bridge {
@@ -104,7 +104,10 @@ impl Bridge {
         if !found.is_dir() || found.uid() != uid || found.mode() & 0o077 != 0 {
             return Err(BridgeError::Unsafe(directory));
         }
-        Ok(Self { directory, keeping })
+        Ok(Self {
+            directory,
+            cache_policy: keeping,
+        })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -133,7 +136,7 @@ impl Bridge {
         name: &str,
         grace: Duration,
         home: Fingerprint,
-    ) -> Result<Way, BridgeError> {
+    ) -> Result<DaemonConnection, BridgeError> {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
         let lock = self.open("lock")?;
         rustix::fs::flock(&lock, FlockOperation::LockExclusive).map_err(|errno| io("lock")(errno.into()))?;
@@ -163,7 +166,7 @@ impl Bridge {
         };
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).map_err(io("the node's daemon"))?;
         stream.set_nodelay(true).map_err(io("the node's daemon"))?;
-        Ok(Way { stream, daemon })
+        Ok(DaemonConnection { stream, daemon })
     }
 
     /// Starts the daemon and waits until it listens. The daemon inherits the lock on `state`.
@@ -231,7 +234,7 @@ impl Bridge {
             warn!("this node may end with the login that has started it: {error}");
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(io("listen"))?;
-        let ended = journal::keep(&self.path("sessions"))?;
+        let ended = journal::enable(&self.path("sessions"))?;
         if ended > 0 {
             warn!(ended, "cleaned up stale sessions");
         }
@@ -245,7 +248,7 @@ impl Bridge {
                 time_max: IDLE_TIME_MAX,
                 lock: self.path("lock"),
             }),
-            keeping: self.keeping.clone(),
+            cache_policy: self.cache_policy.clone(),
         };
         listener::listen(listener, &options, |address| {
             // If this fails, the waiting bridge finds no port.
@@ -260,7 +263,7 @@ impl Bridge {
 
 /// A connection to the node daemon.
 #[derive(Debug)]
-pub struct Way {
+pub struct DaemonConnection {
     stream: TcpStream,
     /// Pid of the daemon.
     daemon: i32,
@@ -270,8 +273,8 @@ pub struct Way {
 ///
 /// `SIGTERM`, `SIGUSR1` and an announced shutdown drain the daemon, since a batch system may signal only the
 /// process that it started. The bridge itself keeps running: homes need it to move their guests.
-pub fn carry(way: &Way) -> io::Result<()> {
-    let Way { stream, daemon } = way;
+pub fn relay(way: &DaemonConnection) -> io::Result<()> {
+    let DaemonConnection { stream, daemon } = way;
     let daemon = *daemon;
     // Ignore failure: if the daemon has exited, the bridge is about to exit too.
     let drain = move || drop(signals::kill(daemon, libc::SIGUSR1));

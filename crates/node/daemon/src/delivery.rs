@@ -9,11 +9,11 @@ use std::sync::mpsc::{Receiver, channel};
 use afield_intercept::{MemoryTask, calls, circuits};
 use afield_link::control::dispatch_node;
 use afield_link::frame::{FILE_ID, Frame, Kind};
-use afield_link::shared_reader::{Next, Turns};
+use afield_link::shared_reader::{Next, SharedReader};
 use afield_link::stream::{LinkError, Reader, Writer};
 use afield_mount::fs;
-use afield_mount::fs::coherent::barrier::{Gate, forget_contents, tell_kernel};
-use afield_mount::fs::coherent::notifier::Notices;
+use afield_mount::fs::coherent::barrier::{Gate, invalidate_kernel, page_invalidations};
+use afield_mount::fs::coherent::notifier::NotifierDescriptors;
 use afield_mount::session::Shared;
 use afield_rpc::endpoint::Endpoint;
 use afield_trace::Order;
@@ -30,9 +30,9 @@ pub fn read(
     reader: Reader,
     endpoint: &Arc<Endpoint<Writer>>,
     server: Server,
-    notices: Notices,
+    notices: NotifierDescriptors,
 ) -> Result<(), SessionError> {
-    let turns = Arc::new(Turns::new(reader)?);
+    let turns = Arc::new(SharedReader::new(reader)?);
     let free = Arc::new(AtomicUsize::new(READERS));
     let server = Arc::new(server);
     let opens = start_notifier(&server.doors.mount, notices)?;
@@ -79,7 +79,7 @@ pub fn read(
         }
     })?;
     let ended = end.recv();
-    server.doors.mount.files.give_up();
+    server.doors.mount.files.fail_unanswered();
     match ended {
         Ok(SessionError::Link(LinkError::Closed)) | Err(_) => Ok(()),
         Ok(error) => Err(error),
@@ -88,15 +88,15 @@ pub fn read(
 
 /// Starts the thread that sends invalidations to the kernel. The returned channel signals when delivery can
 /// resume.
-fn start_notifier(shared: &Arc<Shared>, notices: Notices) -> Result<Receiver<()>, SessionError> {
+fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
     let (telling, numbers) = (Arc::clone(shared), notices.numbers());
     start("notifier", move || {
-        let own = Notices::keep_only(&numbers);
+        let own = NotifierDescriptors::keep_only(&numbers);
         let _ = apart.send(own.as_ref().err().map(afield_guests::sys::errno));
         if let Ok(own) = own {
-            telling.files.keep_true(own, &open);
+            telling.files.run_notifier(own, &open);
         }
     })?;
     // The shared table's copies of the descriptors may be closed only after this.
@@ -129,17 +129,17 @@ fn take(
                 .filter(|_| frame.kind == Kind::FileReply)
         };
         let outdated = files.handles.mapped.outdated(of_object.or_else(read));
-        tell_kernel(&server.doors.mount, &mut gate, forget_contents(outdated), true);
+        invalidate_kernel(&server.doors.mount, &mut gate, page_invalidations(outdated), true);
     }
     // Page reads bypass the barrier: the kernel may need them to finish before it can apply an invalidation.
     if !gate.is_closed() || of_object.is_some() {
         return deliver(server, endpoint, &mut gate, frame);
     }
-    if frame.kind == Kind::FileReply && files.coherent.may_pass(unique) {
+    if frame.kind == Kind::FileReply && files.coherent.may_overtake(unique) {
         let notices = files.home_replied(&server.doors.mount, unique, frame.payload, true)?;
-        gate.tell_more(notices);
+        gate.queue_invalidations(notices);
     } else {
-        gate.keep(frame)?;
+        gate.enqueue(frame)?;
     }
     Ok(None)
 }
@@ -150,14 +150,14 @@ fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), Se
     let barrier = &doors.mount.files.coherent.barrier;
     let mut gate = barrier.gate();
     loop {
-        let more = gate.take_more();
+        let more = gate.take_invalidations();
         if !more.is_empty() {
             // This thread resumes delivery once these are applied.
             let _ = barrier.apply(more, false);
             return Ok(());
         }
         let Some(frame) = gate.next_frame() else {
-            doors.tracer.give(Order::Unhush);
+            doors.tracer.send(Order::EndInvalidation);
             return Ok(());
         };
         if let Some(task) = deliver(server, endpoint, &mut gate, frame)? {
@@ -178,11 +178,15 @@ fn deliver(
     if let Kind::CallReply | Kind::FileReply | Kind::HandleReply = frame.kind {
         shared.writer.answered(frame.id);
     }
-    if circuits::hear_answer(doors, &frame) {
+    if circuits::intercept_reply(doors, &frame) {
         return Ok(None);
     }
     match frame.kind {
-        Kind::Streams => shared.files.handles.streams.hear(shared, &frame.payload)?,
+        Kind::Streams => shared
+            .files
+            .handles
+            .streams
+            .apply_updates(shared, &frame.payload)?,
         Kind::CallReply => return Ok(calls::reply(doors, frame.id, frame.payload)?),
         Kind::FileReply => {
             let (unique, passing) = (frame.id & !FILE_ID, gate.is_closed());
@@ -190,13 +194,13 @@ fn deliver(
                 .files
                 .home_replied(shared, unique, frame.payload, passing)?;
             // The thread that receives this reply holds a lock that the invalidation needs.
-            tell_kernel(shared, gate, notices, false);
+            invalidate_kernel(shared, gate, notices, false);
         }
         Kind::Invalidate => {
             let notices = shared.files.coherent.changed(shared, &frame.payload)?;
-            tell_kernel(shared, gate, notices, true);
+            invalidate_kernel(shared, gate, notices, true);
         }
-        Kind::Early => fs::prefetch::take_in(shared, &frame.payload, gate.is_closed())?,
+        Kind::Prefetch => fs::prefetch::receive(shared, &frame.payload, gate.is_closed())?,
         Kind::HandleReply if frame.id & FILE_ID == 0 => {
             return Ok(calls::handle_reply(doors, frame.id, frame.payload)?);
         }

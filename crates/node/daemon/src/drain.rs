@@ -17,12 +17,12 @@ const PREFIX: &str = "node-";
 
 /// A daemon's locked pid file, removed on drop.
 #[derive(Debug)]
-pub struct Mark {
+pub struct PidFile {
     path: PathBuf,
     _lock: File,
 }
 
-impl Mark {
+impl PidFile {
     /// Creates and locks this process's pid file in `directory`.
     pub fn put(directory: &Path) -> io::Result<Self> {
         let path = directory.join(format!("{PREFIX}{}", std::process::id()));
@@ -44,7 +44,7 @@ impl Mark {
     }
 }
 
-impl Drop for Mark {
+impl Drop for PidFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }

@@ -33,20 +33,20 @@ const ENTRY_BYTES_MAX: u64 = 4096;
 const HOMES_MAX: usize = 1024;
 
 /// This process's journal and the key fingerprint of the home it serves.
-static KEPT: Mutex<Option<(Journal, String)>> = Mutex::new(None);
+static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
 /// Enables the journal in `directory` for this process and its children. Kills sessions left by dead daemons
 /// and returns their number.
-pub fn keep(directory: &Path) -> Result<usize, JournalError> {
+pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
-    *KEPT.lock().unwrap_or_else(PoisonError::into_inner) = Some((journal, "-".to_owned()));
+    *JOURNAL.lock().unwrap_or_else(PoisonError::into_inner) = Some((journal, "-".to_owned()));
     Ok(ended)
 }
 
 /// Records the authenticated key of the home that this process serves.
-pub fn known_as(key: &str) {
-    if let Some((_, known)) = &mut *KEPT.lock().unwrap_or_else(PoisonError::into_inner) {
+pub fn set_home_key(key: &str) {
+    if let Some((_, known)) = &mut *JOURNAL.lock().unwrap_or_else(PoisonError::into_inner) {
         key.clone_into(known);
     }
 }
@@ -54,7 +54,7 @@ pub fn known_as(key: &str) {
 /// Registers this process as a session of `home`, after killing the sessions of its earlier epochs. Returns
 /// `None` if the journal is not enabled.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
-    let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
         return Ok(None);
     };
@@ -87,7 +87,7 @@ pub enum JournalError {
     },
     /// A process of an earlier epoch's session could not be killed.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
-    Lasting(u32),
+    Unkillable(u32),
 }
 
 /// A process identity that is safe against pid reuse.
@@ -123,7 +123,7 @@ impl Process {
     }
 
     /// Returns whether the process is still alive.
-    pub fn lives(self) -> bool {
+    pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
 
@@ -133,7 +133,7 @@ impl Process {
             return true;
         };
         if pidfd_send_signal(&descriptor, Signal::KILL).is_err() {
-            return !self.lives();
+            return !self.is_alive();
         }
         let deadline = Instant::now() + END_TIME_MAX;
         loop {
@@ -144,9 +144,9 @@ impl Process {
             };
             let mut polls = [PollFd::new(&descriptor, PollFlags::IN)];
             match rustix::event::poll(&mut polls, Some(&limit)) {
-                Ok(0) => return !self.lives(),
+                Ok(0) => return !self.is_alive(),
                 Ok(_) => return true,
-                Err(_) if left.is_zero() => return !self.lives(),
+                Err(_) if left.is_zero() => return !self.is_alive(),
                 Err(_) => {}
             }
         }
@@ -255,7 +255,7 @@ impl Entry {
     fn end(&self) -> Result<(), JournalError> {
         for process in [Some(self.session), self.init].into_iter().flatten() {
             if !process.end() {
-                return Err(JournalError::Lasting(process.pid));
+                return Err(JournalError::Unkillable(process.pid));
             }
         }
         Ok(())
@@ -304,10 +304,10 @@ impl Journal {
         let _turn = self.lock()?;
         let mut ended = 0;
         for (path, entry) in self.entries() {
-            if entry.daemon.lives() {
+            if entry.daemon.is_alive() {
                 continue;
             }
-            if entry.session.lives() {
+            if entry.session.is_alive() {
                 warn!(pid = entry.session.pid, "found a stale session of a dead daemon");
                 ended += 1;
             }
@@ -328,12 +328,12 @@ impl Journal {
             if entry.owner.is_same_home(&owner) && entry.owner.epoch < owner.epoch {
                 entry.end()?;
                 remove(&path);
-            } else if !entry.session.lives() {
+            } else if !entry.session.is_alive() {
                 remove(&path);
             }
         }
         let path = self.directory.join(format!("session.{}", std::process::id()));
-        let session = Process::of(std::process::id()).ok_or(JournalError::Lasting(std::process::id()))?;
+        let session = Process::of(std::process::id()).ok_or(JournalError::Unkillable(std::process::id()))?;
         let registration = Registration {
             path,
             entry: Entry {
@@ -404,7 +404,7 @@ impl Journal {
             Some(_) => {}
             None => self.forget_oldest(),
         }
-        write_whole(&path, &format!("{}\n", owner.epoch))
+        write_atomically(&path, &format!("{}\n", owner.epoch))
     }
 
     /// Removes the oldest epoch files, so that one more fits within `HOMES_MAX`.
@@ -441,7 +441,7 @@ impl Registration {
     }
 
     fn save(&self) -> Result<(), JournalError> {
-        write_whole(&self.path, &self.entry.write())
+        write_atomically(&self.path, &self.entry.write())
     }
 }
 
@@ -454,7 +454,7 @@ fn read_short(path: &Path) -> Option<String> {
 }
 
 /// Replaces a file's contents atomically.
-fn write_whole(path: &Path, text: &str) -> Result<(), JournalError> {
+fn write_atomically(path: &Path, text: &str) -> Result<(), JournalError> {
     let part = path.with_extension(format!("part{}", std::process::id()));
     fs::write(&part, text)
         .and_then(|()| fs::rename(&part, path))

@@ -11,6 +11,13 @@
 //! * `world`: the sandbox (namespaces, mounts and init) in which a session's guests run.
 //! * [`journal`]: records sessions for cleanup after a crash.
 //! * `moving`: moves guests to and from other nodes.
+//!
+//! # Lock order
+//!
+//! Where these locks are nested, they are taken from left to right:
+//!
+//! - The process-wide journal's mutex, the journal's file lock.
+//! - The guest table, then either the table of parents and children or the list of mount points.
 
 pub mod admission;
 pub mod bridge;

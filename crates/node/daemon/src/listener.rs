@@ -33,9 +33,9 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use tracing::{debug, info, warn};
 
-use crate::admission::{AuthorizedHomes, Ledger, Limits, SESSIONS_MAX};
+use crate::admission::{AuthorizedHomes, Limits, QuotaTable, SESSIONS_MAX};
 use crate::hub;
-use crate::session::{self, SessionError, Terms};
+use crate::session::{self, SessionError, SessionOptions};
 use crate::sys::wall;
 
 /// Timeout for a home to authenticate.
@@ -45,11 +45,11 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of unauthenticated connections, in total and per address.
-const STRANGERS_MAX: usize = 64;
-const STRANGERS_PER_ADDRESS_MAX: usize = 16;
+const UNAUTHENTICATED_MAX: usize = 64;
+const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 
 /// How often the daemon checks that connected homes are still admitted.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const ADMISSION_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;
@@ -78,7 +78,7 @@ pub struct Options {
     /// Conditions for exiting when idle. `None` means never.
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
-    pub keeping: Policy,
+    pub cache_policy: Policy,
     /// Directory of the hub through which homes share locks, mailboxes and names. `None` disables sharing.
     pub shared: Option<PathBuf>,
 }
@@ -101,13 +101,13 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
     let mut daemon = Daemon {
         options,
         signals: signals::block_and_watch(&[libc::SIGCHLD, libc::SIGINT, libc::SIGTERM, libc::SIGUSR1])?,
-        ledger: Ledger::new()?,
+        ledger: QuotaTable::new()?,
         sessions: Vec::new(),
         arriving: Vec::new(),
         admitted: None,
-        looked: Instant::now(),
+        last_check: Instant::now(),
         missed: false,
-        needed: Instant::now(),
+        last_active: Instant::now(),
         interrupted: false,
         until: None,
         stopping: false,
@@ -115,13 +115,13 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
     ready(listener.local_addr()?);
     loop {
         daemon.wait(&listener)?;
-        if daemon.heed_signals() {
+        if daemon.handle_signals() {
             return Ok(());
         }
-        daemon.bury();
-        daemon.hear();
-        daemon.look();
-        daemon.listen_to_arriving(&listener);
+        daemon.reap_sessions();
+        daemon.read_pending();
+        daemon.check_admissions();
+        daemon.dispatch_pending(&listener);
         match listener.accept() {
             Ok((socket, peer)) => daemon.receive(socket, peer),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -139,27 +139,27 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
 }
 
 /// A connection whose preamble has not fully arrived.
-struct Arriving {
+struct PendingConnection {
     socket: TcpStream,
     peer: SocketAddr,
     /// The preamble bytes received so far.
-    said: Vec<u8>,
+    preamble: Vec<u8>,
     until: Instant,
 }
 
-impl Arriving {
+impl PendingConnection {
     /// Reads without blocking and returns the preamble once it is complete. On error, drop the connection.
-    fn hear(&mut self) -> Result<Option<Preamble>, PreambleError> {
+    fn read_pending(&mut self) -> Result<Option<Preamble>, PreambleError> {
         let mut bytes = [0; PREAMBLE_BYTES];
         // Do not read past the preamble: the rest belongs to the session.
-        let room = &mut bytes[self.said.len()..];
+        let room = &mut bytes[self.preamble.len()..];
         match self.socket.read(room) {
             Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            Ok(count) => self.said.extend_from_slice(&room[..count]),
+            Ok(count) => self.preamble.extend_from_slice(&room[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error.into()),
         }
-        match <&[u8; PREAMBLE_BYTES]>::try_from(self.said.as_slice()) {
+        match <&[u8; PREAMBLE_BYTES]>::try_from(self.preamble.as_slice()) {
             Ok(whole) => Preamble::decode(whole).map(Some),
             Err(_) => Ok(None),
         }
@@ -180,13 +180,13 @@ struct Child {
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
     /// When the session was asked to end.
-    told: Option<Instant>,
+    end_requested: Option<Instant>,
 }
 
 impl Child {
     /// Asks the session's home to move its guests away.
     fn vacate(&mut self) {
-        if self.told.is_none() {
+        if self.end_requested.is_none() {
             let _ = self.control.write_all(&[session::VACATE]);
         }
     }
@@ -195,7 +195,7 @@ impl Child {
     fn end(&mut self, why: &str, now: Instant) {
         let _ = self.control.write_all(why.as_bytes());
         let _ = self.control.shutdown(std::net::Shutdown::Write);
-        self.told = Some(now);
+        self.end_requested = Some(now);
     }
 }
 
@@ -203,17 +203,17 @@ struct Daemon<'a> {
     options: &'a Options,
     /// Signalfd for child exits and shutdown requests.
     signals: std::os::fd::OwnedFd,
-    ledger: Ledger,
+    ledger: QuotaTable,
     sessions: Vec<Child>,
-    arriving: Vec<Arriving>,
+    arriving: Vec<PendingConnection>,
     /// Change time, size and inode of `authorized_homes` when last read. `None` forces a reload.
     admitted: Option<(SystemTime, u64, u64)>,
-    looked: Instant,
+    last_check: Instant,
     /// Whether `authorized_homes` was missing at the last check. One miss is tolerated, since an editor may
     /// be replacing it.
     missed: bool,
     /// When the daemon last had a connection or session.
-    needed: Instant,
+    last_active: Instant,
     /// Whether `SIGINT` has been received.
     interrupted: bool,
     /// Deadline set by `SIGTERM`, at which the daemon exits even if guests remain.
@@ -245,7 +245,7 @@ impl Daemon<'_> {
             tv_sec: if is_draining {
                 0
             } else {
-                LOOK_PERIOD.as_secs() as i64
+                ADMISSION_CHECK_PERIOD.as_secs() as i64
             },
             tv_nsec: if is_draining { DRAIN_PERIOD_NS } else { 0 },
         };
@@ -256,8 +256,8 @@ impl Daemon<'_> {
 
     /// Handles signals, and ends the sessions once a draining node has no guests. Returns true if the daemon
     /// should exit.
-    fn heed_signals(&mut self) -> bool {
-        for signal in signals::taken(&self.signals) {
+    fn handle_signals(&mut self) -> bool {
+        for signal in signals::read_signalfd(&self.signals) {
             let again = match signal {
                 libc::SIGINT => std::mem::replace(&mut self.interrupted, true),
                 libc::SIGTERM => self.until.replace(Instant::now() + VACATE_TIME_MAX).is_some(),
@@ -295,7 +295,11 @@ impl Daemon<'_> {
             return false;
         }
         let now = Instant::now();
-        for child in self.sessions.iter_mut().filter(|child| child.told.is_none()) {
+        for child in self
+            .sessions
+            .iter_mut()
+            .filter(|child| child.end_requested.is_none())
+        {
             child.end("its owner shut it down", now);
         }
         self.sessions.is_empty()
@@ -307,9 +311,9 @@ impl Daemon<'_> {
             return false;
         };
         if !self.sessions.is_empty() || !self.arriving.is_empty() {
-            self.needed = Instant::now();
+            self.last_active = Instant::now();
         }
-        if self.needed.elapsed() < idle.time_max {
+        if self.last_active.elapsed() < idle.time_max {
             return false;
         }
         let Ok(lock) = std::fs::File::open(&idle.lock) else {
@@ -334,7 +338,7 @@ impl Daemon<'_> {
     }
 
     /// Reaps exited session processes and frees their quota slots.
-    fn bury(&mut self) {
+    fn reap_sessions(&mut self) {
         while let Some(pid) = process::reap_one() {
             if let Some(index) = self.sessions.iter().position(|child| child.pid == pid) {
                 self.ledger.close(self.sessions.swap_remove(index).place);
@@ -343,7 +347,7 @@ impl Daemon<'_> {
     }
 
     /// Reads the home keys that newly authenticated sessions report.
-    fn hear(&mut self) {
+    fn read_pending(&mut self) {
         for child in self.sessions.iter_mut().filter(|child| child.key.is_none()) {
             let mut key = [0; 32];
             // The key is written atomically, so a partial read cannot happen.
@@ -356,19 +360,22 @@ impl Daemon<'_> {
     }
 
     /// Ends the sessions of homes that are no longer admitted.
-    fn look(&mut self) {
+    fn check_admissions(&mut self) {
         let now = Instant::now();
         for child in &self.sessions {
-            if child.told.is_some_and(|told| now - told > FAREWELL_TIME_MAX) {
+            if child
+                .end_requested
+                .is_some_and(|told| now - told > FAREWELL_TIME_MAX)
+            {
                 let _ = signals::kill(child.pid as i32, libc::SIGKILL);
             }
         }
-        if now - self.looked < LOOK_PERIOD && self.admitted.is_some()
+        if now - self.last_check < ADMISSION_CHECK_PERIOD && self.admitted.is_some()
             || self.sessions.iter().all(|child| child.key.is_none())
         {
             return;
         }
-        self.looked = now;
+        self.last_check = now;
         let state = state_of(&self.options.authorized_homes);
         let missed = std::mem::replace(&mut self.missed, state.is_none());
         if state.is_some() && state == self.admitted || state.is_none() && !missed {
@@ -384,7 +391,11 @@ impl Daemon<'_> {
             }
         };
         self.admitted = state;
-        for child in self.sessions.iter_mut().filter(|child| child.told.is_none()) {
+        for child in self
+            .sessions
+            .iter_mut()
+            .filter(|child| child.end_requested.is_none())
+        {
             if let Some(key) = child.key
                 && let Err(why) = homes.admit(key)
             {
@@ -402,28 +413,28 @@ impl Daemon<'_> {
             .chain(self.arriving.iter().map(|one| one.peer.ip()))
             .collect();
         let same = all.iter().filter(|other| **other == peer.ip()).count();
-        if all.len() >= STRANGERS_MAX || same >= STRANGERS_PER_ADDRESS_MAX {
+        if all.len() >= UNAUTHENTICATED_MAX || same >= UNAUTHENTICATED_PER_ADDRESS_MAX {
             debug!("too many concurrent connections: rejecting {peer}");
             return;
         }
         if let Err(error) = socket.set_nonblocking(true) {
             return warn!("connection of {peer}: {error}");
         }
-        self.arriving.push(Arriving {
+        self.arriving.push(PendingConnection {
             socket,
             peer,
-            said: Vec::with_capacity(PREAMBLE_BYTES),
+            preamble: Vec::with_capacity(PREAMBLE_BYTES),
             until: Instant::now() + PREAMBLE_TIME_MAX,
         });
     }
 
     /// Dispatches connections whose preamble is complete.
-    fn listen_to_arriving(&mut self, listener: &TcpListener) {
+    fn dispatch_pending(&mut self, listener: &TcpListener) {
         let now = Instant::now();
         let mut index = 0;
         while index < self.arriving.len() {
             let one = &mut self.arriving[index];
-            match one.hear() {
+            match one.read_pending() {
                 Ok(None) if one.until > now => index += 1,
                 Ok(None) => drop(self.arriving.swap_remove(index)),
                 Err(error) => {
@@ -431,7 +442,7 @@ impl Daemon<'_> {
                     debug!("connection of {}: {error}", one.peer);
                 }
                 Ok(Some(preamble)) => {
-                    let Arriving { mut socket, peer, .. } = self.arriving.swap_remove(index);
+                    let PendingConnection { mut socket, peer, .. } = self.arriving.swap_remove(index);
                     if let Some(refusal) = self.refusal(&preamble) {
                         // The reply fits in the socket's empty send buffer.
                         let _ = refusal.write(&mut socket);
@@ -464,7 +475,7 @@ impl Daemon<'_> {
         let known = self
             .sessions
             .iter()
-            .any(|child| child.session == preamble.session && child.told.is_none());
+            .any(|child| child.session == preamble.session && child.end_requested.is_none());
         (!preamble.session.is_none() && !known).then_some(Answer::Unknown)
     }
 
@@ -508,7 +519,7 @@ impl Daemon<'_> {
                 // Close the inherited descriptors of other sessions.
                 self.sessions.clear();
                 self.arriving.clear();
-                let begun = Begun {
+                let begun = SessionStart {
                     session,
                     place,
                     socket,
@@ -534,7 +545,7 @@ impl Daemon<'_> {
                     place,
                     control: ours,
                     key: None,
-                    told: None,
+                    end_requested: None,
                 });
             }
             Err(error) => warn!("session of {peer}: fork: {error}"),
@@ -560,7 +571,7 @@ fn state_of(path: &Path) -> Option<(SystemTime, u64, u64)> {
 }
 
 /// The resources handed to a new session process.
-struct Begun {
+struct SessionStart {
     session: SessionId,
     place: usize,
     socket: TcpStream,
@@ -583,8 +594,8 @@ fn own_address(socket: &TcpStream) -> Option<IpAddr> {
 }
 
 /// Authenticates the peer and serves it if it is admitted.
-fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionError> {
-    let Begun {
+fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(), SessionError> {
+    let SessionStart {
         session,
         place,
         mut socket,
@@ -593,7 +604,7 @@ fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionE
         wants_hub,
     } = begun;
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
-    Answer::Go.write(&mut socket)?;
+    Answer::Accepted.write(&mut socket)?;
     let address = own_address(&socket);
     let secured = secure::accept(socket, &options.identity, deadline)?;
     let key = secured.peer;
@@ -631,17 +642,17 @@ fn serve(options: &Options, ledger: Ledger, begun: Begun) -> Result<(), SessionE
         }
     };
     control.write_all(key.bytes())?;
-    crate::journal::known_as(&key.to_string());
-    lend_cpus(&limits, ledger)?;
+    crate::journal::set_home_key(&key.to_string());
+    restrict_cpus(&limits, ledger)?;
     afield_link::sys::keep_freed_memory();
     let identity = options.identity.clone();
-    let terms = Terms {
+    let terms = SessionOptions {
         quota: ledger.open(place, key, limits.guests),
         limits,
         control: Some(control),
         key: Some(key),
         address,
-        keeping: Some(options.keeping.clone()),
+        cache_policy: Some(options.cache_policy.clone()),
         leases: None,
         fd_channel: None,
         arrivals: Some(Box::new(move || {
@@ -664,7 +675,7 @@ fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identit
         let identity = identity.clone();
         carrier.offer(move |deadline| {
             let mut socket = socket;
-            Answer::Go.write(&mut socket)?;
+            Answer::Accepted.write(&mut socket)?;
             let secured = secure::accept(socket, &identity, deadline)?;
             if secured.peer != key {
                 return Err(io::Error::other("another home"));
@@ -675,7 +686,7 @@ fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identit
 }
 
 /// Restricts this process and its future children to the number of CPUs that the home may use.
-fn lend_cpus(limits: &Limits, ledger: Ledger) -> io::Result<()> {
+fn restrict_cpus(limits: &Limits, ledger: QuotaTable) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let Some(count) = limits.cpus else { return Ok(()) };
     let own = sched_getaffinity(None)?;

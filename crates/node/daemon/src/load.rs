@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use afield_guests::Guests;
 use afield_guests::sys::process;
-use afield_link::control::{GuestUse, Load, Openness};
+use afield_link::control::{Availability, GuestUsage, Load};
 use afield_link::machine::{self, CpuTimes, Cpus};
 use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
@@ -24,40 +24,45 @@ const CPU_PART_MIN: f64 = 0.5;
 
 /// A load query from home.
 #[derive(Debug)]
-pub enum Question {
+pub enum LoadQuery {
     /// Asks for the machine's load.
     Load(Answer<Load>),
     /// Asks for each guest's CPU time and memory use.
-    Uses(Answer<Vec<GuestUse>>),
+    Uses(Answer<Vec<GuestUsage>>),
 }
 
 /// A sample of the machine's CPU times and of the share used by this session and its guests.
 #[derive(Clone, Copy)]
-struct Look {
+struct CpuSample {
     times: CpuTimes,
     guests: Duration,
 }
 
 /// Answers load queries for the life of the session. Samples only on demand.
-pub fn serve(guests: &Guests, (limits, quota): (&Limits, &Quota), init: u32, questions: &Receiver<Question>) {
-    let mut before: Option<Look> = None;
+pub fn serve(
+    guests: &Guests,
+    (limits, quota): (&Limits, &Quota),
+    init: u32,
+    questions: &Receiver<LoadQuery>,
+) {
+    let mut before: Option<CpuSample> = None;
     for question in questions {
         let answer = match question {
-            Question::Load(answer) => answer,
-            Question::Uses(answer) => {
+            LoadQuery::Load(answer) => answer,
+            LoadQuery::Uses(answer) => {
                 if let Err(error) = answer.send(&uses(guests)) {
                     debug!("notifying home: {error}");
                 }
                 continue;
             }
         };
-        let is_recent = |look: &Look| (SPAN_MIN..SPAN_MAX).contains(&look.times.at.elapsed());
+        let is_recent = |look: &CpuSample| (SPAN_MIN..SPAN_MAX).contains(&look.times.at.elapsed());
         let first = before.filter(is_recent).or_else(|| {
-            let first = look(guests, init)?;
+            let first = sample(guests, init)?;
             std::thread::sleep(SPAN_MIN);
             Some(first)
         });
-        let second = look(guests, init);
+        let second = sample(guests, init);
         before = second;
         if let Err(error) = answer.send(&load(guests, (limits, quota), first.zip(second))) {
             debug!("notifying home: {error}");
@@ -65,11 +70,11 @@ pub fn serve(guests: &Guests, (limits, quota): (&Limits, &Quota), init: u32, que
     }
 }
 
-fn uses(guests: &Guests) -> Vec<GuestUse> {
+fn uses(guests: &Guests) -> Vec<GuestUsage> {
     let leaders = guests.leaders().into_iter();
     leaders
         .filter_map(|(pid, leader)| {
-            Some(GuestUse {
+            Some(GuestUsage {
                 pid,
                 cpu_ns: process::processor_time_ns(leader)? as u64,
                 resident: resident_bytes(leader),
@@ -78,7 +83,7 @@ fn uses(guests: &Guests) -> Vec<GuestUse> {
         .collect()
 }
 
-fn look(guests: &Guests, init: u32) -> Option<Look> {
+fn sample(guests: &Guests, init: u32) -> Option<CpuSample> {
     let running = guests.leaders();
     let running = running
         .iter()
@@ -87,7 +92,7 @@ fn look(guests: &Guests, init: u32) -> Option<Look> {
     // Count this session process too, since it works for the guests.
     let own = clock_gettime(ClockId::ProcessCPUTime);
     let own = Duration::new(own.tv_sec as u64, own.tv_nsec as u32);
-    Some(Look {
+    Some(CpuSample {
         times: CpuTimes::now()?,
         // Init reaps all guests, so its child times cover those that have exited.
         guests: Duration::from_nanos(nanoseconds as u64) + children_time(init) + own,
@@ -112,7 +117,7 @@ fn children_time(process: u32) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(Look, Look)>) -> Load {
+fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuSample, CpuSample)>) -> Load {
     let all = Cpus::now();
     let cpus = all.whole();
     let (mut busy, mut urgent, mut used) = (0.0, 0.0, 0.0);
@@ -121,7 +126,8 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(Look
         let part = |first: Duration, second: Duration| second.saturating_sub(first).as_secs_f64() / span;
         used = part(first.guests, second.guests);
         busy = all.taken_by((part(first.times.busy, second.times.busy) - used).max(0.0));
-        urgent = all.taken_by((part(first.times.urgent, second.times.urgent) - used).max(0.0));
+        urgent = all
+            .taken_by((part(first.times.busy_without_nice, second.times.busy_without_nice) - used).max(0.0));
     }
     let (mut memory_total, mut memory_free) = machine::memory();
     if let Some(most) = limits.memory_bytes {
@@ -133,11 +139,11 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(Look
         memory_free = memory_free.min(most.saturating_sub(resident.sum()));
     }
     let openness = if quota.is_draining() {
-        Openness::Draining
+        Availability::Draining
     } else if !limits.competes && urgent > f64::from(cpus) - CPU_PART_MIN {
-        Openness::OwnerBusy
+        Availability::OwnerBusy
     } else {
-        Openness::Open
+        Availability::Open
     };
     Load {
         cpus,
@@ -148,7 +154,7 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(Look
         memory_free,
         guests: guests.leaders().len() as u32,
         speed: machine::speed(),
-        part: all.part(),
+        part: all.fraction_max(),
         openness,
     }
 }

@@ -13,7 +13,7 @@ use crate::logind;
 
 /// Timeout and polling interval while the service manager moves this process to its new scope.
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_PERIOD: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Whether the user's service manager runs for longer than the login's scope.
 fn manager_outlives_login() -> io::Result<bool> {
@@ -57,7 +57,7 @@ pub fn leave() -> io::Result<()> {
                 format!("{unit} did not start"),
             ));
         }
-        std::thread::sleep(LOOK_PERIOD);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

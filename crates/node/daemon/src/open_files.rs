@@ -8,59 +8,61 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
 
-use afield_guests::sys::inodes::fuse_node;
-use afield_link::control::{DESCRIPTORS_TOLD, DescriptorChange, Held, PROGRAM};
-use afield_mount::fs::{HANDLE, OWN, SPECIAL};
+use afield_guests::sys::inodes::fuse_inode;
+use afield_link::control::{DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, PROGRAM};
+use afield_mount::fs::{HANDLE, RESERVED_BITS, SPECIAL};
 use afield_mount::session::Shared;
 use afield_rpc::CallError;
 use rustix::fs::FileType;
 
 /// A guest's open files as last reported to home.
 #[derive(Debug, Default)]
-pub struct Holdings {
-    told: BTreeMap<u32, Held>,
+pub struct ReportedFiles {
+    reported: BTreeMap<u32, DescriptorTarget>,
 }
 
-impl Holdings {
+impl ReportedFiles {
     /// Reads the descriptor table of `thread` and reports the changes to home.
     ///
     /// # Errors
     /// Fails if the link fails.
-    pub fn tell(&mut self, shared: &Shared, pid: u32, thread: i32) -> Result<(), CallError> {
+    pub fn report_changes(&mut self, shared: &Shared, pid: u32, thread: i32) -> Result<(), CallError> {
         let Some(now) = held_by(shared, thread) else {
             return Ok(());
         };
-        let gone = self.told.keys().filter(|number| !now.contains_key(number));
-        let gone = gone.map(|&number| (number, Held::Nothing));
+        let gone = self.reported.keys().filter(|number| !now.contains_key(number));
+        let gone = gone.map(|&number| (number, DescriptorTarget::Nothing));
         let other = now
             .iter()
-            .filter(|(number, held)| self.told.get(number) != Some(held));
+            .filter(|(number, held)| self.reported.get(number) != Some(held));
         let other = other.map(|(&number, &held)| (number, held));
         let changes: Vec<_> = gone
             .chain(other)
-            .map(|(number, now)| DescriptorChange { number, now })
+            .map(|(number, now)| DescriptorChange { number, target: now })
             .collect();
         if changes.is_empty() {
             return Ok(());
         }
-        self.told = now;
+        self.reported = now;
         shared.home.descriptors(pid, changes)
     }
 }
 
 /// Returns a process's open files that have a counterpart at home, or `None` if the process has exited.
-fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, Held>> {
+fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, DescriptorTarget>> {
     let path = |rest: &str| CString::new(format!("/proc/{thread}/{rest}")).unwrap_or_default();
     let mut held = BTreeMap::new();
     for entry in std::fs::read_dir(format!("/proc/{thread}/fd")).ok()?.flatten() {
         let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        let Some(number) = number.filter(|&number| number < DESCRIPTORS_TOLD) else {
+        let Some(number) = number.filter(|&number| number < DESCRIPTORS_REPORTED_MAX) else {
             continue;
         };
         // Skip descriptors that were just closed and node-local objects.
         let file = path(&format!("fd/{number}"));
-        let what = match fuse_node(&file) {
-            Some((mount, node)) if shared.files.places.is_mount(mount) => what_home_has(shared, node),
+        let what = match fuse_inode(&file) {
+            Some((mount, node)) if shared.files.mount_points.is_mount(mount) => {
+                home_counterpart(shared, node)
+            }
             Some(_) => None,
             None => device(&file),
         };
@@ -68,28 +70,28 @@ fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, Held>> {
             held.insert(number, what);
         }
     }
-    if let Some((mount, node)) = fuse_node(&path("exe"))
-        && shared.files.places.is_mount(mount)
-        && node & (HANDLE | SPECIAL | OWN) == 0
+    if let Some((mount, node)) = fuse_inode(&path("exe"))
+        && shared.files.mount_points.is_mount(mount)
+        && node & (HANDLE | SPECIAL | RESERVED_BITS) == 0
     {
-        held.insert(PROGRAM, Held::File(node));
+        held.insert(PROGRAM, DescriptorTarget::File(node));
     }
     Some(held)
 }
 
 /// Identifies a stateless device such as `/dev/null` (major 1), which is equivalent on the node and at home.
-fn device(path: &CStr) -> Option<Held> {
+fn device(path: &CStr) -> Option<DescriptorTarget> {
     let status = rustix::fs::stat(path).ok()?;
     let is_one = FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
         && rustix::fs::major(status.st_rdev) == 1;
-    is_one.then(|| Held::Device(rustix::fs::minor(status.st_rdev)))
+    is_one.then(|| DescriptorTarget::Device(rustix::fs::minor(status.st_rdev)))
 }
 
 /// Maps a FUSE inode ID to its file or object at home.
-fn what_home_has(shared: &Shared, node: u64) -> Option<Held> {
+fn home_counterpart(shared: &Shared, node: u64) -> Option<DescriptorTarget> {
     match node {
-        _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(Held::Object),
-        _ if node & OWN != 0 => None,
-        _ => Some(Held::File(node)),
+        _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(DescriptorTarget::Object),
+        _ if node & RESERVED_BITS != 0 => None,
+        _ => Some(DescriptorTarget::File(node)),
     }
 }

@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use afield_intercept::{Doors, circuits};
-use afield_link::control::{GuestUse, Load, MailSocket, Node, Statistics};
+use afield_intercept::{SupervisorState, circuits};
+use afield_link::control::{GuestUsage, Load, MailSocket, Node, Statistics};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
-use afield_mount::fs::handles::Look;
+use afield_mount::fs::handles::ReadinessSample;
 use afield_rpc::Answer;
 use afield_trace::{Order, Session as _, Tracer};
 use serde::Serialize;
 use tracing::debug;
 
-use crate::load::Question;
+use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
@@ -25,23 +25,23 @@ use crate::spawner::Task;
 /// The session's implementation of the `Node` RPC interface.
 pub struct Server {
     /// Shared state of the FUSE server and the syscall supervisor, including the guest registry.
-    pub doors: Arc<Doors>,
+    pub doors: Arc<SupervisorState>,
     /// Guests that are being moved.
     pub moves: Arc<Moves>,
     /// Channel to the spawner thread.
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
-    pub loads: Sender<Question>,
+    pub loads: Sender<LoadQuery>,
     /// Home's latest mount table, until the spawner applies it.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
 
 impl Server {
     /// Computes and sends a reply on a new thread.
-    fn apart<T: Serialize + Send + 'static>(
+    fn reply_from_thread<T: Serialize + Send + 'static>(
         &self,
         answer: Answer<T>,
-        find: impl FnOnce(&Arc<Doors>) -> T + Send + 'static,
+        find: impl FnOnce(&Arc<SupervisorState>) -> T + Send + 'static,
     ) -> Result<(), SessionError> {
         let doors = Arc::clone(&self.doors);
         let found = move || {
@@ -58,7 +58,7 @@ impl Node for Server {
 
     fn start(&self, spawn: Spawn, answer: Answer<Result<(), SpawnError>>) -> Result<(), SessionError> {
         self.doors.tracer.note_start(spawn.pid, answer);
-        self.doors.tracer.give(Order::Expect { pid: spawn.pid });
+        self.doors.tracer.send(Order::Expect { pid: spawn.pid });
         // The spawner lives as long as the session.
         let _ = self.spawner.send(Task::Start(Box::new(spawn)));
         Ok(())
@@ -81,7 +81,7 @@ impl Node for Server {
     fn signal(&self, pid: u32, info: Vec<u8>) -> Result<(), SessionError> {
         let info = <[u8; 128]>::try_from(info)
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
-        let is_new = || self.doors.hear_signal(pid, &info);
+        let is_new = || self.doors.record_signal(pid, &info);
         self.doors.tracer.deliver(pid, &info, is_new);
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Node for Server {
         self.moves.forget(pid);
         self.doors.kill(pid);
         // The guest may not have started yet.
-        self.doors.tracer.give(Order::Kill { pid });
+        self.doors.tracer.send(Order::Kill { pid });
         Ok(())
     }
 
@@ -110,29 +110,29 @@ impl Node for Server {
     }
 
     fn settled(&self, parent: u32, child: u32) -> Result<(), SessionError> {
-        self.doors.tracer.give(Order::Settled { parent, child });
+        self.doors.tracer.send(Order::Settled { parent, child });
         Ok(())
     }
 
     fn hold(&self, pid: u32) -> Result<(), SessionError> {
-        self.doors.tracer.give(Order::Hold { pid });
+        self.doors.tracer.send(Order::Hold { pid });
         Ok(())
     }
 
     fn release(&self, pid: u32) -> Result<(), SessionError> {
-        self.doors.tracer.give(Order::Release { pid });
+        self.doors.tracer.send(Order::Release { pid });
         Ok(())
     }
 
     fn keep_cpu(&self, pid: u32) -> Result<(), SessionError> {
         let resume = Box::new(move |tracer: &mut Tracer| tracer.keep_cpu(pid));
-        self.doors.tracer.give(Order::Do(afield_trace::Task(resume)));
+        self.doors.tracer.send(Order::Do(afield_trace::Task(resume)));
         Ok(())
     }
 
     fn dies(&self, pid: u32) -> Result<(), SessionError> {
         let die = Box::new(move |tracer: &mut Tracer| tracer.dies_here(pid));
-        self.doors.tracer.give(Order::Do(afield_trace::Task(die)));
+        self.doors.tracer.send(Order::Do(afield_trace::Task(die)));
         Ok(())
     }
 
@@ -149,12 +149,15 @@ impl Node for Server {
 
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32) -> Result<(), SessionError> {
         let number = look;
-        self.doors.mount.files.ready(pid, handle, Look { events, number });
+        self.doors
+            .mount
+            .files
+            .ready(pid, handle, ReadinessSample { events, number });
         Ok(())
     }
 
     fn guests(&self, answer: Answer<Vec<u32>>) -> Result<(), SessionError> {
-        self.doors.tracer.give(Order::Guests { answer });
+        self.doors.tracer.send(Order::Guests { answer });
         Ok(())
     }
 
@@ -261,7 +264,7 @@ impl Node for Server {
     }
 
     fn introduce(&self, answer: Answer<Result<Fingerprint, String>>) -> Result<(), SessionError> {
-        self.apart(answer, |doors| doors.circuits.key())
+        self.reply_from_thread(answer, |doors| doors.circuits.key())
     }
 
     fn listen(
@@ -270,7 +273,7 @@ impl Node for Server {
         from: Fingerprint,
         answer: Answer<Result<(SocketAddr, Fingerprint), String>>,
     ) -> Result<(), SessionError> {
-        self.apart(answer, move |doors| circuits::listen(doors, way, from))
+        self.reply_from_thread(answer, move |doors| circuits::listen(doors, way, from))
     }
 
     fn reach(
@@ -280,7 +283,7 @@ impl Node for Server {
         key: Fingerprint,
         answer: Answer<Result<(), String>>,
     ) -> Result<(), SessionError> {
-        self.apart(answer, move |doors| circuits::reach(doors, way, at, key))
+        self.reply_from_thread(answer, move |doors| circuits::connect_peer(doors, way, at, key))
     }
 
     fn recall(&self, end: u64) -> Result<(), SessionError> {
@@ -295,20 +298,20 @@ impl Node for Server {
 
     fn statistics(&self, stages: bool, answer: Answer<Statistics>) -> Result<(), SessionError> {
         if stages {
-            afield_rpc::stages::want();
+            afield_rpc::stages::enable();
         }
-        self.doors.tracer.give(Order::Statistics { answer });
+        self.doors.tracer.send(Order::Statistics { answer });
         Ok(())
     }
 
     fn load(&self, answer: Answer<Load>) -> Result<(), SessionError> {
         // The load thread lives as long as the session.
-        let _ = self.loads.send(Question::Load(answer));
+        let _ = self.loads.send(LoadQuery::Load(answer));
         Ok(())
     }
 
-    fn uses(&self, answer: Answer<Vec<GuestUse>>) -> Result<(), SessionError> {
-        let _ = self.loads.send(Question::Uses(answer));
+    fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), SessionError> {
+        let _ = self.loads.send(LoadQuery::Uses(answer));
         Ok(())
     }
 }

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use afield_guests::Guests;
 use afield_intercept::installer::Installer;
-use afield_intercept::{Doors, MemoryTask};
-use afield_link::carrier::{GreetingError, LinkEvent};
+use afield_intercept::{MemoryTask, SupervisorState};
+use afield_link::carrier::{HandshakeError, LinkEvent};
 use afield_link::control::{HOME_INTERFACE, HomeClient, NODE_INTERFACE};
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
@@ -38,7 +38,7 @@ use afield_link::wire::{self, Hello, Welcome};
 use afield_mount::facts::Facts;
 use afield_mount::fs::connections::Connections;
 use afield_mount::fs::{self, Files};
-use afield_mount::leases::Leases;
+use afield_mount::leases::SharedBuffers;
 use afield_mount::session::Shared;
 pub use afield_mount::session::start;
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
@@ -53,7 +53,7 @@ use crate::admission::{self, Limits, Quota};
 use crate::delivery;
 use crate::journal::{self, JournalError};
 use crate::migration::Moves;
-use crate::sandbox::{World, WorldError};
+use crate::sandbox::{Sandbox, SandboxError};
 use crate::server::Server;
 use crate::spawner::{Spawner, Task};
 
@@ -90,13 +90,13 @@ pub enum SessionError {
     Secure(#[from] SecureError),
     /// The link's initial handshake failed.
     #[error("{0}")]
-    Greeting(#[from] GreetingError),
+    Greeting(#[from] HandshakeError),
     /// The home with this key is not admitted.
     #[error("a home with the key {0} was not admitted")]
     NotAdmitted(Fingerprint),
     /// The sandbox could not be created.
     #[error("cannot create a sandbox for this session: {0}")]
-    World(#[from] WorldError),
+    Sandbox(#[from] SandboxError),
     /// A system call failed.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -119,7 +119,7 @@ impl From<DispatchError<SessionError>> for SessionError {
 
 /// Limits and resources for serving a home. The default imposes no limits.
 #[derive(Default)]
-pub struct Terms {
+pub struct SessionOptions {
     /// The home's resource limits.
     pub limits: Limits,
     /// The home's quota of guests.
@@ -131,16 +131,16 @@ pub struct Terms {
     /// The address at which the home reached this machine.
     pub address: Option<IpAddr>,
     /// Policy for caching the home's file contents on disk.
-    pub keeping: Option<afield_store::Policy>,
+    pub cache_policy: Option<afield_store::Policy>,
     /// Allocator for buffers in memory shared with a home on this machine.
-    pub(crate) leases: Option<Arc<Leases>>,
+    pub(crate) leases: Option<Arc<SharedBuffers>>,
     /// Channel on which a home on this machine passes socket descriptors.
     pub(crate) fd_channel: Option<FdChannel>,
     /// Body of the thread that accepts the home's reconnections.
     pub arrivals: Option<Box<dyn FnOnce() + Send>>,
 }
 
-impl std::fmt::Debug for Terms {
+impl std::fmt::Debug for SessionOptions {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("Terms")
@@ -162,7 +162,7 @@ pub fn refuse(link: Socket, name: &str, why: &str, limit: Duration) -> Result<()
 }
 
 /// Serves one home until it disconnects. The process must be single-threaded and should exit afterwards.
-pub fn serve(reader: Reader, writer: Writer, name: &str, terms: Terms) -> Result<(), SessionError> {
+pub fn serve(reader: Reader, writer: Writer, name: &str, terms: SessionOptions) -> Result<(), SessionError> {
     let last = writer.clone();
     serve_until_end(reader, writer, name, terms).inspect_err(|_| end_link(&last))
 }
@@ -173,7 +173,12 @@ fn end_link(writer: &Writer) {
     writer.finish();
 }
 
-fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms) -> Result<(), SessionError> {
+fn serve_until_end(
+    mut reader: Reader,
+    writer: Writer,
+    name: &str,
+    terms: SessionOptions,
+) -> Result<(), SessionError> {
     afield_guests::sys::signals::block_all()?;
     reader.set_timeout(Some(HANDSHAKE_LIMIT))?;
     let hello = match greet(&mut reader) {
@@ -192,7 +197,7 @@ fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms)
             return Err(error.into());
         }
     };
-    let world = match World::create(&hello) {
+    let world = match Sandbox::create(&hello) {
         Ok(world) => world,
         Err(error) => {
             refuse_home(&writer, name, &error.to_string())?;
@@ -204,13 +209,13 @@ fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms)
     }
     let is_near = terms.fd_channel.is_some();
     let serve = move || {
-        let served = serve_world((reader, writer.clone()), name, terms, &hello, world);
+        let served = serve_sandbox((reader, writer.clone()), name, terms, &hello, world);
         end_link(&writer);
         drop(registration);
         served
     };
     match is_near {
-        true => out_of_sight(serve)?,
+        true => with_hidden_descriptors(serve)?,
         false => serve(),
     }
 }
@@ -218,7 +223,7 @@ fn serve_until_end(mut reader: Reader, writer: Writer, name: &str, terms: Terms)
 /// Runs `work` on another thread and removes the descriptors from the main thread, so that `/proc/PID/fd`
 /// does not list them. The session holds sockets on behalf of guests, and `fuser -k` should kill only the
 /// guests.
-fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+fn with_hidden_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()
             .name("session".to_owned())
@@ -230,16 +235,16 @@ fn out_of_sight<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
 }
 
 /// Serves a home once its sandbox has been created.
-fn serve_world(
+fn serve_sandbox(
     (mut reader, writer): (Reader, Writer),
     name: &str,
-    terms: Terms,
+    terms: SessionOptions,
     hello: &Hello,
-    mut world: World,
+    mut world: Sandbox,
 ) -> Result<(), SessionError> {
-    let notices = world.notices.take().ok_or(WorldError::Died)?;
+    let notices = world.notices.take().ok_or(SandboxError::Died)?;
     let queues = world.queues.take();
-    let segments = world.segments.take().ok_or(WorldError::Died)?;
+    let segments = world.segments.take().ok_or(SandboxError::Died)?;
     let connections = Connections::new(std::mem::take(&mut world.devices))?;
     let store = open_store(&terms);
     let (memory, tasks) = channel::<MemoryTask>();
@@ -267,7 +272,7 @@ fn serve_world(
         leases: terms.leases,
         session,
     };
-    let doors = Doors::new(
+    let doors = SupervisorState::new(
         make_mount,
         orders,
         segments,
@@ -276,17 +281,17 @@ fn serve_world(
         memory,
     );
     let mount = Arc::clone(&doors.mount);
-    mount.files.places.begin(&hello.mounts);
+    mount.files.mount_points.begin(&hello.mounts);
     writer.set_piggyback(doors.circuits.traffic.clone());
     if let Some(address) = terms.address {
         doors.circuits.set_address(address);
     }
-    writer.keep()?;
+    writer.start_maintenance()?;
     writer.start_holding()?;
     let tracer = Arc::clone(&doors.tracer);
     writer.on_event(move |event| match event {
-        LinkEvent::Down => tracer.give(Order::Freeze),
-        LinkEvent::Up => tracer.give(Order::Thaw),
+        LinkEvent::Down => tracer.send(Order::Freeze),
+        LinkEvent::Up => tracer.send(Order::Thaw),
         // Guests end with the session.
         LinkEvent::Dead => {}
     });
@@ -299,7 +304,7 @@ fn serve_world(
     }
     if let Some(control) = terms.control {
         let (ending, quota) = (Arc::clone(&mount), quota.clone());
-        start("control", move || heed_daemon(&ending, quota, control))?;
+        start("control", move || handle_daemon_requests(&ending, quota, control))?;
     }
     if let Some(most_bytes) = limits.memory_bytes {
         mount.files.home.limit_files.limit_memory(most_bytes);
@@ -337,14 +342,14 @@ fn serve_world(
     let (compete, memory_bytes) = (limits.competes, limits.memory_bytes);
     start("spawner", move || {
         let ready = world.wait_until_mounted();
-        let ready = ready.map(|made| spawning.mount.files.places.end(Some(made)));
+        let ready = ready.map(|made| spawning.mount.files.mount_points.end(Some(made)));
         if ready.is_ok() {
             watch_init(&spawning.tracer, world.init);
             if let Err(error) = install_through_init(&spawning.installer, &world) {
                 warn!("cannot start the descriptor installer: {error}");
             }
-            match world.start_looker() {
-                Ok(()) => spawning.mount.files.coherent.looks.begin(),
+            match world.start_revalidator() {
+                Ok(()) => spawning.mount.files.coherent.revalidation.begin(),
                 Err(error) => warn!("cannot start revalidating changed files: {error}"),
             }
         }
@@ -377,8 +382,11 @@ fn serve_world(
 }
 
 /// Opens the on-disk cache of a home's file contents. The embedded node needs none.
-fn open_store(terms: &Terms) -> Option<Store> {
-    let policy = terms.keeping.as_ref().filter(|policy| policy.most_bytes > 0)?;
+fn open_store(terms: &SessionOptions) -> Option<Store> {
+    let policy = terms
+        .cache_policy
+        .as_ref()
+        .filter(|policy| policy.most_bytes > 0)?;
     let home: String = terms
         .key?
         .bytes()
@@ -399,7 +407,7 @@ fn open_store(terms: &Terms) -> Option<Store> {
 pub const VACATE: u8 = 0;
 
 /// Handles the daemon's requests to evacuate guests or end the session.
-fn heed_daemon(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
+fn handle_daemon_requests(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
     let mut first = [0];
     let mut why = String::new();
     // EOF needs no handling: this process dies with the daemon.
@@ -427,9 +435,9 @@ fn heed_daemon(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
     }
 }
 
-fn install_through_init(installer: &Installer, world: &World) -> io::Result<()> {
+fn install_through_init(installer: &Installer, world: &Sandbox) -> io::Result<()> {
     let (ours, theirs) = UnixStream::pair()?;
-    world.help_with(&theirs)?;
+    world.start_installer(&theirs)?;
     installer.set_channel(ours);
     Ok(())
 }
@@ -438,9 +446,9 @@ fn install_through_init(installer: &Installer, world: &World) -> io::Result<()> 
 fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {
-        afield_guests::sys::process::wait_for_end(init);
+        afield_guests::sys::process::wait_for_exit(init);
         // All guests exit before init does, so the tracer has already been notified of them.
-        watcher.give(Order::End);
+        watcher.send(Order::End);
     };
     if let Err(error) = start("init", watch) {
         warn!("cannot monitor init: {error}");
@@ -476,7 +484,7 @@ fn greet(reader: &mut Reader) -> Result<Hello, SessionError> {
             node: afield_link::PROTOCOL,
         });
     }
-    endpoint::agree(&[&HOME_INTERFACE], &hello.interfaces)?;
+    endpoint::check_offers(&[&HOME_INTERFACE], &hello.interfaces)?;
     Ok(hello)
 }
 
@@ -496,7 +504,7 @@ fn welcome(
         refusal,
         name: name.to_owned(),
         cpus: thread::available_parallelism().map_or(1, |count| count.get() as u32),
-        keeps_contents,
+        caches_contents: keeps_contents,
         file_systems: file_systems as u32,
         interfaces: vec![NODE_INTERFACE.offer()],
         kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
@@ -513,15 +521,15 @@ pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
     let socket = UnixStream::from(descriptor);
     let area = afield_guests::sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
     let fd_channel = afield_guests::sys::sockets::receive_with(&socket, &mut [0])?.descriptor;
-    let terms = Terms {
+    let terms = SessionOptions {
         fd_channel: fd_channel.map(FdChannel::from),
-        leases: area.map(|area| Leases::new(area.as_fd())).transpose()?,
+        leases: area.map(|area| SharedBuffers::new(area.as_fd())).transpose()?,
         // Only the machine owner's programs run here, so use normal priority.
         limits: Limits {
             competes: true,
             ..Limits::default()
         },
-        ..Terms::default()
+        ..SessionOptions::default()
     };
     let (reader, writer) = stream::split(Socket::Unix(socket))?;
     serve(reader, writer, "embedded", terms)

@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use afield_guests::pid_max;
 use afield_guests::sys::{seccomp, sockets};
 use afield_image::affinity;
-use afield_intercept::{Doors, notify};
+use afield_intercept::{SupervisorState, notify};
 use afield_link::wire::{Descriptor, Inherited, MountPoint, Spawn, SpawnError};
 use afield_mount::fs::handles::Handles;
 use afield_trace::{Order, died};
 use tracing::debug;
 
-use crate::admission::{self, Limits, Quota, Seat};
-use crate::sandbox::{World, WorldError};
+use crate::admission::{self, Limits, Quota, QuotaPermit};
+use crate::sandbox::{Sandbox, SandboxError};
 
 /// A spawner task, carried out with the sandbox's init.
 #[derive(Debug)]
@@ -25,16 +25,16 @@ pub enum Task {
     /// Start a guest.
     Start(Box<Spawn>),
     /// Create the target process of a pre-copy.
-    Prepare(Box<Prepared>),
+    Prepare(Box<PrecopySpawn>),
     /// Send a guest's descriptors to its pre-copy target process.
-    Furnish(Furnishing),
+    SendDescriptors(DescriptorTransfer),
     /// Apply home's new mount table, which is taken from the shared slot.
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
 }
 
 /// A request to create the target process of a pre-copy.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PrecopySpawn {
     /// The process to create. Its only descriptors are its mapped files and a [channel](Inherited::Channel).
     pub spawn: Spawn,
     /// Numbers of the guest's descriptors whose file offset is maintained at home.
@@ -45,7 +45,7 @@ pub struct Prepared {
 
 /// A request to open a guest's descriptors and send them to its pre-copy target process.
 #[derive(Debug)]
-pub struct Furnishing {
+pub struct DescriptorTransfer {
     /// The guest's descriptors.
     pub descriptors: Vec<Descriptor>,
     /// The sending end of the target process's descriptor channel.
@@ -56,27 +56,27 @@ pub struct Furnishing {
 
 /// Starts guests, one at a time.
 pub struct Spawner {
-    doors: Arc<Doors>,
+    doors: Arc<SupervisorState>,
     limits: Limits,
     quota: Quota,
-    world: World,
+    sandbox: Sandbox,
     /// The result of mounting the sandbox's file systems.
-    ready: Result<(), WorldError>,
+    ready: Result<(), SandboxError>,
 }
 
 impl Spawner {
     /// Creates a spawner. If `ready` is an error, every start fails with it.
     pub fn new(
-        doors: Arc<Doors>,
+        doors: Arc<SupervisorState>,
         (limits, quota): (Limits, Quota),
-        world: World,
-        ready: Result<(), WorldError>,
+        world: Sandbox,
+        ready: Result<(), SandboxError>,
     ) -> Self {
         Self {
             doors,
             limits,
             quota,
-            world,
+            sandbox: world,
             ready,
         }
     }
@@ -91,14 +91,14 @@ impl Spawner {
             Task::Prepare(prepared) => {
                 self.spawn(&prepared.spawn, &prepared.seekable, Some(prepared.channel));
             }
-            Task::Furnish(Furnishing {
+            Task::SendDescriptors(DescriptorTransfer {
                 descriptors,
                 channel,
                 answer,
             }) => {
                 note_objects(&self.doors.mount.files.handles, &descriptors);
                 // The receiver may have timed out.
-                let _ = answer.send(self.furnish(descriptors, channel));
+                let _ = answer.send(self.send_descriptors(descriptors, channel));
             }
             Task::Mount(points) => {
                 let points = points.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -111,9 +111,9 @@ impl Spawner {
         if self.ready.is_err() {
             return;
         }
-        let places = &self.doors.mount.files.places;
+        let places = &self.doors.mount.files.mount_points;
         places.begin(&points);
-        let made = self.world.mount(points);
+        let made = self.sandbox.mount(points);
         places.end(
             made.inspect_err(|error| debug!("mounting home's file systems: {error}"))
                 .ok(),
@@ -133,11 +133,11 @@ impl Spawner {
                 }
                 Err(error)
             }),
-            Err(WorldError::Step { step, source }) => Err(failure(step, afield_guests::sys::errno(source))),
+            Err(SandboxError::Step { step, source }) => Err(failure(step, afield_guests::sys::errno(source))),
             Err(error) => Err(failure(&error.to_string(), libc::EIO)),
         };
         if let Err(error) = result {
-            self.doors.tracer.give(Order::Unexpect { pid: spawn.pid });
+            self.doors.tracer.send(Order::Unexpect { pid: spawn.pid });
             if !self.is_dying() {
                 self.doors.tracer.started(spawn.pid, Err(error));
             }
@@ -151,11 +151,11 @@ impl Spawner {
     /// Returns whether the sandbox, and thus the session, is shutting down. Home retries jobs that arrive too
     /// late.
     fn is_dying(&self) -> bool {
-        matches!(self.ready, Err(WorldError::Died)) || (self.ready.is_ok() && self.world.has_lost_init())
+        matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }
 
     /// Checks that the home may start a job now, and reserves quota for it.
-    fn admit(&self) -> Result<Seat, SpawnError> {
+    fn admit(&self) -> Result<QuotaPermit, SpawnError> {
         if let Some(why) = self.limits.closed(crate::sys::wall::moment()) {
             return Err(failure(&why, libc::EPERM));
         }
@@ -166,7 +166,7 @@ impl Spawner {
             ));
         }
         let seat = self.quota.take();
-        seat.map_err(|most| failure(&admission::too_many(most), libc::EAGAIN))
+        seat.map_err(|most| failure(&admission::limit_message(most), libc::EAGAIN))
     }
 
     /// Creates a guest through init and runs the startup handshake. `channel`, if any, is passed to the
@@ -175,12 +175,12 @@ impl Spawner {
         &self,
         (spawn, seekable): (&Spawn, &[u32]),
         channel: Option<&OwnedFd>,
-        seat: Seat,
+        seat: QuotaPermit,
     ) -> Result<(), SpawnError> {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
-        self.world
+        self.sandbox
             .spawn(spawn, seekable, &theirs)
             .map_err(|error| failure("asking the sandbox's init", afield_guests::sys::errno(&error)))?;
         drop(theirs);
@@ -188,13 +188,13 @@ impl Spawner {
         let mut tag = [0; 1];
         let hello = sockets::receive_with(&ours, &mut tag).map_err(step("handshake with the guest"))?;
         if hello.count == 0 || tag[0] != b'H' {
-            return Err(said_failure(&mut ours, hello.count == 1 && tag[0] == b'E'));
+            return Err(read_failure(&mut ours, hello.count == 1 && tag[0] == b'E'));
         }
         let tid = hello
             .sender
             .ok_or_else(|| failure("identity of the guest", libc::EIO))?;
         let (answer, answered) = sync_channel(1);
-        self.doors.tracer.give(Order::Seize {
+        self.doors.tracer.send(Order::Seize {
             pid: spawn.pid,
             tid,
             seat,
@@ -207,7 +207,7 @@ impl Spawner {
                 "tracing the guest (is ptrace restricted by kernel.yama.ptrace_scope or a sandbox?)",
             ))?;
         if !self.limits.competes
-            && let Err(error) = afield_guests::sys::process::compute_when_idle(tid)
+            && let Err(error) = afield_guests::sys::process::set_idle_policy(tid)
         {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
@@ -227,7 +227,7 @@ impl Spawner {
 
         ours.read_exact(&mut tag).map_err(step("preparing the guest"))?;
         if tag[0] != b'F' {
-            return Err(said_failure(&mut ours, tag[0] == b'E'));
+            return Err(read_failure(&mut ours, tag[0] == b'E'));
         }
         let mut number = [0; 4];
         ours.read_exact(&mut number)
@@ -242,25 +242,25 @@ impl Spawner {
         match ours.read(&mut tag) {
             Ok(0) => {
                 // EOF can also mean that the process died.
-                self.doors.tracer.give(Order::Executing { pid: spawn.pid });
+                self.doors.tracer.send(Order::Executing { pid: spawn.pid });
                 Ok(())
             }
-            Ok(_) => Err(said_failure(&mut ours, tag[0] == b'E')),
+            Ok(_) => Err(read_failure(&mut ours, tag[0] == b'E')),
             Err(error) => Err(step("execve")(error)),
         }
     }
 
-    fn furnish(&self, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), SpawnError> {
+    fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: OwnedFd) -> Result<(), SpawnError> {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
-        let asked = self.world.furnish(descriptors, &theirs);
+        let asked = self.sandbox.send_descriptors(descriptors, &theirs);
         asked.map_err(|error| failure("asking the sandbox's init", afield_guests::sys::errno(&error)))?;
         drop(theirs);
         let mut tag = [0; 1];
         for expected in [b'H', b'D'] {
             ours.read_exact(&mut tag).map_err(step("opening descriptors"))?;
             if tag[0] != expected {
-                return Err(said_failure(&mut ours, tag[0] == b'E'));
+                return Err(read_failure(&mut ours, tag[0] == b'E'));
             }
             if expected == b'H' {
                 sockets::send_with(&ours, b"s", channel.as_fd()).map_err(step("opening descriptors"))?;
@@ -279,8 +279,8 @@ impl Spawner {
         // Where each `stat` stops anyway, home's numbers cost nothing.
         let stops = self.doors.mount.files.home.owners().is_some();
         process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
-        process.of_children.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
-        let here = spawn.childless && process.of_children.keeps();
+        process.sigchld.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
+        let here = spawn.childless && process.sigchld.keeps_zombies();
         self.doors.families.lock().begin(spawn.pid, spawn.ids[0], here);
         for descriptor in &spawn.descriptors {
             if let Inherited::Handle { handle, .. } = descriptor.object
@@ -306,7 +306,7 @@ fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
     let mut edges = HashSet::new();
     for descriptor in descriptors {
-        if let Inherited::Watches { watched, .. } = &descriptor.object {
+        if let Inherited::Epoll { watched, .. } = &descriptor.object {
             let triggered = watched
                 .iter()
                 .filter(|(_, events, _)| events & libc::EPOLLET as u32 != 0);
@@ -364,7 +364,7 @@ fn failure(step: &str, errno: i32) -> SpawnError {
 }
 
 /// Reads the error that a guest reported before it exited.
-fn said_failure(channel: &mut UnixStream, said: bool) -> SpawnError {
+fn read_failure(channel: &mut UnixStream, said: bool) -> SpawnError {
     let mut text = Vec::new();
     if said && let Err(error) = channel.take(4096).read_to_end(&mut text) {
         debug!("a guest's final report: {error}");

@@ -12,7 +12,7 @@ use afield_mount::session::Shared;
 use afield_rpc::CallError;
 use tracing::debug;
 
-use crate::open_files::Holdings;
+use crate::open_files::ReportedFiles;
 
 /// Polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -33,21 +33,21 @@ struct Guest {
 
 /// A guest's state at the previous poll.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastPoll {
     /// CPU time that the guest had used.
     ran_ns: Option<i128>,
     name: Vec<u8>,
-    holdings: Holdings,
+    holdings: ReportedFiles,
 }
 
 /// Polls guests for the life of the session. Needs its own thread, because reading a command line accesses
 /// guest memory.
 pub fn watch(shared: &Arc<Shared>) {
-    let mut seen: HashMap<u64, Seen> = HashMap::new();
+    let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {
         std::thread::sleep(PERIOD);
         shared.files.coherent.trim(shared);
-        shared.files.home.ask_polled(&shared.files.connections);
+        shared.files.home.wake_pollers(&shared.files.connections);
         let guests = executed(shared);
         seen.retain(|serial, _| guests.iter().any(|guest| guest.serial == *serial));
         for guest in guests {
@@ -58,8 +58,8 @@ pub fn watch(shared: &Arc<Shared>) {
                 continue;
             }
             last.ran_ns = ran_ns;
-            let told = tell_names(shared, guest, last)
-                .and_then(|()| last.holdings.tell(shared, guest.pid, guest.thread));
+            let told = report_names(shared, guest, last)
+                .and_then(|()| last.holdings.report_changes(shared, guest.pid, guest.thread));
             if let Err(error) = told {
                 return debug!("notifying home: {error}");
             }
@@ -85,7 +85,7 @@ fn executed(shared: &Shared) -> Vec<Guest> {
     .collect()
 }
 
-fn tell_names(shared: &Shared, guest: Guest, last: &mut Seen) -> Result<(), CallError> {
+fn report_names(shared: &Shared, guest: Guest, last: &mut LastPoll) -> Result<(), CallError> {
     let Guest { pid, leader, .. } = guest;
     // Names are also set by writing to `/proc/PID/comm`.
     if let Some(name) = name_of(leader).filter(|name| *name != last.name) {

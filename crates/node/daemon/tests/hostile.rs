@@ -104,7 +104,7 @@ fn a_hostile_home_loses_its_session_and_no_more() {
             it.writer.send(&message.encode()).unwrap();
         }),
         ("a call under a binding that there is not", |it| {
-            let message = Envelope::Notice {
+            let message = Envelope::Notification {
                 binding: 7,
                 number: 1,
                 operation: 2,
@@ -113,7 +113,7 @@ fn a_hostile_home_loses_its_session_and_no_more() {
             it.writer.send(&message.encode()).unwrap();
         }),
         ("arguments that are others", |it| {
-            let message = Envelope::Notice {
+            let message = Envelope::Notification {
                 binding: 0,
                 number: 1,
                 operation: 1,
@@ -122,7 +122,7 @@ fn a_hostile_home_loses_its_session_and_no_more() {
             it.writer.send(&message.encode()).unwrap();
         }),
         ("a call that comes again", |it| {
-            let message = Envelope::Notice {
+            let message = Envelope::Notification {
                 binding: 0,
                 number: 1,
                 operation: 2,

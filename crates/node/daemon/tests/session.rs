@@ -5,7 +5,7 @@ mod common;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use afield_abi::fuse::{EntryReply, Opcode, ROOT_NODE, ReplyHeader, RequestHeader};
+use afield_abi::fuse::{EntryReply, Opcode, ROOT_INODE, ReplyHeader, RequestHeader};
 use afield_link::control::{NODE_INTERFACE, NodeClient};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::invalidation::{self, Change, FOREVER_SECONDS};
@@ -180,18 +180,18 @@ fn no_entry() -> EntryReply {
 
 /// Sends a prefetched negative lookup result for `name`.
 fn tell_early(writer: &Writer, name: &[u8]) {
-    let question = prefetch::Question::Name {
-        directory: ROOT_NODE,
+    let question = prefetch::PrefetchedRequest::Name {
+        directory: ROOT_INODE,
         name,
     };
     let body = no_entry();
     let item = prefetch::Item::Answer {
-        question,
+        request: question,
         result: Ok(body.as_bytes()),
     };
     let mut payload = Vec::new();
     prefetch::append(&mut payload, &item);
-    writer.write_frame(Kind::Early, 0, &[&payload]).unwrap();
+    writer.write_frame(Kind::Prefetch, 0, &[&payload]).unwrap();
 }
 
 /// A prefetched answer is valid only as of its place in the stream. If it is queued behind an invalidation,
@@ -216,7 +216,7 @@ fn early_answers_that_had_to_wait_are_not_believed() {
     let asked = home.is_asked_for("slow", |writer| {
         let mut news = Vec::new();
         let change = Change::Name {
-            directory: ROOT_NODE,
+            directory: ROOT_INODE,
             name: b"known",
         };
         invalidation::append(&mut news, change).unwrap();

@@ -33,7 +33,7 @@ pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
 
 /// The kind of a descriptor, according to its link in `/proc/TID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum DescriptorKind {
     /// A proxy file in the hidden directory for the home object with this handle.
     Handle(u64),
     /// A file with any other path.
@@ -43,25 +43,25 @@ pub enum Shown {
 }
 
 /// Classifies a descriptor by its link in `/proc/TID/fd`. Returns `None` if it is not open.
-pub fn shown(tid: i32, number: u32) -> Option<Shown> {
+pub fn descriptor_kind(tid: i32, number: u32) -> Option<DescriptorKind> {
     const LENGTH_MAX: usize = 64;
     let mut room = [MaybeUninit::uninit(); LENGTH_MAX];
     let path = format!("/proc/{tid}/fd/{number}");
     let (name, _) = rustix::fs::readlinkat_raw(rustix::fs::CWD, path, &mut room).ok()?;
-    Some(read_name(name))
+    Some(classify_link(name))
 }
 
 /// Classifies the target of a `/proc/TID/fd` link. Guests cannot reach the hidden directory by path, so every
 /// name in it comes from the FUSE server.
-pub fn read_name(name: &[u8]) -> Shown {
+pub fn classify_link(name: &[u8]) -> DescriptorKind {
     let Some(path) = name.strip_prefix(b"/") else {
-        return Shown::Private;
+        return DescriptorKind::Private;
     };
     let handle = path
         .strip_prefix(HIDDEN_DIRECTORY.as_bytes())
         .and_then(|path| path.strip_prefix(b"/"))
         .and_then(|name| str::from_utf8(name).ok()?.parse().ok());
-    handle.map_or(Shown::File, Shown::Handle)
+    handle.map_or(DescriptorKind::File, DescriptorKind::Handle)
 }
 
 /// Returns whether the process has a descriptor for the FUSE inode `node`.
@@ -70,7 +70,7 @@ pub fn read_name(name: &[u8]) -> Shown {
 /// blocks while the kernel polls its members through the FUSE server. The links in `fd` are not used because
 /// those of a process in `execve` are unreadable until it has closed its descriptors, which also needs the
 /// FUSE server.
-pub fn has_node(tid: i32, node: u64) -> bool {
+pub fn holds_inode(tid: i32, node: u64) -> bool {
     let Ok(entries) = fs::read_dir(format!("/proc/{tid}/fdinfo")) else {
         return false;
     };
@@ -91,8 +91,8 @@ pub fn is_directory(tid: i32, number: u32) -> bool {
 }
 
 /// Returns whether the process can open another descriptor within `RLIMIT_NOFILE`.
-pub fn has_room(tid: i32) -> bool {
-    let Some(limit) = limit_of_files(tid) else {
+pub fn has_free_descriptor(tid: i32) -> bool {
+    let Some(limit) = open_file_limit(tid) else {
         return true;
     };
     let Some(last) = limit.checked_sub(1) else {
@@ -113,14 +113,14 @@ pub fn has_room(tid: i32) -> bool {
 }
 
 /// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`).
-pub fn have_descriptors_come(tid: i32, socket: u32) -> bool {
+pub fn has_queued_descriptors(tid: i32, socket: u32) -> bool {
     let text = fs::read_to_string(format!("/proc/{tid}/fdinfo/{socket}")).unwrap_or_default();
     let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
     count.is_some_and(|count| count.trim() != "0")
 }
 
 /// Returns the soft `RLIMIT_NOFILE` of a process.
-pub fn limit_of_files(tid: i32) -> Option<u64> {
+pub fn open_file_limit(tid: i32) -> Option<u64> {
     limit_of(&fs::read_to_string(format!("/proc/{tid}/limits")).ok()?)
 }
 
@@ -164,20 +164,20 @@ pub struct CurrentCall {
     pub arguments: [u64; 6],
 }
 
-/// Number of polls of a thread that is about to block before `LOOK_PAUSE` is inserted between polls.
-const QUICK_LOOKS: usize = 100;
-const LOOK_PAUSE: Duration = Duration::from_micros(200);
+/// Number of polls of a thread that is about to block before `POLL_INTERVAL` is inserted between polls.
+const SPIN_POLLS: usize = 100;
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// Maximum wait for a thread to block. Only the sender of an asynchronous request (`io_submit`) may never
 /// block.
-const FALLING_ASLEEP_MAX: Duration = Duration::from_secs(5);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the system call in which a thread awaits the caller's reply, or `None` if it is blocked outside a
 /// system call (in a page fault).
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
-    match when_asleep(|| call_now(tid)) {
-        Call::Waits(call) => call,
-        Call::Runs => {
+    match poll_until_blocked(|| call_now(tid)) {
+        Call::Blocked(call) => call,
+        Call::Running => {
             tracing::warn!(
                 tid,
                 "a thread does not wait for its request, so its system call is unknown"
@@ -189,14 +189,14 @@ pub fn current_call(tid: i32) -> Option<CurrentCall> {
 
 /// Polls a thread until it blocks. Its request can arrive before it sleeps, and it may be preempted in
 /// between for many time slices. Guessing instead could mistake `chdir` for `access`, or `read` for `pread`.
-fn when_asleep(mut look: impl FnMut() -> Call) -> Call {
+fn poll_until_blocked(mut look: impl FnMut() -> Call) -> Call {
     let begun = Instant::now();
     let mut looks = 0;
     loop {
         looks += 1;
         match look() {
-            Call::Runs if looks < QUICK_LOOKS => std::thread::yield_now(),
-            Call::Runs if begun.elapsed() < FALLING_ASLEEP_MAX => std::thread::sleep(LOOK_PAUSE),
+            Call::Running if looks < SPIN_POLLS => std::thread::yield_now(),
+            Call::Running if begun.elapsed() < BLOCK_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             call => return call,
         }
     }
@@ -206,17 +206,17 @@ fn when_asleep(mut look: impl FnMut() -> Call) -> Call {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     /// The thread is running, so its system call is unknown.
-    Runs,
+    Running,
     /// The thread is blocked in this system call, or outside any if `None`.
-    Waits(Option<CurrentCall>),
+    Blocked(Option<CurrentCall>),
 }
 
 /// Reads a thread's current system call without waiting for the thread to block.
 pub fn call_now(tid: i32) -> Call {
     match fs::read_to_string(format!("/proc/{tid}/syscall")) {
-        Ok(text) if text.starts_with("running") => Call::Runs,
-        Ok(text) => Call::Waits(parse_call(&text)),
-        Err(_) => Call::Waits(None),
+        Ok(text) if text.starts_with("running") => Call::Running,
+        Ok(text) => Call::Blocked(parse_call(&text)),
+        Err(_) => Call::Blocked(None),
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn descriptors_on_their_way_are_seen() {
         let (to, from) = std::os::unix::net::UnixStream::pair().unwrap();
-        let have_come = || have_descriptors_come(std::process::id() as i32, from.as_raw_fd() as u32);
+        let have_come = || has_queued_descriptors(std::process::id() as i32, from.as_raw_fd() as u32);
         assert!(!have_come());
         crate::sys::sockets::send_with(&to, b"d", to.as_fd()).unwrap();
         assert!(have_come());
@@ -247,11 +247,11 @@ mod tests {
 
     #[test]
     fn a_thread_that_falls_asleep_late_is_awaited() {
-        let asleep = Call::Waits(Some(CurrentCall {
+        let asleep = Call::Blocked(Some(CurrentCall {
             number: libc::SYS_chdir as u64,
             arguments: [0; 6],
         }));
-        let mut runs = std::iter::repeat_n(Call::Runs, QUICK_LOOKS + 10);
-        assert_eq!(when_asleep(|| runs.next().unwrap_or(asleep)), asleep);
+        let mut runs = std::iter::repeat_n(Call::Running, SPIN_POLLS + 10);
+        assert_eq!(poll_until_blocked(|| runs.next().unwrap_or(asleep)), asleep);
     }
 }

@@ -27,11 +27,11 @@ pub struct Slot {
 
 /// Shared table of a node's sessions. Must be created before the session processes are forked.
 #[derive(Debug, Clone, Copy)]
-pub struct Ledger {
+pub struct QuotaTable {
     slots: &'static [Slot],
 }
 
-impl Ledger {
+impl QuotaTable {
     /// Creates an empty table that lives as long as the process.
     pub fn new() -> std::io::Result<Self> {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
@@ -48,7 +48,7 @@ impl Ledger {
         Quota {
             ledger: Some((self, place)),
             key,
-            most,
+            limit: most,
         }
     }
 
@@ -91,15 +91,15 @@ impl Ledger {
 /// A session's handle to its home's guest limit.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
-    ledger: Option<(Ledger, usize)>,
+    ledger: Option<(QuotaTable, usize)>,
     key: u64,
-    most: Option<u32>,
+    limit: Option<u32>,
 }
 
 /// Counts one guest against the quota until dropped.
 #[derive(Debug, Default)]
-pub struct Seat {
-    quota: Option<(Ledger, usize)>,
+pub struct QuotaPermit {
+    quota: Option<(QuotaTable, usize)>,
 }
 
 impl Quota {
@@ -119,15 +119,15 @@ impl Quota {
     ///
     /// # Errors
     /// Returns the limit if it has been reached.
-    pub fn take(&self) -> Result<Seat, u32> {
+    pub fn take(&self) -> Result<QuotaPermit, u32> {
         let Some((ledger, place)) = self.ledger else {
-            return Ok(Seat::default());
+            return Ok(QuotaPermit::default());
         };
         ledger.slots[place].guests.fetch_add(1, Ordering::SeqCst);
-        let seat = Seat {
+        let seat = QuotaPermit {
             quota: Some((ledger, place)),
         };
-        let Some(most) = self.most else {
+        let Some(most) = self.limit else {
             return Ok(seat);
         };
         let theirs = |slot: &&Slot| slot.key.load(Ordering::SeqCst) == self.key;
@@ -145,7 +145,7 @@ impl Quota {
     }
 }
 
-impl Drop for Seat {
+impl Drop for QuotaPermit {
     fn drop(&mut self) {
         if let Some((ledger, place)) = self.quota {
             ledger.slots[place].guests.fetch_sub(1, Ordering::SeqCst);
@@ -154,7 +154,7 @@ impl Drop for Seat {
 }
 
 /// Returns the error message for a home that has reached its limit of `most` guests.
-pub fn too_many(most: u32) -> String {
+pub fn limit_message(most: u32) -> String {
     let guests = match most {
         1 => "one guest".to_owned(),
         _ => format!("{most} guests"),
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_home_has_its_guests_over_all_sessions() {
-        let ledger = Ledger::new().unwrap();
+        let ledger = QuotaTable::new().unwrap();
         let (one, other) = (Fingerprint::from_bytes([1; 32]), Fingerprint::from_bytes([2; 32]));
         let first = ledger.open(0, one, Some(3));
         let second = ledger.open(1, one, Some(3));

@@ -55,7 +55,7 @@ pub struct Process {
     /// Home objects for which the process may hold several descriptors.
     pub duplicates: Duplicates,
     /// The `SIGCHLD` disposition as last reported to home.
-    pub of_children: OfChildren,
+    pub sigchld: SigchldDisposition,
     /// Whether the process may have a parent-death signal (`PR_SET_PDEATHSIG`). Home holds the actual
     /// setting.
     pub death_signal: bool,
@@ -64,10 +64,10 @@ pub struct Process {
     /// Whether the process has moved away. Descriptors closed here must then stay open in the deputy.
     pub has_left: bool,
     /// The parent's thread that forked this process, unless it was the leader.
-    pub other_maker: Option<i32>,
+    pub forking_thread: Option<i32>,
     /// Whether the process is moving in order to call `execve` elsewhere. A `vfork` child then takes a copy
     /// of its parent's memory, and close-on-exec descriptors are left behind.
-    pub takes_copy: bool,
+    pub moves_for_exec: bool,
     /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
     /// Whether the tracer is injecting system calls into the process. Such calls are passed through.
@@ -76,14 +76,14 @@ pub struct Process {
 
 /// The parts of the `SIGCHLD` disposition that home's kernel consults when a child exits or stops.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OfChildren {
+pub struct SigchldDisposition {
     /// Whether the handler is `SIG_IGN`.
     pub ignored: bool,
     /// The `SA_NOCLDWAIT` and `SA_NOCLDSTOP` bits of `sa_flags`.
     pub flags: u32,
 }
 
-impl OfChildren {
+impl SigchldDisposition {
     /// Extracts the disposition from the handler and flags of the kernel's `struct sigaction`.
     pub fn new(handler: u64, flags: u64) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl OfChildren {
     }
 
     /// Returns whether exited children remain zombies until they are waited for.
-    pub fn keeps(self) -> bool {
+    pub fn keeps_zombies(self) -> bool {
         !self.ignored && self.flags & libc::SA_NOCLDWAIT as u32 == 0
     }
 
@@ -145,7 +145,7 @@ impl Duplicates {
 
 /// The registry of a session's guest processes and threads.
 #[derive(Debug, Default)]
-pub struct Register {
+pub struct Registry {
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
     /// Pids of all current and past guests.
@@ -165,12 +165,12 @@ const DESCRIPTORS_MAX: usize = 65536;
 /// The guest registry and its lock. The lock is held only for lookups, never across a blocking system call.
 #[derive(Debug, Default)]
 pub struct Guests {
-    register: Mutex<Register>,
+    register: Mutex<Registry>,
 }
 
 impl Guests {
     /// Locks the registry.
-    pub fn lock(&self) -> MutexGuard<'_, Register> {
+    pub fn lock(&self) -> MutexGuard<'_, Registry> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -192,7 +192,7 @@ impl Guests {
     }
 
     /// Whether a process is, or has been, a guest.
-    pub fn has_been(&self, pid: u32) -> bool {
+    pub fn was_ever_guest(&self, pid: u32) -> bool {
         self.lock().all.contains(&pid)
     }
 
@@ -230,7 +230,7 @@ impl Guests {
     }
 
     /// Records a guest's pidfd inode. Called when a pidfd for the guest is being created.
-    pub fn remember_descriptors_of(&self, pid: u32) {
+    pub fn record_pidfd_inode(&self, pid: u32) {
         let Some(leader) = self.leader_of(pid) else {
             return;
         };
@@ -247,7 +247,7 @@ impl Guests {
     }
 
     /// Returns the pid that a pidfd refers to, even if the process has exited.
-    pub fn process_of_descriptor(&self, descriptor: &Descriptor) -> Option<u32> {
+    pub fn pid_of_pidfd(&self, descriptor: &Descriptor) -> Option<u32> {
         descriptor
             .process
             .or_else(|| self.lock().descriptors.get(&descriptor.inode).copied())
@@ -279,7 +279,7 @@ pub fn read_inner(tid: i32) -> Option<u32> {
     line.split_whitespace().last()?.parse().ok()
 }
 
-impl Register {
+impl Registry {
     fn find_inner(&self, inner: u32) -> Option<(i32, u32)> {
         if let Some(process) = self.processes.get(&inner) {
             return Some((process.leader, inner));
@@ -337,9 +337,9 @@ impl Register {
     }
 
     /// Records whether a guest is moving in order to call `execve` elsewhere.
-    pub fn set_takes_copy(&mut self, pid: u32, takes_copy: bool) {
+    pub fn set_moves_for_exec(&mut self, pid: u32, takes_copy: bool) {
         if let Some(process) = self.process_mut(pid) {
-            process.takes_copy = takes_copy;
+            process.moves_for_exec = takes_copy;
         }
     }
 
@@ -375,12 +375,12 @@ impl Register {
                 timers: false,
                 shares_descriptors: false,
                 duplicates: Duplicates::default(),
-                of_children: OfChildren::default(),
+                sigchld: SigchldDisposition::default(),
                 death_signal: false,
                 closed_terminal: false,
                 has_left: false,
-                other_maker: None,
-                takes_copy: false,
+                forking_thread: None,
+                moves_for_exec: false,
                 departing: false,
                 injected: false,
                 title,
@@ -396,13 +396,13 @@ impl Register {
         let parents = self.processes.get(&parent).map(|parent| {
             (
                 parent.duplicates.clone(),
-                parent.of_children,
+                parent.sigchld,
                 parent.program,
                 parent.devices.clone(),
             )
         });
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
-            (child.duplicates, child.of_children, child.program, child.devices) = parents;
+            (child.duplicates, child.sigchld, child.program, child.devices) = parents;
         }
     }
 

@@ -5,9 +5,9 @@ use afield_guests::sys::{errno, memory};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::notify::{Door, Verdict};
+use super::notify::{SyscallSupervisor, Verdict};
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `sched_setaffinity` as the kernel does in a cpuset: requested CPUs outside the allowed set are
     /// ignored.
     pub(super) fn set_affinity(&self, tid: i32, arguments: [u64; 6]) -> Result<Verdict, i32> {

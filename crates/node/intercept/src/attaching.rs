@@ -10,17 +10,17 @@ use afield_guests::sys::{errno, memory};
 use afield_link::sys::compare;
 use afield_trace::{Order, Task, Waiter};
 
-use super::calls::settle;
-use super::handlers::Notified;
-use super::notify::{Door, Verdict};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use super::calls::complete_call;
+use super::handlers::InterceptedCall;
+use super::notify::{SyscallSupervisor, Verdict};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// Register set numbers for `PTRACE_GETREGSET` (`NT_PRSTATUS`, `NT_PRFPREG`).
 const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles a `ptrace` request. It runs on the memory thread because it accesses the memory of caller and
     /// target.
     pub(super) fn trace(
@@ -36,7 +36,7 @@ impl Door {
                 None => self.uses_parents_memory(caller),
             };
             if !is_own {
-                return self.go_home(notification, caller, arguments, Then::Answer);
+                return self.migrate_home_for(notification, caller, arguments, ReplyAction::Answer);
             }
         }
         let (listener, id) = (Arc::clone(&self.listener), notification.id);
@@ -51,7 +51,7 @@ impl Door {
 
     /// Handles a `ptrace` request that only home's kernel can execute, by migrating the processes involved
     /// home.
-    pub(super) fn trace_at_home(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn trace_at_home(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let pid = call.pid;
         let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;
         let mut arguments = call.arguments;
@@ -62,28 +62,28 @@ impl Door {
                 .guests
                 .lock()
                 .process(pid)
-                .and_then(|process| process.other_maker);
+                .and_then(|process| process.forking_thread);
             // `PTRACE_TRACEME` ignores this argument. Use it to pass the parent thread that created the
             // caller, which home's kernel does not know.
             arguments[1] = maker.and_then(read_inner).unwrap_or(0).into();
         }
-        if !self.uses_parents_memory(call.who()) {
-            return self.go_home(call.notification, call.who(), arguments, Then::Answer);
+        if !self.uses_parents_memory(call.caller()) {
+            return self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Answer);
         }
         if !is_to_be_traced {
             self.report(pid, call.number, libc::EPERM);
             return Err(libc::EPERM);
         }
         // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
-        self.doors.mount.guests.lock().set_takes_copy(pid, true);
-        let then = |doors: &Arc<Doors>, call: Call, reply: Reply| {
+        self.doors.mount.guests.lock().set_moves_for_exec(pid, true);
+        let then = |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
             if reply.result != -i64::from(libc::EINTR) {
-                doors.mount.guests.lock().set_takes_copy(call.pid, false);
+                doors.mount.guests.lock().set_moves_for_exec(call.pid, false);
             }
-            settle(doors, call, &reply);
+            complete_call(doors, call, &reply);
         };
-        let then = Then::Continue(Box::new(then));
-        self.go_home(call.notification, call.who(), arguments, then)
+        let then = ReplyAction::Continue(Box::new(then));
+        self.migrate_home_for(call.notification, call.caller(), arguments, then)
     }
 
     /// Returns whether a guest shares its parent's address space, as after `vfork`.
@@ -95,8 +95,8 @@ impl Door {
 
     /// Handles `wait4` for a thread that the caller has attached to with `ptrace`. Returns `None` for any
     /// other target.
-    pub(super) fn wait_for_attached(&self, call: &Notified) -> Option<Verdict> {
-        let (tid, pid) = call.who();
+    pub(super) fn wait_for_attached(&self, call: &InterceptedCall) -> Option<Verdict> {
+        let (tid, pid) = call.caller();
         let [which, place, options, ..] = call.arguments;
         if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
             return None;
@@ -110,18 +110,18 @@ impl Door {
             tid,
             listener: Arc::clone(&self.listener),
             notification: call.notification.id,
-            place,
-            otherwise: -i64::from(libc::ECHILD),
+            status_address: place,
+            result: -i64::from(libc::ECHILD),
         };
         let waits = options as i32 & libc::WNOHANG == 0;
-        self.doors.tracer.give(Order::Do(Task(Box::new(move |tracer| {
+        self.doors.tracer.send(Order::Do(Task(Box::new(move |tracer| {
             tracer.wait_for_attached(pid, (target, which as u32), waits, waiter);
         }))));
         Some(Verdict::Later)
     }
 }
 
-fn request(doors: &Arc<Doors>, (tid, pid): (i32, u32), arguments: [u64; 6]) -> Result<(), i32> {
+fn request(doors: &Arc<SupervisorState>, (tid, pid): (i32, u32), arguments: [u64; 6]) -> Result<(), i32> {
     let [request, target, address, data, ..] = arguments;
     let (target, _) = doors.mount.guests.find_inner(target as u32).ok_or(libc::ESRCH)?;
     let put = |place: u64, bytes: &[u8]| memory::write(tid, place, bytes).map_err(|error| errno(&error));

@@ -9,12 +9,12 @@ use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
-use afield_mount::fs::handles::{self, look_of};
+use afield_mount::fs::handles::{self, readiness_of};
 use afield_trace::Order;
 use tracing::warn;
 
-use crate::forwarded::{Call, Reply, Then};
-use crate::{Doors, MemoryTask};
+use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::{MemoryTask, SupervisorState};
 
 const ERESTARTSYS: i64 = 512;
 /// Kernel-internal errno that restarts a system call regardless of which signal handler ran.
@@ -23,16 +23,19 @@ const ERESTARTNOHAND: i64 = 514;
 
 /// Handles home's reply to a forwarded call. Work that accesses guest memory is returned as a task, because
 /// the link reader must not do it.
-pub fn reply(doors: &Doors, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
+pub fn reply(doors: &SupervisorState, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
     let (head, data) = wire::split::<CallReply>(&payload, "call reply")?;
     let (result, data) = (head.result.get(), data.to_vec());
     let Some(call) = doors.take_call(id) else {
         return Ok(None);
     };
-    doors.mount.facts.replied(call.pid, call.concern, result, &data);
+    doors
+        .mount
+        .facts
+        .replied(call.pid, call.cache_effect, result, &data);
     if let Some(handle) = call.object {
         // Calls such as `connect` change the object's readiness.
-        doors.mount.files.handles.learn(handle, call.pid, None);
+        doors.mount.files.handles.update_readiness(handle, call.pid, None);
     }
     let reply = Reply {
         result,
@@ -44,7 +47,11 @@ pub fn reply(doors: &Doors, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTa
 }
 
 /// Handles home's reply to a home-object operation issued for an intercepted call.
-pub fn handle_reply(doors: &Doors, id: u64, mut payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
+pub fn handle_reply(
+    doors: &SupervisorState,
+    id: u64,
+    mut payload: Vec<u8>,
+) -> Result<Option<MemoryTask>, LinkError> {
     let (head, _) = wire::split::<HandleReply>(&payload, "handle reply")?;
     let head = *head;
     let lease = doors.mount.take_lease(id);
@@ -53,7 +60,11 @@ pub fn handle_reply(doors: &Doors, id: u64, mut payload: Vec<u8>) -> Result<Opti
     };
     let notes = head.notes.get();
     if let Some(handle) = call.object {
-        doors.mount.files.handles.learn(handle, call.pid, look_of(&head));
+        doors
+            .mount
+            .files
+            .handles
+            .update_readiness(handle, call.pid, readiness_of(&head));
     }
     payload.drain(..size_of::<HandleReply>());
     let reply = Reply {
@@ -67,13 +78,13 @@ pub fn handle_reply(doors: &Doors, id: u64, mut payload: Vec<u8>) -> Result<Opti
 
 /// Delivers a reply to the calling guest, or returns a task that does so if guest memory must be accessed.
 pub(super) fn finish(
-    doors: &Doors,
+    doors: &SupervisorState,
     mut call: Call,
     mut reply: Reply,
 ) -> Result<Option<MemoryTask>, LinkError> {
-    if matches!(call.then, Then::Continue(_)) {
-        let then = std::mem::replace(&mut call.then, Then::Answer);
-        let Then::Continue(go_on) = then else {
+    if matches!(call.then, ReplyAction::Continue(_)) {
+        let then = std::mem::replace(&mut call.then, ReplyAction::Answer);
+        let ReplyAction::Continue(go_on) = then else {
             return Ok(None);
         };
         return Ok(Some(Box::new(move |doors| go_on(doors, call, reply))));
@@ -88,12 +99,12 @@ pub(super) fn finish(
             if let Err(error) = cleared {
                 reply.result = -i64::from(afield_guests::sys::errno(&error));
             }
-            settle(doors, call, &reply);
+            complete_call(doors, call, &reply);
         })));
     }
-    let installs = reply.result >= 0 && matches!(call.then, Then::Install(_));
+    let installs = reply.result >= 0 && matches!(call.then, ReplyAction::Install(_));
     if (reply.result < 0 || call.outputs.is_empty()) && !installs {
-        settle(doors, call, &reply);
+        complete_call(doors, call, &reply);
         return Ok(None);
     }
     if matches!(call.number, nr::READLINK | nr::READLINKAT) {
@@ -113,7 +124,7 @@ pub(super) fn finish(
         if let Err(errno) = write_outputs(&call, &reply.data) {
             reply.result = -i64::from(errno);
         }
-        settle(doors, call, &reply);
+        complete_call(doors, call, &reply);
     })))
 }
 
@@ -128,7 +139,7 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
     if data.len() < start {
         return Err(libc::EIO);
     }
-    if let Some((cut, count)) = call.measured
+    if let Some((cut, count)) = call.sized_output
         && let (Some(range), Some(count)) = (
             starts.get(cut).cloned(),
             starts
@@ -173,7 +184,7 @@ fn is_signalled(tid: i32) -> bool {
 }
 
 /// Completes a call by answering its seccomp notification with the reply's result.
-pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
+pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
     let result = reply.result;
     let is_attached = match doors.mount.guests.lock().thread_mut(call.tid) {
         Some(thread) => {
@@ -182,9 +193,9 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
         }
         None => false,
     };
-    let install = match std::mem::replace(&mut call.then, Then::Answer) {
-        Then::Install(gift) if result >= 0 => Some(gift),
-        Then::Install(gift) => {
+    let install = match std::mem::replace(&mut call.then, ReplyAction::Answer) {
+        ReplyAction::Install(gift) if result >= 0 => Some(gift),
+        ReplyAction::Install(gift) => {
             doors.mount.files.handles.forget(gift.handle);
             None
         }
@@ -206,7 +217,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
             Restart::Restart => -ERESTARTSYS,
             Restart::NoHandler => -ERESTARTNOHAND,
         };
-        doors.tracer.give(Order::AnswerInterrupted {
+        doors.tracer.send(Order::AnswerInterrupted {
             tid: call.tid,
             listener: Arc::clone(&call.listener),
             notification: call.notification,
@@ -229,7 +240,7 @@ pub fn settle(doors: &Doors, mut call: Call, reply: &Reply) {
                 Answer::Result(-i64::from(afield_guests::sys::errno(&error)))
             }
         },
-        (None, Then::Execute) if result >= 0 => Answer::Continue,
+        (None, ReplyAction::Execute) if result >= 0 => Answer::Continue,
         (None, _) => Answer::Result(result),
     };
     if let Err(error) = call.listener.answer(call.notification, answer) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::Restart;
-use afield_guests::descriptors::{Descriptor, Shown, look_up, shown};
+use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
 use afield_link::wire::HandleOp;
@@ -11,9 +11,9 @@ use afield_mount::fs::{HANDLE, SPECIAL, handles};
 use tracing::debug;
 
 use super::calls;
-use super::notify::{Door, Verdict, later};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// The `ioctl` that lists network interfaces.
 pub(super) const SIOCGIFCONF: u32 = 0x8912;
@@ -21,7 +21,7 @@ pub(super) const SIOCGIFCONF: u32 = 0x8912;
 /// Maximum size of a `SIOCGIFCONF` result.
 const INTERFACES_BYTES_MAX: usize = 64 << 10;
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles an `ioctl` on a home object that cannot go through FUSE.
     pub(crate) fn control(
         &mut self,
@@ -39,9 +39,9 @@ impl Door {
                 let mut on = [0; 4];
                 memory::read(tid, argument, &mut on).map_err(|error| errno(&error))?;
                 let (flag, then) = match command {
-                    libc::FIONBIO => (libc::O_NONBLOCK, Then::Execute),
+                    libc::FIONBIO => (libc::O_NONBLOCK, ReplyAction::Execute),
                     // FUSE does not support `O_ASYNC`.
-                    _ => (libc::O_ASYNC, Then::Answer),
+                    _ => (libc::O_ASYNC, ReplyAction::Answer),
                 };
                 let handles = &self.doors.mount.files.handles;
                 let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
@@ -57,12 +57,12 @@ impl Door {
             libc::TIOCSIG => (
                 HandleOp::Ioctl,
                 (argument as i64, command, 0),
-                (Then::Answer, vec![]),
+                (ReplyAction::Answer, vec![]),
             ),
             _ => (
                 HandleOp::Ioctl,
                 (argument as i64, command, 4),
-                (Then::Answer, vec![(argument, 4)]),
+                (ReplyAction::Answer, vec![(argument, 4)]),
             ),
         };
         self.operate(notification, (tid, pid), op, handle, what, answer)
@@ -70,10 +70,10 @@ impl Door {
 
     /// Sets `O_DIRECT` on a splice source that has no size. The kernel otherwise splices through the page
     /// cache, where such a file is always at EOF.
-    pub(super) fn pass_cache_by(&self, tid: i32, pid: u32, number: u32) {
-        let is_unsized = match shown(tid, number) {
-            Some(Shown::Handle(handle)) => !self.doors.mount.files.handles.is_seekable(handle),
-            Some(Shown::File) => is_made_up(tid, number),
+    pub(super) fn bypass_page_cache(&self, tid: i32, pid: u32, number: u32) {
+        let is_unsized = match descriptor_kind(tid, number) {
+            Some(DescriptorKind::Handle(handle)) => !self.doors.mount.files.handles.is_seekable(handle),
+            Some(DescriptorKind::File) => is_synthetic(tid, number),
             _ => false,
         };
         let is_direct = |descriptor: Descriptor| descriptor.flags & libc::O_DIRECT as u64 != 0;
@@ -120,7 +120,7 @@ impl Door {
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Answer, outputs),
+            (ReplyAction::Answer, outputs),
             Restart::Always,
             Some(handle),
         );
@@ -161,7 +161,7 @@ impl Door {
                 .map_err(|_| libc::EINVAL)?
                 .min(INTERFACES_BYTES_MAX)
         };
-        let go_on = move |doors: &Arc<Doors>, call: Call, reply: Reply| {
+        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let mut result = reply.result;
             if result >= 0 {
                 let put = memory::write(tid, address, &reply.data).and_then(|()| {
@@ -174,12 +174,12 @@ impl Door {
                 });
                 result = put.map_or_else(|error| -i64::from(errno(&error)), |()| 0);
             }
-            calls::settle(doors, call, &Reply { result, ..reply });
+            calls::complete_call(doors, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Continue(Box::new(go_on)), Vec::new()),
+            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
             Restart::Always,
             Some(handle),
         );
@@ -197,7 +197,7 @@ impl Door {
             let handle = self.doors.mount.files.object_of(descriptor.inode);
             return handle.is_some_and(|handle| self.doors.mount.files.handles.is_seekable(handle));
         }
-        self.doors.mount.files.places.is_mount(descriptor.mount)
+        self.doors.mount.files.mount_points.is_mount(descriptor.mount)
     }
 
     /// Handles `lseek` on a file whose offset is shared with home.
@@ -219,7 +219,7 @@ impl Door {
                     HandleOp::Seek,
                     handle,
                     target,
-                    (Then::Answer, vec![]),
+                    (ReplyAction::Answer, vec![]),
                 )
             }
             _ => Ok(Verdict::Answer(Answer::Continue)),
@@ -228,14 +228,14 @@ impl Door {
 }
 
 /// Returns whether a descriptor refers to a synthetic file in `/proc` or `/sys`.
-fn is_made_up(tid: i32, number: u32) -> bool {
+fn is_synthetic(tid: i32, number: u32) -> bool {
     let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
     name.starts_with("/proc") || name.starts_with("/sys")
 }
 
 /// Returns whether a descriptor refers to a synthetic file that reports changes through `poll`, such as
 /// `/proc/mounts`.
-pub(super) fn tells_changes(tid: i32, number: u32) -> bool {
+pub(super) fn is_pollable_synthetic(tid: i32, number: u32) -> bool {
     let name = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).unwrap_or_default();
     let tells = ["mounts", "mountinfo", "mountstats", "swaps", "mdstat"];
     name.starts_with("/sys")

@@ -13,45 +13,45 @@ use afield_abi::syscalls::nr;
 use afield_guests::sys::{credentials, errno, memory};
 use afield_trace::{Order, Task, Tracer};
 
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 use super::{calls, waits};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// The id -1, which means "leave unchanged" in calls that set several ids.
-const SAME: u32 = u32::MAX;
+const UNCHANGED: u32 = u32::MAX;
 
-impl Door {
+impl SyscallSupervisor {
     /// Notifies the tracer if a call may drop `CAP_IPC_OWNER`, because the node's kernel checks access to
     /// System V IPC objects.
-    pub(super) fn note_ownership(&self, call: &Notified) {
+    pub(super) fn track_ipc_owner(&self, call: &InterceptedCall) {
         /// The capability number of `CAP_IPC_OWNER`.
-        const OWNS_IPC: u64 = 15;
+        const CAP_IPC_OWNER: u64 = 15;
         if !self.doors.mount.files.home.is_privileged() {
             return;
         }
         let [first, second, ..] = call.arguments;
         let gives_up = match call.number {
             nr::SETUID => first as u32 != 0,
-            nr::SETREUID | nr::SETRESUID => !matches!(second as u32, 0 | SAME),
+            nr::SETREUID | nr::SETRESUID => !matches!(second as u32, 0 | UNCHANGED),
             nr::CAPSET => {
                 let mut effective = [0; 4];
                 memory::read(call.tid, second, &mut effective).is_ok()
                     && !credentials::keeps_ipc(u32::from_ne_bytes(effective))
             }
-            nr::PRCTL => first as i32 == libc::PR_CAPBSET_DROP && second == OWNS_IPC,
+            nr::PRCTL => first as i32 == libc::PR_CAPBSET_DROP && second == CAP_IPC_OWNER,
             _ => false,
         };
         if gives_up && credentials::owns_ipc(call.tid) {
             let tid = call.tid;
-            let give_up = move |tracer: &mut Tracer| tracer.gives_up_ownership(tid);
-            self.doors.tracer.give(Order::Do(Task(Box::new(give_up))));
+            let give_up = move |tracer: &mut Tracer| tracer.schedule_ipc_owner_drop(tid);
+            self.doors.tracer.send(Order::Do(Task(Box::new(give_up))));
         }
     }
 
     /// Handles the `setuid` family. Both kernels execute the call, unless it changes nothing.
-    pub(super) fn change_user(&self, call: &Notified) -> Option<Verdict> {
+    pub(super) fn change_user(&self, call: &InterceptedCall) -> Option<Verdict> {
         if changes_nothing(&self.doors, call.tid, call.number, &call.arguments) {
             return Some(EXECUTE);
         }
@@ -62,22 +62,22 @@ impl Door {
     }
 
     /// Handles `setfsuid` and `setfsgid`, which return the previous id whether or not they succeed.
-    pub(super) fn change_file_user(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn change_file_user(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let id = file_id(call.tid, call.number).ok_or(libc::ESRCH)?;
-        let then = move |doors: &Arc<Doors>, mut call: Call, mut reply: Reply| {
+        let then = move |doors: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
             match reply.result {
-                0.. => call.then = Then::Execute,
+                0.. => call.then = ReplyAction::Execute,
                 // The caller does not see a refusal as an error.
                 _ => reply.result = id.into(),
             }
-            calls::settle(doors, call, &reply);
+            calls::complete_call(doors, call, &reply);
         };
-        self.forward_on(call, Then::Continue(Box::new(then)))
+        self.forward_on(call, ReplyAction::Continue(Box::new(then)))
     }
 }
 
 /// Returns whether a call only sets ids to their current values, so that it need not be forwarded.
-fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -> bool {
+fn changes_nothing(doors: &SupervisorState, tid: i32, number: u32, arguments: &[u64; 6]) -> bool {
     let (kind, count) = match number {
         nr::SETUID => ("uid", 1),
         nr::SETREUID => ("uid", 2),
@@ -94,7 +94,7 @@ fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -
         return false;
     }
     let wanted = arguments.map(|argument| argument as u32);
-    only_id(tid, kind).is_some_and(|id| is_id(id, &wanted[..count]))
+    uniform_id(tid, kind).is_some_and(|id| is_id(id, &wanted[..count]))
 }
 
 /// Returns a thread's file-system uid or gid, which is the result of a `setfsuid` or `setfsgid` that changes
@@ -102,7 +102,7 @@ fn changes_nothing(doors: &Doors, tid: i32, number: u32, arguments: &[u64; 6]) -
 pub(super) fn file_id(tid: i32, number: u32) -> Option<u32> {
     let kind = if number == nr::SETFSUID { "uid" } else { "gid" };
     let (status, map) = read(tid, kind)?;
-    inside(&map, *ids_of(&status, kind)?.last()?)
+    map_id(&map, *ids_of(&status, kind)?.last()?)
 }
 
 /// Validates the header version of `capget` or `capset`. Like the kernel, replaces an unknown version with
@@ -122,15 +122,15 @@ pub(super) fn check_version(tid: i32, header: u64) -> Result<(), i32> {
 fn is_id(id: u32, wanted: &[u32]) -> bool {
     match wanted {
         [wanted] => *wanted == id,
-        several => several.iter().all(|wanted| [SAME, id].contains(wanted)),
+        several => several.iter().all(|wanted| [UNCHANGED, id].contains(wanted)),
     }
 }
 
 /// Returns a thread's uid or gid inside the sandbox, if its real, effective, saved and file-system ids are
 /// equal.
-fn only_id(tid: i32, kind: &str) -> Option<u32> {
+fn uniform_id(tid: i32, kind: &str) -> Option<u32> {
     let (status, map) = read(tid, kind)?;
-    inside(&map, only(&status, kind)?)
+    map_id(&map, parse_uniform_id(&status, kind)?)
 }
 
 /// Reads a thread's `status` and its `uid_map` or `gid_map` from `/proc`.
@@ -141,7 +141,7 @@ fn read(tid: i32, kind: &str) -> Option<(String, String)> {
 }
 
 /// Returns the id on the `Uid:` or `Gid:` line of `status`, if all four values are equal.
-fn only(status: &str, kind: &str) -> Option<u32> {
+fn parse_uniform_id(status: &str, kind: &str) -> Option<u32> {
     let ids = ids_of(status, kind)?;
     ids.iter().all(|id| *id == ids[0]).then_some(ids[0])
 }
@@ -159,7 +159,7 @@ pub(super) fn ids_of(status: &str, kind: &str) -> Option<[u32; 4]> {
 }
 
 /// Translates an id of the session's user namespace into the sandbox's, using `map`.
-fn inside(map: &str, id: u32) -> Option<u32> {
+fn map_id(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());
         let (inside, outside, count) = (numbers.next()??, numbers.next()??, numbers.next()??);
@@ -175,18 +175,21 @@ mod tests {
     #[test]
     fn ids_are_found_where_they_are_one() {
         let status = "Name:\tx\nUid:\t100007\t100007\t100007\t100007\nGid:\t5\t5\t6\t5\n";
-        assert_eq!((only(status, "uid"), only(status, "gid")), (Some(100_007), None));
+        assert_eq!(
+            (parse_uniform_id(status, "uid"), parse_uniform_id(status, "gid")),
+            (Some(100_007), None)
+        );
         let map = "         0     100000      65536\n     65536       1000          1\n";
-        assert_eq!(inside(map, 100_007), Some(7));
-        assert_eq!(inside(map, 1000), Some(65536));
-        assert_eq!((inside(map, 999), inside(map, 165_536)), (None, None));
-        let own = only_id(std::process::id() as i32, "uid");
+        assert_eq!(map_id(map, 100_007), Some(7));
+        assert_eq!(map_id(map, 1000), Some(65536));
+        assert_eq!((map_id(map, 999), map_id(map, 165_536)), (None, None));
+        let own = uniform_id(std::process::id() as i32, "uid");
         assert_eq!(own, Some(rustix::process::getuid().as_raw()));
     }
 
     #[test]
     fn what_is_set_is_what_is() {
-        assert!(is_id(7, &[7]) && is_id(7, &[SAME, 7, SAME]) && is_id(7, &[SAME; 3]));
-        assert!(!is_id(7, &[SAME]) && !is_id(7, &[7, 8]) && !is_id(0, &[1]));
+        assert!(is_id(7, &[7]) && is_id(7, &[UNCHANGED, 7, UNCHANGED]) && is_id(7, &[UNCHANGED; 3]));
+        assert!(!is_id(7, &[UNCHANGED]) && !is_id(7, &[7, 8]) && !is_id(0, &[1]));
     }
 }

@@ -12,11 +12,11 @@ const INSTRUCTIONS_MAX: u16 = 4096;
 /// # Errors
 /// The errno with which the kernel would reject the filter.
 pub(super) fn check_program(tid: i32, number: u32, arguments: &[u64; 6]) -> Result<(), i32> {
-    place(number, arguments).map_or(Ok(()), |place| check(tid, place))
+    program_address(number, arguments).map_or(Ok(()), |place| check(tid, place))
 }
 
 /// Returns the address of the `sock_fprog` if the call installs a seccomp filter.
-fn place(number: u32, arguments: &[u64; 6]) -> Option<u64> {
+fn program_address(number: u32, arguments: &[u64; 6]) -> Option<u64> {
     match number {
         nr::SECCOMP if arguments[0] as u32 == libc::SECCOMP_SET_MODE_FILTER => Some(arguments[2]),
         nr::PRCTL if arguments[0] as i32 == libc::PR_SET_SECCOMP => {

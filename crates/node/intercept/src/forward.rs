@@ -16,17 +16,17 @@ use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
-use afield_mount::facts::Concern;
+use afield_mount::facts::CacheEffect;
 use afield_mount::fs::handles;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::notify::{Door, Verdict, later};
+use super::notify::{SyscallSupervisor, Verdict, later};
 use super::paths::socket_name;
 use super::waits;
 use crate::circuits;
-use crate::forwarded::{Call, Then};
-use crate::installer::Gift;
+use crate::forwarded::{Call, ReplyAction};
+use crate::installer::NewDescriptor;
 
 /// Describes a call that the guest is to repeat at home.
 pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
@@ -40,7 +40,7 @@ pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments
     }
 }
 
-impl crate::Doors {
+impl crate::SupervisorState {
     /// Asks home to fetch the guest that waits in this call.
     pub(super) fn request_homecoming(
         &self,
@@ -57,13 +57,13 @@ impl crate::Doors {
     }
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Builds the pending-call record for a seccomp notification that needs a reply from home.
     pub(super) fn call(
         &self,
         notification: &Notification,
         (tid, pid): (i32, u32),
-        (then, outputs): (Then, Vec<(u64, usize)>),
+        (then, outputs): (ReplyAction, Vec<(u64, usize)>),
         restart: Restart,
         object: Option<u64>,
     ) -> Call {
@@ -73,13 +73,13 @@ impl Door {
             listener: Arc::clone(&self.listener),
             notification: notification.id,
             outputs,
-            measured: None,
+            sized_output: None,
             then,
             number: notification.number as u32,
             restart,
             cancelled: false,
             object,
-            concern: Concern::None,
+            cache_effect: CacheEffect::None,
         }
     }
 
@@ -91,7 +91,7 @@ impl Door {
         op: HandleOp,
         handle: u64,
         what: (i64, u64, usize),
-        then: (Then, Vec<(u64, usize)>),
+        then: (ReplyAction, Vec<(u64, usize)>),
     ) -> Result<Verdict, i32> {
         let call = self.call(notification, who, then, Restart::Always, Some(handle));
         let send = |id| handles::send_operation(&self.doors.mount, id, who.1, op, handle, what);
@@ -106,7 +106,7 @@ impl Door {
         pid: u32,
         number: u32,
         arguments: [u64; 6],
-        then: Then,
+        then: ReplyAction,
     ) -> Result<Verdict, i32> {
         self.forward_named(notification, (tid, pid), number, arguments, None, then)
     }
@@ -119,7 +119,7 @@ impl Door {
         number: u32,
         arguments: [u64; 6],
         first: Option<Vec<u8>>,
-        then: Then,
+        then: ReplyAction,
     ) -> Result<Verdict, i32> {
         let row = syscalls::row(number).ok_or(libc::ENOSYS)?;
         let mut payload = Vec::with_capacity(256);
@@ -141,7 +141,7 @@ impl Door {
                 Arg::Value => continue,
                 Arg::Fd => {
                     let Some(handle) = self.home_handle(tid, address as u32) else {
-                        return self.on_private((tid, pid), number, address as u32);
+                        return self.on_local_descriptor((tid, pid), number, address as u32);
                     };
                     object = Some(handle);
                     sent[index] = handle;
@@ -215,7 +215,7 @@ impl Door {
             return Ok(Verdict::Later);
         }
         let mut result = 0;
-        if let Some(opens) = row.gives(&arguments) {
+        if let Some(opens) = row.new_descriptor(&arguments) {
             result = self.doors.installer.new_handles(1);
             self.doors.mount.files.handles.add(result, true, 0);
             let mut access = libc::O_RDWR as u32;
@@ -227,7 +227,7 @@ impl Door {
             if number == nr::SOCKET && arguments[0] as i32 == libc::AF_NETLINK {
                 self.doors.mount.files.handles.mark_netlink(result);
             }
-            then = Then::Install(Gift {
+            then = ReplyAction::Install(NewDescriptor {
                 handle: result,
                 flags: access | opens.flags(&arguments),
                 offset: None,
@@ -240,7 +240,7 @@ impl Door {
                 .ok()
                 .and_then(|buffers| buffers.first().map(|buffer| buffer.data))
             {
-                circuits::connects(&self.doors, handle, (tid, pid, arguments[0] as u32), address);
+                circuits::track_connect(&self.doors, handle, (tid, pid, arguments[0] as u32), address);
             }
         }
         let header = CallHeader {
@@ -255,24 +255,24 @@ impl Door {
         let restart = row.restart(&arguments);
         let call = Call {
             number,
-            measured,
-            concern: self.doors.mount.facts.sent(number, &arguments, pid),
+            sized_output: measured,
+            cache_effect: self.doors.mount.facts.sent(number, &arguments, pid),
             ..self.call(notification, (tid, pid), (then, outputs), restart, object)
         };
         if matches!(number, nr::WAIT4 | nr::WAITID) {
-            match waits::wanted(number, &arguments) {
-                Some(wait) if self.doors.families.lock().is_here(pid) => {
+            match waits::parse_wait(number, &arguments) {
+                Some(wait) if self.doors.families.lock().is_local(pid) => {
                     return self.wait(call, wait, payload);
                 }
-                _ => waits::leave(&self.doors, pid),
+                _ => waits::defer_to_home(&self.doors, pid),
             }
         }
         let send = |id| {
             if self.doors.mount.files.home.has_locks() {
                 // If the mount is gone, there is nothing to flush.
-                let _ = afield_mount::fs::settle(&self.doors.mount);
+                let _ = afield_mount::fs::drain_requests(&self.doors.mount);
             }
-            if object.is_some_and(|handle| circuits::take_call(&self.doors, handle, &payload, id)) {
+            if object.is_some_and(|handle| circuits::intercept_call(&self.doors, handle, &payload, id)) {
                 return Ok(());
             }
             let send = || {
@@ -301,12 +301,12 @@ impl Door {
 
     /// Handles a call that only a process at home can make. Home either migrates the guest back or replies
     /// with an error.
-    pub(super) fn go_home(
+    pub(super) fn migrate_home_for(
         &self,
         notification: &Notification,
         (tid, pid): (i32, u32),
         arguments: [u64; 6],
-        then: Then,
+        then: ReplyAction,
     ) -> Result<Verdict, i32> {
         let call = self.call(
             notification,
@@ -323,7 +323,7 @@ impl Door {
 
     /// Lets the node's kernel execute a call on a node-local descriptor. Rejects `bind` and `connect`,
     /// because home would not know the socket.
-    pub(super) fn on_private(
+    pub(super) fn on_local_descriptor(
         &mut self,
         (tid, pid): (i32, u32),
         number: u32,

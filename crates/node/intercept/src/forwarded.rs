@@ -12,18 +12,18 @@ use afield_abi::syscalls::{Restart, nr};
 use afield_guests::sys::seccomp::Listener;
 use afield_guests::sys::signals::State;
 use afield_link::wire::HandleOp;
-use afield_mount::facts::Concern;
+use afield_mount::facts::CacheEffect;
 use afield_mount::fs::handles;
-use afield_mount::leases::Lease;
+use afield_mount::leases::SharedBuffer;
 use afield_trace::Order;
 use tracing::debug;
 
-use crate::installer::Gift;
-use crate::{Doors, signal_checks, waits};
+use crate::installer::NewDescriptor;
+use crate::{SupervisorState, signal_checks, waits};
 
 /// A session's forwarded calls that await a reply from home.
 #[derive(Debug, Default)]
-pub struct Forwarded {
+pub struct PendingCalls {
     /// Pending calls by frame id.
     calls: Mutex<HashMap<u64, Call>>,
     /// The most recently assigned frame id.
@@ -46,11 +46,11 @@ pub struct Call {
     /// Guest buffers that the reply fills, as address and length.
     pub outputs: Vec<(u64, usize)>,
     /// Indices into `outputs` of a variable-length buffer and of the `int` that holds its actual length.
-    pub measured: Option<(usize, usize)>,
+    pub sized_output: Option<(usize, usize)>,
     /// The system call number.
     pub number: u32,
     /// The action to take when home replies.
-    pub then: Then,
+    pub then: ReplyAction,
     /// Restart behaviour if the call is interrupted at home.
     pub restart: Restart,
     /// Whether cancellation of the call has been requested.
@@ -58,12 +58,12 @@ pub struct Call {
     /// Handle of the home object that the call operates on, if any.
     pub object: Option<u64>,
     /// How the reply affects the node's cache of call results.
-    pub concern: Concern,
+    pub cache_effect: CacheEffect,
 }
 
 impl Call {
     /// Returns whether the call may send a message on a node-local socket after home replies.
-    fn sends_here(&self) -> bool {
+    fn sends_locally(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
 }
@@ -78,19 +78,19 @@ pub struct Unsent {
 }
 
 /// The action to take when home replies to a call.
-pub enum Then {
+pub enum ReplyAction {
     /// Return home's result to the guest.
     Answer,
     /// If home succeeded, the node's kernel executes the call too.
     Execute,
     /// If home succeeded, install this descriptor in the guest.
-    Install(Gift),
+    Install(NewDescriptor),
     /// Pass the reply to this continuation.
     Continue(Continuation),
 }
 
 /// A callback that processes a reply on the memory thread. It is responsible for answering the call.
-pub type Continuation = Box<dyn FnOnce(&Arc<Doors>, Call, Reply) + Send>;
+pub type Continuation = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Reply) + Send>;
 
 /// Home's reply to an operation.
 #[derive(Debug)]
@@ -102,10 +102,10 @@ pub struct Reply {
     /// The reply's payload.
     pub data: Vec<u8>,
     /// Shared-memory buffer that holds the contents in place of `data`, if any.
-    pub lease: Option<Lease>,
+    pub lease: Option<SharedBuffer>,
 }
 
-impl std::fmt::Debug for Then {
+impl std::fmt::Debug for ReplyAction {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(match self {
             Self::Answer => "Answer",
@@ -116,7 +116,7 @@ impl std::fmt::Debug for Then {
     }
 }
 
-impl Doors {
+impl SupervisorState {
     fn calls(&self) -> MutexGuard<'_, HashMap<u64, Call>> {
         self.forwarded
             .calls
@@ -150,11 +150,11 @@ impl Doors {
         }
         if waits && self.has_timer(pid) {
             // The tracer must now poll this thread for timer signals.
-            self.tracer.give(Order::Look { tid });
+            self.tracer.send(Order::CheckSignals { tid });
         }
         // A signal that arrived before the call was registered did not interrupt it.
-        if waits && !signal_checks::note(id) {
-            self.look_at_call(id);
+        if waits && !signal_checks::defer(id) {
+            self.check_signals(id);
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Doors {
     }
 
     /// Interrupts a call if a signal is pending for its thread.
-    pub fn look_at_call(&self, id: u64) {
+    pub fn check_signals(&self, id: u64) {
         let tid = self.calls().get(&id).map(|call| call.tid);
         if let Some(tid) = tid
             && State::of(tid).is_ok_and(|state| state.interrupting(state.pending) != 0)
@@ -184,7 +184,7 @@ impl Doors {
     /// Returns whether a thread is blocked in a forwarded call that will not send on a node-local socket
     /// afterwards.
     pub fn awaits_home(&self, tid: i32) -> bool {
-        let waits = |call: &Call| call.tid == tid && !call.sends_here();
+        let waits = |call: &Call| call.tid == tid && !call.sends_locally();
         self.calls().values().any(waits)
     }
 
@@ -214,7 +214,7 @@ impl Doors {
             .map(|call| call.pid);
         match pid {
             // A wait call blocked on the node is unknown to home.
-            Some(pid) if self.families.lock().give_up(pid, id) => {
+            Some(pid) if self.families.lock().cancel_wait(pid, id) => {
                 self.with_memory(Box::new(move |doors| waits::interrupt(doors, id)));
             }
             Some(_) => self.mount.cancel(id),

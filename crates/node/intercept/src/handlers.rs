@@ -10,12 +10,12 @@ use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_trace::Order;
 
-use super::notify::{Door, Verdict};
+use super::notify::{SyscallSupervisor, Verdict};
 use super::{credentials, filters, threads, waits};
-use crate::forwarded::Then;
+use crate::forwarded::ReplyAction;
 
 /// A system call received through a seccomp notification.
-pub(super) struct Notified<'a> {
+pub(super) struct InterceptedCall<'a> {
     /// The kernel's seccomp notification.
     pub notification: &'a Notification,
     /// The calling thread.
@@ -28,9 +28,9 @@ pub(super) struct Notified<'a> {
     pub arguments: [u64; 6],
 }
 
-impl Notified<'_> {
+impl InterceptedCall<'_> {
     /// Returns the caller's thread id and home pid.
-    pub(super) fn who(&self) -> (i32, u32) {
+    pub(super) fn caller(&self) -> (i32, u32) {
         (self.tid, self.pid)
     }
 }
@@ -41,11 +41,16 @@ const READING: u32 = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
 /// The verdict that lets the node's kernel execute the call.
 pub(super) const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
 
-impl Door {
+impl SyscallSupervisor {
     /// Dispatches an intercepted call, which is answered either immediately or later.
-    pub(super) fn handle(&mut self, call: &mut Notified) -> Result<Verdict, i32> {
+    pub(super) fn handle(&mut self, call: &mut InterceptedCall) -> Result<Verdict, i32> {
         if self.is_spread && afield_abi::filter::IPC_CALLS.contains(&call.number) {
-            return self.go_home(call.notification, call.who(), call.arguments, Then::Execute);
+            return self.migrate_home_for(
+                call.notification,
+                call.caller(),
+                call.arguments,
+                ReplyAction::Execute,
+            );
         }
         let row = syscalls::row(call.number);
         let (class, handler) = row.map_or((Class::Never(libc::ENOSYS), Handler::Class), |row| {
@@ -56,8 +61,13 @@ impl Door {
             if handler == Handler::Trace {
                 return self.trace_at_home(call);
             }
-            if syscalls::is_for_home(call.number) {
-                return self.go_home(call.notification, call.who(), call.arguments, Then::Answer);
+            if syscalls::migrates_home(call.number) {
+                return self.migrate_home_for(
+                    call.notification,
+                    call.caller(),
+                    call.arguments,
+                    ReplyAction::Answer,
+                );
             }
             self.report(call.pid, call.number, error);
             return Err(error);
@@ -66,14 +76,14 @@ impl Door {
             return Ok(verdict);
         }
         match class {
-            Class::Home => self.forward_on(call, Then::Answer),
-            Class::Both => self.forward_on(call, Then::Execute),
+            Class::Home => self.forward_on(call, ReplyAction::Answer),
+            Class::Both => self.forward_on(call, ReplyAction::Execute),
             _ => Ok(EXECUTE),
         }
     }
 
     /// Forwards a call to home with its current arguments.
-    pub(super) fn forward_on(&mut self, call: &Notified, then: Then) -> Result<Verdict, i32> {
+    pub(super) fn forward_on(&mut self, call: &InterceptedCall, then: ReplyAction) -> Result<Verdict, i32> {
         self.forward(
             call.notification,
             call.tid,
@@ -87,11 +97,11 @@ impl Door {
     /// Runs the call's specific handler. Returns `None` to fall back to the default for the call's class.
     fn by_handler(
         &mut self,
-        call: &mut Notified,
+        call: &mut InterceptedCall,
         handler: Handler,
         class: Class,
     ) -> Result<Option<Verdict>, i32> {
-        let Notified {
+        let InterceptedCall {
             notification,
             tid,
             pid,
@@ -100,7 +110,7 @@ impl Door {
         } = *call;
         let who = (tid, pid);
         Ok(Some(match handler {
-            Handler::Class | Handler::Homecoming => return Ok(None),
+            Handler::Class | Handler::MigrateHome => return Ok(None),
 
             Handler::Scheduling => match arguments[0] as u32 {
                 thread @ 1.. if self.doors.mount.guests.find_inner(thread).is_none() => return Ok(None),
@@ -108,7 +118,7 @@ impl Door {
                 _ => EXECUTE,
             },
             Handler::Capabilities => {
-                self.note_ownership(call);
+                self.track_ipc_owner(call);
                 if arguments[1] != 0 {
                     credentials::check_version(tid, arguments[0])?;
                 }
@@ -120,21 +130,21 @@ impl Door {
             }
             Handler::Limit => return self.limit(call),
             Handler::ProcessControl => {
-                self.note_ownership(call);
+                self.track_ipc_owner(call);
                 return self.control_process(call);
             }
             Handler::ProcessDescriptor => {
                 // A pidfd lets its owner observe a child's exit at home, so waits must go there too.
-                waits::leave(&self.doors, pid);
+                waits::defer_to_home(&self.doors, pid);
                 return Ok(None);
             }
             Handler::ProcessGroup => {
                 call.arguments[2] = u64::from(self.has_executed(arguments[0] as u32));
                 return Ok(None);
             }
-            Handler::Question => return self.known(call),
+            Handler::CachedQuery => return self.answer_from_cache(call),
             Handler::Priority => {
-                let is_about_one = threads::is_about_one(self, number, &mut call.arguments, tid);
+                let is_about_one = threads::targets_single_thread(self, number, &mut call.arguments, tid);
                 return Ok(is_about_one.then_some(EXECUTE));
             }
             Handler::Timer => {
@@ -143,7 +153,7 @@ impl Door {
             }
             Handler::Trace => self.trace(notification, who, arguments)?,
             Handler::User => {
-                self.note_ownership(call);
+                self.track_ipc_owner(call);
                 return Ok(self.change_user(call));
             }
             Handler::FileUser => self.change_file_user(call)?,
@@ -155,12 +165,12 @@ impl Door {
 
             Handler::Attribute => self.attribute(notification, tid, pid, number, arguments)?,
             Handler::AttributeAt => self.attribute_at(notification, who, number, &arguments)?,
-            Handler::Directory => self.enter(notification, tid),
+            Handler::Directory => self.change_directory(notification, tid),
             Handler::Device => self.make_device(call)?,
             Handler::Link => self.read_link(notification, tid, pid, (number, false))?,
             Handler::Owner => self.change_owner(call)?,
             Handler::Status => {
-                self.doors.tracer.give(Order::AnswerStopping {
+                self.doors.tracer.send(Order::AnswerStopping {
                     tid,
                     listener: Arc::clone(&self.listener),
                     notification: notification.id,
@@ -170,7 +180,7 @@ impl Door {
             // Let the kernel produce the error for a bad descriptor.
             Handler::Synchronisation if look_up(tid, arguments[0] as u32).is_none() => EXECUTE,
             Handler::Synchronisation => {
-                self.forward(notification, tid, pid, nr::SYNC, [0; 6], Then::Execute)?
+                self.forward(notification, tid, pid, nr::SYNC, [0; 6], ReplyAction::Execute)?
             }
             Handler::Watch => {
                 self.doors
@@ -180,15 +190,15 @@ impl Door {
                     .watches(arguments[2] as u32 & READING != 0);
                 // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
                 // session.
-                let _ = afield_mount::fs::settle(&self.doors.mount);
+                let _ = afield_mount::fs::drain_requests(&self.doors.mount);
                 return Ok(None);
             }
             Handler::WorkingDirectory => self.working_directory(notification, tid, pid, arguments)?,
 
             Handler::Copy => self.copy_range(call)?,
             // The deputy opens the slave side of a pseudo-terminal.
-            Handler::DeviceControl if class == Class::Home => return Ok(None),
-            Handler::DeviceControl => self.control_device(call)?,
+            Handler::Ioctl if class == Class::Home => return Ok(None),
+            Handler::Ioctl => self.control_device(call)?,
             Handler::Duplicate => {
                 self.note_duplicate(tid, pid, arguments[0] as u32);
                 EXECUTE
@@ -208,7 +218,7 @@ impl Door {
             }
             Handler::Splice => {
                 let source = if number == nr::SPLICE { 0 } else { 1 };
-                self.pass_cache_by(tid, pid, arguments[source] as u32);
+                self.bypass_page_cache(tid, pid, arguments[source] as u32);
                 EXECUTE
             }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use afield_abi::syscalls::{SET_FILE_ATTRIBUTES, SET_FILE_FLAGS, nr};
-use afield_guests::descriptors::{has_room, look_up};
+use afield_guests::descriptors::{has_free_descriptor, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
@@ -12,17 +12,17 @@ use afield_mount::fs::mapped;
 
 use super::control::{self, SIOCGIFCONF};
 use super::forward::homecoming_header;
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// Returns whether a descriptor was opened with `O_PATH`, which makes it invalid for most calls.
 fn is_path(tid: i32, number: u32) -> bool {
     look_up(tid, number).is_some_and(|descriptor| descriptor.flags & libc::O_PATH as u64 != 0)
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Returns whether a descriptor refers to a non-seekable home object.
     fn is_stream(&self, tid: i32, number: u64) -> bool {
         let handle = self.home_handle(tid, number as u32);
@@ -31,22 +31,22 @@ impl Door {
 
     /// Checks for a free descriptor slot before forwarding `accept`, because an accepted connection cannot be
     /// put back.
-    pub(crate) fn accept(&self, call: &Notified) -> Result<Option<Verdict>, i32> {
+    pub(crate) fn accept(&self, call: &InterceptedCall) -> Result<Option<Verdict>, i32> {
         let is_homes = self.home_handle(call.tid, call.arguments[0] as u32).is_some();
-        match is_homes && !has_room(call.tid) {
+        match is_homes && !has_free_descriptor(call.tid) {
             true => Err(libc::EMFILE),
             false => Ok(None),
         }
     }
 
     /// Handles `epoll_ctl` with `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
-    pub(crate) fn watch_readiness(&self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn watch_readiness(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let (tid, arguments) = (call.tid, call.arguments);
         let number = arguments[2] as u32;
         if arguments[1] as i32 == libc::EPOLL_CTL_ADD
             && !is_path(tid, number)
             && self.is_plain_file(tid, number)
-            && !control::tells_changes(tid, number)
+            && !control::is_pollable_synthetic(tid, number)
         {
             return Err(libc::EPERM);
         }
@@ -61,7 +61,7 @@ impl Door {
     }
 
     /// Handles `copy_file_range`, which is valid only for regular files.
-    pub(crate) fn copy_range(&self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn copy_range(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         match self.is_stream(call.tid, call.arguments[0]) || self.is_stream(call.tid, call.arguments[2]) {
             true => Err(libc::EINVAL),
             false => Ok(EXECUTE),
@@ -69,7 +69,7 @@ impl Door {
     }
 
     /// `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
-    pub(crate) fn use_pipe_buffers(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn use_pipe_buffers(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         // With nothing to transfer they succeed on any file.
         if call.arguments[2] == 0 {
             return Ok(EXECUTE);
@@ -82,22 +82,22 @@ impl Door {
             return Ok(EXECUTE);
         };
         let header = homecoming_header(call.notification, call.pid, call.arguments);
-        let decide = move |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+        let decide = move |doors: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
             // Unless it is a pipe, the node's kernel gives the right error.
-            call.then = Then::Execute;
+            call.then = ReplyAction::Execute;
             if reply.result < 0 {
-                return crate::calls::settle(doors, call, &Reply { result: 0, ..reply });
+                return crate::calls::complete_call(doors, call, &Reply { result: 0, ..reply });
             }
             // This fails only when the session ends.
             let _ = doors.request_homecoming(call, &header);
         };
         let (query, then) = (
             (0, libc::F_GETPIPE_SZ as u64, 0),
-            (Then::Continue(Box::new(decide)), vec![]),
+            (ReplyAction::Continue(Box::new(decide)), vec![]),
         );
         self.operate(
             call.notification,
-            call.who(),
+            call.caller(),
             HandleOp::Control,
             handle,
             query,
@@ -106,7 +106,7 @@ impl Door {
     }
 
     /// Handles `mmap` of a file or with `MAP_LOCKED`.
-    pub(crate) fn map(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn map(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);
         if flags & libc::MAP_LOCKED != 0
             && (flags & libc::MAP_ANONYMOUS != 0 || flags & libc::MAP_SHARED == 0)
@@ -133,21 +133,21 @@ impl Door {
     }
 
     /// A writable shared mapping of a home object, whose seals only home's kernel knows.
-    fn map_unless_sealed(&mut self, call: &Notified, handle: u64) -> Result<Verdict, i32> {
-        let decide = |doors: &Arc<Doors>, mut call: Call, reply: Reply| {
+    fn map_unless_sealed(&mut self, call: &InterceptedCall, handle: u64) -> Result<Verdict, i32> {
+        let decide = |doors: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
             let seals = reply.result.max(0) as i32;
             let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
             let result = if is_sealed { -i64::from(libc::EPERM) } else { 0 };
-            call.then = Then::Execute;
-            crate::calls::settle(doors, call, &Reply { result, ..reply });
+            call.then = ReplyAction::Execute;
+            crate::calls::complete_call(doors, call, &Reply { result, ..reply });
         };
         let (query, then) = (
             (0, libc::F_GET_SEALS as u64, 0),
-            (Then::Continue(Box::new(decide)), vec![]),
+            (ReplyAction::Continue(Box::new(decide)), vec![]),
         );
         self.operate(
             call.notification,
-            call.who(),
+            call.caller(),
             HandleOp::Control,
             handle,
             query,
@@ -157,7 +157,7 @@ impl Door {
 
     /// Handles the `fcntl` commands that duplicate a descriptor, set status flags or control signal-driven
     /// I/O.
-    pub(crate) fn control_file(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn control_file(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let [number, command, flags, ..] = call.arguments;
         if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
             self.note_duplicate(call.tid, call.pid, number as u32);
@@ -182,31 +182,31 @@ impl Door {
                     .handles
                     .set_flags(handle, flags as u32, settable);
                 let change = (number as i64, flags, 0);
-                let then = (Then::Execute, vec![]);
+                let then = (ReplyAction::Execute, vec![]);
                 self.operate(
                     call.notification,
-                    call.who(),
+                    call.caller(),
                     HandleOp::SetFlags,
                     handle,
                     change,
                     then,
                 )
             }
-            Some(handle) => self.control_owner(call.notification, call.who(), handle),
+            Some(handle) => self.control_owner(call.notification, call.caller(), handle),
             None => Ok(EXECUTE),
         }
     }
 
     /// Handles `ioctl` requests that cannot go through FUSE.
-    pub(crate) fn control_device(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(crate) fn control_device(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let (notification, tid, arguments) = (call.notification, call.tid, call.arguments);
         let request = arguments[1] as u32;
         if request == SIOCGIFCONF {
-            return self.interfaces(notification, call.who());
+            return self.interfaces(notification, call.caller());
         }
         match self.home_object(tid, arguments[0] as u32) {
             Some((handle, descriptor)) => {
-                self.control(notification, call.who(), handle, &descriptor, &arguments)
+                self.control(notification, call.caller(), handle, &descriptor, &arguments)
             }
             // FUSE would treat the argument as a pointer.
             None if request == libc::TIOCSIG as u32 => match look_up(tid, arguments[0] as u32) {
@@ -214,7 +214,7 @@ impl Door {
                 None => Err(libc::EBADF),
             },
             None if matches!(request, SET_FILE_FLAGS | SET_FILE_ATTRIBUTES) => {
-                self.set_file_flags(notification, call.who(), arguments)
+                self.set_file_flags(notification, call.caller(), arguments)
             }
             None => Ok(EXECUTE),
         }

@@ -20,26 +20,26 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use afield_guests::sys::errno;
 use afield_guests::sys::seccomp::Listener;
 
-use crate::installer::{Installer, Kept};
+use crate::installer::{HeldDescriptor, Installer};
 
 /// Maximum number of descriptors in flight.
-const WAITING_MAX: usize = 4096;
+const IN_FLIGHT_MAX: usize = 4096;
 
 /// Descriptors in transit between guests, indexed by the id of the placeholder sent through home.
 #[derive(Debug, Default)]
 pub struct DescriptorsInFlight {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<HeldDescriptors>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct HeldDescriptors {
     last: u64,
-    places: HashMap<u64, Place>,
+    places: HashMap<u64, Holder>,
 }
 
 /// The holder of an in-flight descriptor: the session or the sandbox's init.
 #[derive(Debug)]
-enum Place {
+enum Holder {
     Here(OwnedFd),
     Init {
         /// Whether the descriptor was opened with `O_PATH`.
@@ -49,7 +49,7 @@ enum Place {
 
 /// A descriptor that has been installed in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Given {
+pub struct InstalledDescriptor {
     /// The descriptor number in the guest.
     pub number: i32,
     /// Whether `number` is a carrier socket from which the guest must receive the actual descriptor.
@@ -57,13 +57,13 @@ pub struct Given {
 }
 
 impl DescriptorsInFlight {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, HeldDescriptors> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enter(&self, place: Place) -> Result<u64, i32> {
+    fn enter(&self, place: Holder) -> Result<u64, i32> {
         let mut waiting = self.waiting();
-        if waiting.places.len() >= WAITING_MAX {
+        if waiting.places.len() >= IN_FLIGHT_MAX {
             return Err(libc::ETOOMANYREFS);
         }
         waiting.last += 1;
@@ -77,7 +77,7 @@ impl DescriptorsInFlight {
     /// # Errors
     /// `ETOOMANYREFS` if too many descriptors are in flight.
     pub fn keep(&self, descriptor: OwnedFd) -> Result<u64, i32> {
-        self.enter(Place::Here(descriptor))
+        self.enter(Holder::Here(descriptor))
     }
 
     /// Asks init to hold a copy of a guest's descriptor, which may be a file of home's tree. Blocks on init
@@ -91,7 +91,7 @@ impl DescriptorsInFlight {
         (pid, descriptor): (u32, u32),
         only_path: bool,
     ) -> Result<u64, i32> {
-        let number = self.enter(Place::Init { only_path })?;
+        let number = self.enter(Holder::Init { only_path })?;
         match installer.keep(number, pid, descriptor) {
             Ok(()) => Ok(number),
             Err(error) => {
@@ -103,44 +103,44 @@ impl DescriptorsInFlight {
 
     /// Installs an in-flight descriptor in a guest blocked on a seccomp notification. Unless `peek` is set,
     /// the descriptor is consumed even on failure.
-    pub fn give(
+    pub fn install(
         &self,
         installer: &Installer,
         (listener, notification): (&Listener, u64),
         promise: u64,
         (cloexec, peek): (bool, bool),
-    ) -> Option<Given> {
+    ) -> Option<InstalledDescriptor> {
         let place = {
             let mut waiting = self.waiting();
             match waiting.places.get(&promise)? {
-                Place::Here(descriptor) if peek => Place::Here(descriptor.try_clone().ok()?),
-                &Place::Init { only_path } if peek => Place::Init { only_path },
+                Holder::Here(descriptor) if peek => Holder::Here(descriptor.try_clone().ok()?),
+                &Holder::Init { only_path } if peek => Holder::Init { only_path },
                 _ => waiting.places.remove(&promise)?,
             }
         };
         let (number, in_socket) = match place {
-            Place::Here(descriptor) => {
+            Holder::Here(descriptor) => {
                 let number = listener.add_descriptor(notification, descriptor.as_fd(), cloexec, false);
                 (number, false)
             }
-            Place::Init { only_path } => {
-                let kept = Kept {
-                    promise,
+            Holder::Init { only_path } => {
+                let kept = HeldDescriptor {
+                    placeholder: promise,
                     cloexec,
                     peek,
                 };
-                (installer.give_kept(listener, notification, kept), only_path)
+                (installer.install_held(listener, notification, kept), only_path)
             }
         };
         let number = number.ok()?;
-        Some(Given { number, in_socket })
+        Some(InstalledDescriptor { number, in_socket })
     }
 
     /// Calls `look` with the number and `/proc` link target of each descriptor that the session holds,
     /// skipping the ids in `but`. Stops at the first error.
     pub fn check<E>(&self, but: &[u64], mut look: impl FnMut(u32, &[u8]) -> Result<(), E>) -> Result<(), E> {
         for (promise, place) in &self.waiting().places {
-            if let Place::Here(file) = place
+            if let Holder::Here(file) = place
                 && !but.contains(promise)
             {
                 let number = file.as_raw_fd() as u32;
@@ -154,8 +154,8 @@ impl DescriptorsInFlight {
     /// Closes an in-flight descriptor that will never be received.
     pub fn forget(&self, installer: &Installer, promise: u64) {
         let place = self.waiting().places.remove(&promise);
-        if let Some(Place::Init { .. }) = place {
-            installer.drop_kept(promise);
+        if let Some(Holder::Init { .. }) = place {
+            installer.drop_held(promise);
         }
     }
 }

@@ -18,7 +18,7 @@ use afield_guests::sys::seccomp::{self, Listener};
 use afield_guests::sys::{errno, sockets};
 use afield_link::wire::NODE_HANDLE;
 use afield_mount::fs::connections::{self, ConnectionSet};
-use afield_mount::fs::home::NAMED_FROM;
+use afield_mount::fs::home::PROBE_OFFSET;
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -27,9 +27,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 /// executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Wish {
+struct InitRequest {
     /// The request code, such as `INSTALL`.
-    what: u32,
+    opcode: u32,
     /// Id of the seccomp listener.
     listener: u32,
     /// Notification id of the blocked call.
@@ -58,12 +58,12 @@ const WRITE_OUT: u32 = 5;
 
 /// Holds a copy of descriptor `listener` of the process with sandbox pid `notification`, under the id
 /// `handle`. Replies like [`INSTALL`].
-const KEEP: u32 = 6;
+const HOLD: u32 = 6;
 /// Installs the descriptor held under the id `handle` in the blocked process. If `offset` is 1, init retains
 /// its copy. Replies like [`INSTALL`].
-const GIVE_KEPT: u32 = 7;
+const INSTALL_HELD: u32 = 7;
 /// Closes the descriptor held under the id `handle`.
-const DROP_KEPT: u32 = 8;
+const DROP_HELD: u32 = 8;
 
 /// Opens the path in the next `answers` bytes with `flags`, and installs it in the blocked process. The file
 /// must have inode number `handle` and, unless `offset` is negative, device number `offset`. Replies like
@@ -75,11 +75,11 @@ const OPEN: u32 = 9;
 const REPLACE: u32 = 10;
 
 /// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
-const DIAGNOSE: u32 = 11;
+const OPEN_SOCK_DIAG: u32 = 11;
 
 /// Reveals to the FUSE server which open file is behind descriptor `listener` of the process with sandbox pid
-/// `notification`, by [testing for a lock](NAMED_FROM) that encodes `handle`. Replies like [`INSTALL`].
-const NAME: u32 = 12;
+/// `notification`, by [testing for a lock](PROBE_OFFSET) that encodes `handle`. Replies like [`INSTALL`].
+const IDENTIFY_FILE: u32 = 12;
 
 /// A descriptor to replace in a process that is blocked on a seccomp notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -98,7 +98,7 @@ pub struct Target {
 }
 
 /// Open flags that are preserved when a descriptor is installed in a guest.
-const KEPT: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK | libc::O_CLOEXEC) as u32;
+const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK | libc::O_CLOEXEC) as u32;
 
 /// The session's client for asking the sandbox's init to install descriptors in guests.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ pub struct Installer {
 
 /// A home object's descriptor to be installed in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gift {
+pub struct NewDescriptor {
     /// The object's handle, already registered with the FUSE server.
     pub handle: u64,
     /// Open flags. `O_CLOEXEC` is the only per-descriptor flag among them.
@@ -124,7 +124,7 @@ pub struct Gift {
 
 /// Identifies a file of home's tree to open for a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sought<'a> {
+pub struct ExpectedFile<'a> {
     /// The expected inode number.
     pub inode: u64,
     /// The expected device number inside the sandbox, if known.
@@ -135,9 +135,9 @@ pub struct Sought<'a> {
 
 /// Selects a descriptor that init holds, for installation in a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept {
+pub struct HeldDescriptor {
     /// The id under which init holds the descriptor.
-    pub promise: u64,
+    pub placeholder: u64,
     /// Whether to install the descriptor as close-on-exec.
     pub cloexec: bool,
     /// Whether init retains its copy (`MSG_PEEK`).
@@ -180,10 +180,10 @@ impl Installer {
     /// Registers a seccomp listener with init and returns its id.
     pub fn add_listener(&self, listener: OwnedFd) -> io::Result<u32> {
         let number = self.listener_next.fetch_add(1, Ordering::Relaxed);
-        let wish = Wish {
-            what: ADD_LISTENER,
+        let wish = InitRequest {
+            opcode: ADD_LISTENER,
             listener: number,
-            ..Wish::default()
+            ..InitRequest::default()
         };
         let channel = lock(&self.channel);
         let channel = channel.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -193,10 +193,10 @@ impl Installer {
 
     /// Unregisters a seccomp listener that has no blocked calls left.
     pub fn remove_listener(&self, number: u32) {
-        let wish = Wish {
-            what: REMOVE_LISTENER,
+        let wish = InitRequest {
+            opcode: REMOVE_LISTENER,
             listener: number,
-            ..Wish::default()
+            ..InitRequest::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
             // If init is gone, there is nothing to remove.
@@ -209,14 +209,14 @@ impl Installer {
     ///
     /// # Errors
     /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process is gone.
-    pub fn install(&self, listener: &Listener, notification: u64, gift: Gift) -> io::Result<i32> {
-        let wish = Wish {
-            what: INSTALL,
+    pub fn install(&self, listener: &Listener, notification: u64, gift: NewDescriptor) -> io::Result<i32> {
+        let wish = InitRequest {
+            opcode: INSTALL,
             listener: listener.number(),
             notification,
             handle: gift.handle,
             offset: gift.offset.unwrap_or(-1),
-            flags: gift.flags & KEPT,
+            flags: gift.flags & PRESERVED_FLAGS,
             answers: u32::from(gift.answers),
         };
         self.ask(wish)
@@ -224,24 +224,24 @@ impl Installer {
 
     /// Sets `O_DIRECT` on the open file behind a guest's descriptor.
     pub fn set_direct(&self, pid: u32, number: u32) -> io::Result<()> {
-        self.ask(Wish {
-            what: SET_DIRECT,
+        self.ask(InitRequest {
+            opcode: SET_DIRECT,
             listener: number,
             notification: u64::from(pid),
-            ..Wish::default()
+            ..InitRequest::default()
         })
         .map(drop)
     }
 
     /// Makes the kernel reveal to the FUSE server which open file a guest's descriptor refers to
     /// ([`LockedFiles`](afield_mount::fs::home::LockedFiles)). Blocks on init and the FUSE server.
-    pub fn name(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
-        self.ask(Wish {
-            what: NAME,
+    pub fn identify_file(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
+        self.ask(InitRequest {
+            opcode: IDENTIFY_FILE,
             listener: number,
             notification: u64::from(pid),
             handle: question.into(),
-            ..Wish::default()
+            ..InitRequest::default()
         })
         .map(drop)
     }
@@ -249,10 +249,10 @@ impl Installer {
     /// Makes the kernel write back dirty mapped pages on the given FUSE connections. Blocks on init and the
     /// FUSE server.
     pub fn write_out(&self, connections: ConnectionSet) -> io::Result<()> {
-        self.ask(Wish {
-            what: WRITE_OUT,
+        self.ask(InitRequest {
+            opcode: WRITE_OUT,
             handle: connections.into(),
-            ..Wish::default()
+            ..InitRequest::default()
         })
         .map(drop)
     }
@@ -262,12 +262,12 @@ impl Installer {
     /// # Errors
     /// `EBADF` if the descriptor is not open.
     pub fn keep(&self, promise: u64, pid: u32, number: u32) -> io::Result<()> {
-        self.ask(Wish {
-            what: KEEP,
+        self.ask(InitRequest {
+            opcode: HOLD,
             listener: number,
             notification: u64::from(pid),
             handle: promise,
-            ..Wish::default()
+            ..InitRequest::default()
         })
         .map(drop)
     }
@@ -277,24 +277,29 @@ impl Installer {
     ///
     /// # Errors
     /// As for [`Self::install`]. Init drops its copy even on failure, unless `peek` is set.
-    pub fn give_kept(&self, listener: &Listener, notification: u64, kept: Kept) -> io::Result<i32> {
-        self.ask(Wish {
-            what: GIVE_KEPT,
+    pub fn install_held(
+        &self,
+        listener: &Listener,
+        notification: u64,
+        kept: HeldDescriptor,
+    ) -> io::Result<i32> {
+        self.ask(InitRequest {
+            opcode: INSTALL_HELD,
             listener: listener.number(),
             notification,
-            handle: kept.promise,
+            handle: kept.placeholder,
             offset: i64::from(kept.peek),
             flags: if kept.cloexec { libc::O_CLOEXEC as u32 } else { 0 },
-            ..Wish::default()
+            ..InitRequest::default()
         })
     }
 
     /// Asks init to close a held descriptor that will never be received.
-    pub fn drop_kept(&self, promise: u64) {
-        let wish = Wish {
-            what: DROP_KEPT,
+    pub fn drop_held(&self, promise: u64) {
+        let wish = InitRequest {
+            opcode: DROP_HELD,
             handle: promise,
-            ..Wish::default()
+            ..InitRequest::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
             // If init is gone, so is the descriptor.
@@ -312,12 +317,12 @@ impl Installer {
         &self,
         listener: &Listener,
         notification: u64,
-        sought: Sought<'_>,
+        sought: ExpectedFile<'_>,
         flags: u32,
     ) -> io::Result<i32> {
         let kept = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC;
-        let wish = Wish {
-            what: OPEN,
+        let wish = InitRequest {
+            opcode: OPEN,
             listener: listener.number(),
             notification,
             handle: sought.inode,
@@ -333,24 +338,24 @@ impl Installer {
     ///
     /// # Errors
     /// The object cannot be opened.
-    pub fn replace(&self, gift: Gift, targets: &[Target]) -> io::Result<usize> {
-        let wish = Wish {
-            what: REPLACE,
+    pub fn replace(&self, gift: NewDescriptor, targets: &[Target]) -> io::Result<usize> {
+        let wish = InitRequest {
+            opcode: REPLACE,
             handle: gift.handle,
             offset: gift.offset.unwrap_or(-1),
-            flags: gift.flags & KEPT,
+            flags: gift.flags & PRESERVED_FLAGS,
             answers: targets.len() as u32,
-            ..Wish::default()
+            ..InitRequest::default()
         };
         self.ask_with(wish, targets.as_bytes())
             .map(|count| count as usize)
     }
 
     /// Returns a `NETLINK_SOCK_DIAG` socket for the sandbox's network namespace. Blocks on init.
-    pub fn diagnosis(&self) -> io::Result<OwnedFd> {
-        let wish = Wish {
-            what: DIAGNOSE,
-            ..Wish::default()
+    pub fn open_sock_diag(&self) -> io::Result<OwnedFd> {
+        let wish = InitRequest {
+            opcode: OPEN_SOCK_DIAG,
+            ..InitRequest::default()
         };
         let mut channel = lock(&self.channel);
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
@@ -363,11 +368,11 @@ impl Installer {
             .ok_or_else(|| io::Error::from_raw_os_error(-i32::from_ne_bytes(answer)))
     }
 
-    fn ask(&self, wish: Wish) -> io::Result<i32> {
+    fn ask(&self, wish: InitRequest) -> io::Result<i32> {
         self.ask_with(wish, &[])
     }
 
-    fn ask_with(&self, wish: Wish, path: &[u8]) -> io::Result<i32> {
+    fn ask_with(&self, wish: InitRequest, path: &[u8]) -> io::Result<i32> {
         let mut channel = lock(&self.channel);
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         channel.write_all(wish.as_bytes())?;
@@ -415,14 +420,14 @@ impl Helper {
     /// # Errors
     /// The session is gone.
     pub fn serve(&mut self, hidden: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
-        let mut wish = Wish::default();
+        let mut wish = InitRequest::default();
         let received = sockets::receive_with(&self.channel, wish.as_mut_bytes())?;
         if received.count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.channel
             .read_exact(&mut wish.as_mut_bytes()[received.count..])?;
-        match (wish.what, received.descriptor) {
+        match (wish.opcode, received.descriptor) {
             (INSTALL, _) => {
                 let result = self.install(&wish, hidden);
                 let (answer, file) = match result {
@@ -438,13 +443,13 @@ impl Helper {
                 let answer = result.map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
-            (NAME, _) => {
-                let start = NAMED_FROM + wish.handle as i64;
+            (IDENTIFY_FILE, _) => {
+                let start = PROBE_OFFSET + wish.handle as i64;
                 let result = seccomp::test_lock(wish.notification as i32, wish.listener as i32, start);
                 let answer = result.map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
-            (KEEP, _) => {
+            (HOLD, _) => {
                 let result = seccomp::descriptor_of(wish.notification as i32, wish.listener as i32);
                 let answer = result.map_or_else(
                     |error| -errno(&error),
@@ -455,8 +460,8 @@ impl Helper {
                 );
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
-            (GIVE_KEPT, _) => {
-                let answer = self.give_kept(&wish).unwrap_or_else(|error| -errno(&error));
+            (INSTALL_HELD, _) => {
+                let answer = self.install_held(&wish).unwrap_or_else(|error| -errno(&error));
                 self.channel.write_all(&answer.to_ne_bytes())?;
                 if wish.offset == 0 {
                     self.kept.remove(&wish.handle);
@@ -478,7 +483,7 @@ impl Helper {
                 self.channel.write_all(&answer.to_ne_bytes())?;
                 drop(file);
             }
-            (DROP_KEPT, _) => {
+            (DROP_HELD, _) => {
                 self.kept.remove(&wish.handle);
             }
             (WRITE_OUT, _) => {
@@ -487,7 +492,7 @@ impl Helper {
                     .map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
-            (DIAGNOSE, _) => match diagnosis() {
+            (OPEN_SOCK_DIAG, _) => match open_sock_diag() {
                 Ok(socket) => sockets::send_with(&self.channel, &0i32.to_ne_bytes(), socket.as_fd())?,
                 Err(error) => self.channel.write_all(&(-errno(&error)).to_ne_bytes())?,
             },
@@ -511,7 +516,7 @@ impl Helper {
                 self.roots.push(root);
             }
         }
-        for root in connections::some(&self.roots, connections) {
+        for root in connections::select(&self.roots, connections) {
             rustix::fs::syncfs(root)?;
         }
         Ok(())
@@ -531,7 +536,7 @@ impl Helper {
         replaced.count() as i32
     }
 
-    fn give_kept(&self, wish: &Wish) -> io::Result<i32> {
+    fn install_held(&self, wish: &InitRequest) -> io::Result<i32> {
         let listener = self
             .listeners
             .get(&wish.listener)
@@ -541,7 +546,7 @@ impl Helper {
         give(listener, wish, file, only_path)
     }
 
-    fn open(&self, wish: &Wish, path: &[u8]) -> io::Result<i32> {
+    fn open(&self, wish: &InitRequest, path: &[u8]) -> io::Result<i32> {
         let listener = self
             .listeners
             .get(&wish.listener)
@@ -570,7 +575,7 @@ impl Helper {
         give(listener, wish, &file, only_path)
     }
 
-    fn install(&self, wish: &Wish, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {
+    fn install(&self, wish: &InitRequest, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {
         let listener = self
             .listeners
             .get(&wish.listener)
@@ -583,7 +588,7 @@ impl Helper {
 }
 
 /// Creates a `NETLINK_SOCK_DIAG` socket for this process's network namespace.
-pub fn diagnosis() -> io::Result<OwnedFd> {
+pub fn open_sock_diag() -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -593,7 +598,7 @@ pub fn diagnosis() -> io::Result<OwnedFd> {
 }
 
 /// Opens the file in the hidden directory that represents a home object.
-fn open_object(wish: &Wish, hidden: &OwnedFd) -> io::Result<OwnedFd> {
+fn open_object(wish: &InitRequest, hidden: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
     let file = rustix::fs::openat(hidden, wish.handle.to_string(), flags, Mode::empty())?;
     if wish.offset >= 0 {
@@ -604,10 +609,10 @@ fn open_object(wish: &Wish, hidden: &OwnedFd) -> io::Result<OwnedFd> {
 
 /// Installs a file in a blocked process. Seccomp cannot install `O_PATH` descriptors, so those are delivered
 /// inside a socket.
-fn give(listener: &Listener, wish: &Wish, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
+fn give(listener: &Listener, wish: &InitRequest, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
     let cloexec = wish.flags & libc::O_CLOEXEC as u32 != 0;
     if only_path {
-        let socket = sockets::holding(file.as_fd())?;
+        let socket = sockets::socket_with_descriptor(file.as_fd())?;
         return listener.add_descriptor(wish.notification, socket.as_fd(), cloexec, false);
     }
     listener.add_descriptor(wish.notification, file.as_fd(), cloexec, false)

@@ -7,8 +7,21 @@
 //! * [`installer`]: installs descriptors of home objects in guests.
 //! * [`circuits`]: mailbox messages that bypass home.
 //! * [`segments`]: System V shared memory ids.
-//! * [`Doors`]: the shared state. `mounted` and `traced` expose it to the FUSE server ([`afield_mount`]) and
+//! * [`SupervisorState`]: the shared state. `mounted` and `traced` expose it to the FUSE server ([`afield_mount`]) and
 //!   the tracer ([`afield_trace`]).
+//!
+//! # Lock order
+//!
+//! Where these locks are nested, they are taken from left to right:
+//!
+//! - The lock that orders reports of exits and waits, then any one of: the table of parents and children, the
+//!   forwarded calls, the mount's coherence state, the link's writer.
+//! - The guest table, the table of parents and children.
+//! - The socket promotion queue, the memory thread's task queue.
+//! - A peer channel's send lock, its output buffer.
+//!
+//! Work that results from a change to the circuits is queued under their lock and runs after it is released.
+//! Socket promotion holds the gates of several seccomp listeners; only one promotion runs at a time.
 
 mod affinity;
 mod attaching;
@@ -43,4 +56,4 @@ mod traced;
 pub mod waits;
 
 pub use paths::NODE_DIRECTORIES;
-pub use state::{Doors, MemoryTask};
+pub use state::{MemoryTask, SupervisorState};

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{self, nr};
 use afield_guests::sys::{errno, memory};
-use afield_trace::{Answered, Order};
+use afield_trace::{CallAnswer, Order};
 
-use super::calls::{settle, write_outputs};
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::calls::{complete_call, write_outputs};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 use super::threads;
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// A new `RLIMIT_FSIZE` value.
 #[derive(Debug, Clone, Copy)]
@@ -24,8 +24,8 @@ struct FileLimit {
 }
 
 /// Returns the `RLIMIT_FSIZE` value that a call sets, if any.
-fn of_files(call: &Notified) -> Result<Option<FileLimit>, i32> {
-    let Notified {
+fn file_limit_of(call: &InterceptedCall) -> Result<Option<FileLimit>, i32> {
+    let InterceptedCall {
         tid,
         pid,
         number,
@@ -47,19 +47,23 @@ fn of_files(call: &Notified) -> Result<Option<FileLimit>, i32> {
     Ok(Some(FileLimit { process, soft }))
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles the `getrlimit`, `setrlimit` and `prlimit64` calls that involve home.
-    pub(super) fn limit(&mut self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
-        threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
-        if let Some(limit) = of_files(call)? {
+    pub(super) fn limit(&mut self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
+        threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
+        if let Some(limit) = file_limit_of(call)? {
             // Set the limit at home first, and on the node only if that succeeds.
-            let go_on = move |doors: &Arc<Doors>, call: Call, reply: Reply| finish(doors, call, reply, limit);
-            return self.forward_on(call, Then::Continue(Box::new(go_on))).map(Some);
+            let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+                finish(doors, call, reply, limit)
+            };
+            return self
+                .forward_on(call, ReplyAction::Continue(Box::new(go_on)))
+                .map(Some);
         }
         if call.number == nr::PRLIMIT64 && self.is_limit_of_guest(&call.arguments) {
             return Ok(Some(EXECUTE));
         }
-        self.known(call)
+        self.answer_from_cache(call)
     }
 
     /// Returns whether a `prlimit64` call targets a guest and a resource that the node's kernel enforces,
@@ -70,18 +74,18 @@ impl Door {
     }
 }
 
-fn finish(doors: &Arc<Doors>, call: Call, mut reply: Reply, limit: FileLimit) {
+fn finish(doors: &Arc<SupervisorState>, call: Call, mut reply: Reply, limit: FileLimit) {
     if reply.result != 0 {
-        return settle(doors, call, &reply);
+        return complete_call(doors, call, &reply);
     }
     if let Err(errno) = write_outputs(&call, &reply.data) {
         // The limit takes effect despite the error.
         reply.result = -i64::from(errno);
     }
-    doors.tracer.give(Order::LimitFiles {
+    doors.tracer.send(Order::LimitFiles {
         process: limit.process,
         soft: limit.soft,
-        answer: Answered {
+        answer: CallAnswer {
             tid: call.tid,
             listener: call.listener,
             notification: call.notification,

@@ -10,36 +10,36 @@ use afield_guests::sys::credentials;
 use tracing::debug;
 
 use super::calls;
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
-    pub(super) fn lock_memory(&self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn lock_memory(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         if !self.doors.mount.files.home.is_privileged() || !exceeds_limit(call) {
             return Ok(EXECUTE);
         }
-        let then = |doors: &Arc<Doors>, mut call: Call, mut reply: Reply| {
+        let then = |doors: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
             let has_to_stay = reply.result == -i64::from(libc::EPERM);
-            if has_to_stay && let Err(error) = credentials::lift_memory_limit(call.tid) {
+            if has_to_stay && let Err(error) = credentials::lift_memlock_limit(call.tid) {
                 debug!("locking memory of {}: {error}", call.pid);
             }
             // The node's kernel determines the result.
             if reply.result != -i64::from(libc::EINTR) {
-                call.then = Then::Execute;
+                call.then = ReplyAction::Execute;
                 reply.result = 0;
             }
-            calls::settle(doors, call, &reply);
+            calls::complete_call(doors, call, &reply);
         };
-        let then = Then::Continue(Box::new(then));
-        self.go_home(call.notification, call.who(), call.arguments, then)
+        let then = ReplyAction::Continue(Box::new(then));
+        self.migrate_home_for(call.notification, call.caller(), call.arguments, then)
     }
 }
 
 /// Returns whether a call would exceed `RLIMIT_MEMLOCK`, now or later through `MCL_FUTURE`.
-fn exceeds_limit(call: &Notified) -> bool {
+fn exceeds_limit(call: &InterceptedCall) -> bool {
     let limits = limits_of(call.tid).unwrap_or_default();
     let limit = limits
         .get(libc::RLIMIT_MEMLOCK as usize)

@@ -5,16 +5,16 @@ use std::sync::{Arc, Weak};
 
 use afield_link::wire::HandleHeader;
 use afield_mount::fs::connections::ConnectionSet;
-use afield_mount::session::{MemoryTask, Order as FileOrder, Session};
+use afield_mount::session::{MemoryTask, Session, TracerCommand as FileOrder};
 
-use crate::{Doors, circuits};
+use crate::{SupervisorState, circuits};
 
 /// The FUSE server's weak reference to the syscall supervisor. Its methods do nothing once the session is
 /// shutting down.
 #[derive(Debug)]
-pub struct Around(pub Weak<Doors>);
+pub struct SessionRef(pub Weak<SupervisorState>);
 
-impl Session for Around {
+impl Session for SessionRef {
     fn order(&self, order: FileOrder) {
         let Some(doors) = self.0.upgrade() else {
             return;
@@ -29,15 +29,15 @@ impl Session for Around {
                 .is_some_and(|pid| doors.mount.guests.is_injected(pid))
         };
         match order {
-            FileOrder::ReplyHushed { tid, reply } if is_led(tid) => doors.mount.files.pass_on(&reply),
+            FileOrder::ReplyAndStop { tid, reply } if is_led(tid) => doors.mount.files.pass_on(&reply),
             FileOrder::ReplyInterrupted { tid, reply } if is_led(tid) => doors.mount.files.reply(&reply),
-            order => doors.tracer.give(order.into()),
+            order => doors.tracer.send(order.into()),
         }
     }
 
     fn with_memory(&self, task: MemoryTask) {
         if let Some(doors) = self.0.upgrade() {
-            doors.with_memory(Box::new(move |doors: &Arc<Doors>| task(&doors.mount)));
+            doors.with_memory(Box::new(move |doors: &Arc<SupervisorState>| task(&doors.mount)));
         }
     }
 
@@ -50,9 +50,9 @@ impl Session for Around {
         doors.installer.write_out(connections)
     }
 
-    fn takes(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool {
+    fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool {
         let doors = self.0.upgrade();
-        doors.is_some_and(|doors| circuits::take_operation(&doors, header, data, id))
+        doors.is_some_and(|doors| circuits::intercept_operation(&doors, header, data, id))
     }
 
     fn interrupts(&self, id: u64) -> bool {

@@ -16,21 +16,21 @@ use std::io;
 use std::sync::Arc;
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
-use afield_guests::descriptors::{Descriptor, Shown, look_up, shown};
+use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::sys::seccomp::{ARCH_X86_64, Answer, Listener, Notification, Received};
 use afield_mount::fs::{HANDLE, SPECIAL, mapped};
 use afield_mount::session::start as start_thread;
-use afield_trace::Waiting;
+use afield_trace::BlockedThread;
 use tracing::{debug, warn};
 
-use super::handlers::Notified;
+use super::handlers::InterceptedCall;
 use super::signal_checks;
-use crate::Doors;
+use crate::SupervisorState;
 use crate::forwarded::Unsent;
 
 /// Spawns a thread that serves a job's seccomp listener until no process uses the filter.
-pub fn start(doors: &Arc<Doors>, listener: Listener, is_spread: bool) -> io::Result<()> {
-    let door = Door {
+pub fn start(doors: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
+    let door = SyscallSupervisor {
         doors: Arc::clone(doors),
         listener: Arc::new(listener),
         is_spread,
@@ -39,8 +39,8 @@ pub fn start(doors: &Arc<Doors>, listener: Listener, is_spread: bool) -> io::Res
     start_thread("notify", move || door.serve())
 }
 
-pub(super) struct Door {
-    pub(super) doors: Arc<Doors>,
+pub(super) struct SyscallSupervisor {
+    pub(super) doors: Arc<SupervisorState>,
     pub(super) listener: Arc<Listener>,
     /// The guests below this filter belong to a spread job.
     pub(super) is_spread: bool,
@@ -60,14 +60,14 @@ pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, i32> {
     asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
 }
 
-impl Door {
+impl SyscallSupervisor {
     fn serve(mut self) {
         signal_checks::begin();
         loop {
-            let limit = signal_checks::look(&self.doors);
+            let limit = signal_checks::run_due(&self.doors);
             match self.listener.receive(limit) {
                 Ok(Received::Call(notification)) => self.notified(&notification),
-                Ok(Received::Nothing) => {}
+                Ok(Received::TimedOut) => {}
                 Ok(Received::End) => break,
                 Err(error) => {
                     warn!("the syscall supervisor is stopping: {error}");
@@ -154,7 +154,7 @@ impl Door {
             }
         }
         if number == TAKE_DESCRIPTORS {
-            let waiting = Waiting {
+            let waiting = BlockedThread {
                 tid,
                 listener: Arc::clone(&self.listener),
                 notification: notification.id,
@@ -165,7 +165,7 @@ impl Door {
                 false => Err(libc::ENOSYS),
             };
         }
-        self.handle(&mut Notified {
+        self.handle(&mut InterceptedCall {
             notification,
             tid,
             pid,
@@ -186,10 +186,10 @@ impl Door {
     /// Returns the handle of the home object behind a guest's descriptor. Cheaper than `home_object`, and
     /// sufficient for most calls.
     pub(super) fn home_handle(&self, tid: i32, number: u32) -> Option<u64> {
-        match shown(tid, number)? {
-            Shown::Handle(handle) => Some(handle),
-            Shown::Private => None,
-            Shown::File => self.home_object(tid, number).map(|(handle, _)| handle),
+        match descriptor_kind(tid, number)? {
+            DescriptorKind::Handle(handle) => Some(handle),
+            DescriptorKind::Private => None,
+            DescriptorKind::File => self.home_object(tid, number).map(|(handle, _)| handle),
         }
     }
 

@@ -5,22 +5,22 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use afield_abi::fuse::ROOT_NODE;
+use afield_abi::fuse::ROOT_INODE;
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
 use afield_link::wire::HandleOp;
 use afield_mount::fs::handles::{self, HIDDEN_PROC};
-use afield_mount::fs::path_walk::Way;
+use afield_mount::fs::path_walk::GuestPath;
 use afield_mount::fs::proc::descriptor_of_link;
 use afield_trace::{Order, Task, Watch};
 use tracing::debug;
 
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict, later};
-use crate::forwarded::Then;
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::forwarded::ReplyAction;
 
 /// Directories of the node that are mounted over home's in the sandbox.
 pub const NODE_DIRECTORIES: [&str; 3] = [
@@ -31,7 +31,7 @@ pub const NODE_DIRECTORIES: [&str; 3] = [
 
 /// Resolves a guest's directory descriptor and path to a path that the deputy can use. An empty path means
 /// the descriptor itself. Returns `None` for node-local and unlinked files.
-fn deputys_path(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
+fn path_for_deputy(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
     let base = match directory as i32 {
         _ if path.starts_with(b"/") => None,
         libc::AT_FDCWD => Some("cwd".to_owned()),
@@ -100,7 +100,7 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `readlink` on `/proc/PID/fd`, so that home objects show the same target as at home. `found`
     /// means that the kernel has already read such a link and the tracer reissued the call under a pseudo
     /// number, which the kernel cannot execute.
@@ -138,7 +138,7 @@ impl Door {
             let call = self.call(
                 notification,
                 (tid, pid),
-                (Then::Answer, vec![(buffer, size)]),
+                (ReplyAction::Answer, vec![(buffer, size)]),
                 Restart::Always,
                 None,
             );
@@ -166,7 +166,7 @@ impl Door {
 
     /// Handles `fchdir`. If the directory is in the sandbox's `/proc`, where links can name descriptors,
     /// starts intercepting the guest's `readlink` calls.
-    pub(super) fn enter(&self, notification: &Notification, tid: i32) -> Verdict {
+    pub(super) fn change_directory(&self, notification: &Notification, tid: i32) -> Verdict {
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", notification.arguments[0] as u32));
         let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
         if !link.is_ok_and(|directory| directory.starts_with(hidden)) {
@@ -178,7 +178,7 @@ impl Door {
                 debug!("answering {id}: {error}");
             }
         };
-        self.doors.tracer.give(Order::Watch {
+        self.doors.tracer.send(Order::Watch {
             tid,
             watch: Watch::Links,
             then: Task(Box::new(go_on)),
@@ -202,22 +202,22 @@ impl Door {
             nr::FREMOVEXATTR => (nr::REMOVEXATTR, true),
             number => (number, false),
         };
-        if !self.is_deputys(tid, by_path, arguments[1]) {
+        if !self.is_forwarded_attribute(tid, by_path, arguments[1]) {
             return Ok(EXECUTE);
         }
         let path = match by_descriptor {
-            true => deputys_path(tid, arguments[0] as u32, vec![]),
+            true => path_for_deputy(tid, arguments[0] as u32, vec![]),
             false => match memory::read_string(tid, arguments[0], libc::PATH_MAX as usize - 1) {
-                // `deputys_path` would take an empty path for the working directory, but the kernel rejects
+                // `path_for_deputy` would take an empty path for the working directory, but the kernel rejects
                 // it.
                 Ok(path) if path.is_empty() => return Err(libc::ENOENT),
-                Ok(path) => deputys_path(tid, libc::AT_FDCWD as u32, path),
+                Ok(path) => path_for_deputy(tid, libc::AT_FDCWD as u32, path),
                 Err(error) => return Err(errno(&error)),
             },
         };
         let mut arguments = arguments;
         if matches!(by_path, nr::GETXATTR | nr::LGETXATTR) {
-            arguments[4] = self.listed(tid, &path, arguments[1])?;
+            arguments[4] = self.acl_query_inode(tid, &path, arguments[1])?;
         }
         match path {
             Some(path) => self.forward_named(
@@ -226,7 +226,7 @@ impl Door {
                 by_path,
                 arguments,
                 Some(path),
-                Then::Answer,
+                ReplyAction::Answer,
             ),
             None => Ok(EXECUTE),
         }
@@ -237,10 +237,10 @@ impl Door {
     ///
     /// # Errors
     /// The cached errno, if home has already reported that the file lacks this ACL.
-    fn listed(&self, tid: i32, path: &Option<Vec<u8>>, name: u64) -> Result<u64, i32> {
+    fn acl_query_inode(&self, tid: i32, path: &Option<Vec<u8>>, name: u64) -> Result<u64, i32> {
         let coherent = &self.doors.mount.files.coherent;
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
-        let way = path.clone().and_then(|path| Way::new(libc::AT_FDCWD, path));
+        let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
         let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
             return Ok(0);
         };
@@ -249,16 +249,16 @@ impl Door {
         };
         let node = match way.split().1 {
             b"." => Some(directory),
-            last => coherent.meaning(directory, last),
+            last => coherent.cached_entry(directory, last),
         };
-        match node.and_then(|node| coherent.absence(node, &name)) {
+        match node.and_then(|node| coherent.absent_xattr_errno(node, &name)) {
             Some(errno) => Err(errno),
             None => Ok(node.unwrap_or(0)),
         }
     }
 
     /// Returns whether a call on the extended attribute `name` must be executed by the deputy.
-    fn is_deputys(&self, tid: i32, number: u32, name: u64) -> bool {
+    fn is_forwarded_attribute(&self, tid: i32, number: u32, name: u64) -> bool {
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
         let gets = matches!(number, nr::GETXATTR | nr::LGETXATTR);
         if name.starts_with(b"system.posix_acl_") || name.starts_with(b"trusted.") {
@@ -292,7 +292,7 @@ impl Door {
             (_, false) => nr::LREMOVEXATTR,
         };
         if flags & !(libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH) != 0
-            || !self.is_deputys(tid, by_path, name)
+            || !self.is_forwarded_attribute(tid, by_path, name)
         {
             return Ok(EXECUTE);
         }
@@ -307,7 +307,7 @@ impl Door {
             Ok(path) if !path.is_empty() || flags & libc::AT_EMPTY_PATH != 0 => path,
             _ => return Ok(EXECUTE),
         };
-        let Some(path) = deputys_path(tid, directory as u32, path) else {
+        let Some(path) = path_for_deputy(tid, directory as u32, path) else {
             return Ok(EXECUTE);
         };
         let [address, rest] = [&value[..8], &value[8..]].map(|half| {
@@ -319,12 +319,19 @@ impl Door {
             _ => rest >> 32,
         };
         let call = [0, name, address, rest & 0xffff_ffff, flags, 0];
-        self.forward_named(notification, (tid, pid), by_path, call, Some(path), Then::Answer)
+        self.forward_named(
+            notification,
+            (tid, pid),
+            by_path,
+            call,
+            Some(path),
+            ReplyAction::Answer,
+        )
     }
 
     /// Forwards `mknod` and `mknodat` of a device, which no user in the sandbox may create.
-    pub(super) fn make_device(&mut self, call: &Notified) -> Result<Verdict, i32> {
-        let Notified {
+    pub(super) fn make_device(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
+        let InterceptedCall {
             notification,
             tid,
             pid,
@@ -340,20 +347,27 @@ impl Door {
         let path = memory::read_string(tid, arguments[0], libc::PATH_MAX as usize - 1)
             .ok()
             .filter(|path| !path.is_empty())
-            .and_then(|path| deputys_path(tid, directory, path));
+            .and_then(|path| path_for_deputy(tid, directory, path));
         match path {
-            Some(_) => self.forward_named(notification, (tid, pid), nr::MKNOD, arguments, path, Then::Answer),
+            Some(_) => self.forward_named(
+                notification,
+                (tid, pid),
+                nr::MKNOD,
+                arguments,
+                path,
+                ReplyAction::Answer,
+            ),
             None => Ok(Verdict::Answer(Answer::Continue)),
         }
     }
 
     /// Handles `chown` in a sandbox that maps a single user. The node's kernel can change the owner to that
     /// user. Other owners would need a privileged home user, and fail with `EPERM`.
-    pub(super) fn change_owner(&mut self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn change_owner(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
         let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
         let owners = self.doors.mount.files.home.owners();
-        if owners.is_none_or(|owners| owners.are_known(owner)) {
+        if owners.is_none_or(|owners| owners.are_mapped(owner)) {
             return Ok(EXECUTE);
         }
         self.report(call.pid, call.number, libc::EPERM);
@@ -371,10 +385,15 @@ impl Door {
         if !self.doors.mount.files.home.is_privileged() {
             return Ok(Verdict::Answer(Answer::Continue));
         }
-        match deputys_path(tid, arguments[0] as u32, vec![]) {
-            path @ Some(_) => {
-                self.forward_named(notification, (tid, pid), nr::IOCTL, arguments, path, Then::Answer)
-            }
+        match path_for_deputy(tid, arguments[0] as u32, vec![]) {
+            path @ Some(_) => self.forward_named(
+                notification,
+                (tid, pid),
+                nr::IOCTL,
+                arguments,
+                path,
+                ReplyAction::Answer,
+            ),
             None => Ok(Verdict::Answer(Answer::Continue)),
         }
     }
@@ -411,7 +430,7 @@ impl Door {
         {
             return Ok(Verdict::Answer(Answer::Continue));
         }
-        if let Some(name) = self.relied_on(tid, &path) {
+        if let Some(name) = self.cached_working_directory(tid, &path) {
             if (arguments[1] as usize) < name.len() {
                 return Err(libc::ERANGE);
             }
@@ -420,20 +439,20 @@ impl Door {
         }
         // The result never exceeds `PATH_MAX`, but the size argument can be any 64-bit value.
         arguments[1] = arguments[1].min(libc::PATH_MAX as u64);
-        self.forward(notification, tid, pid, nr::GETCWD, arguments, Then::Answer)
+        self.forward(notification, tid, pid, nr::GETCWD, arguments, ReplyAction::Answer)
     }
 
     /// Returns a thread's working directory, NUL-terminated, if every component is cached and covered by
     /// home's invalidations. `path` is the name according to the node's kernel, which may be stale after a
     /// rename or removal.
-    fn relied_on(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
+    fn cached_working_directory(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
         let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
-        let (mount, node) = fuse_node(&place("cwd")?)?;
+        let (mount, node) = fuse_inode(&place("cwd")?)?;
         // After `chroot`, only home can resolve the path.
-        let (_, root) = fuse_node(&place("root")?)?;
+        let (_, root) = fuse_inode(&place("root")?)?;
         let files = &self.doors.mount.files;
         let leads_there =
-            root == ROOT_NODE && files.places.is_mount(mount) && files.coherent.leads_to(path, node);
+            root == ROOT_INODE && files.mount_points.is_mount(mount) && files.coherent.leads_to(path, node);
         leads_there.then(|| [path, b"\0"].concat())
     }
 

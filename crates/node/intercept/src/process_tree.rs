@@ -19,16 +19,16 @@ use afield_link::wire::Usage;
 
 /// The parent-child relationships among a session's guests.
 #[derive(Debug, Default)]
-pub struct Families {
-    register: Mutex<Register>,
+pub struct SharedProcessTree {
+    register: Mutex<ProcessTree>,
     /// Held from reaping a child until home has been notified, and while forwarding wait calls. The link
     /// reader must not take it.
     order: Mutex<()>,
 }
 
-impl Families {
+impl SharedProcessTree {
     /// Locks the process tree. Nothing may be sent while the guard is held.
-    pub fn lock(&self) -> MutexGuard<'_, Register> {
+    pub fn lock(&self) -> MutexGuard<'_, ProcessTree> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -40,18 +40,18 @@ impl Families {
 
 /// Maximum number of locally signalled exits remembered until home's duplicate `SIGCHLD` arrives. Some
 /// duplicates never arrive, because signals coalesce.
-const TOLD_MAX: usize = 64;
+const SIGNALLED_MAX: usize = 64;
 
 /// The guests' process tree, as a state machine without I/O.
 #[derive(Debug, Default)]
-pub struct Register {
+pub struct ProcessTree {
     /// Each guest's record, by home pid.
-    families: HashMap<u32, Family>,
+    families: HashMap<u32, ProcessEntry>,
 }
 
 /// A guest and its children.
 #[derive(Debug)]
-struct Family {
+struct ProcessEntry {
     /// The parent's pid, if the parent is a guest.
     parent: Option<u32>,
     /// The parent has exited, and only home's kernel knows the new parent.
@@ -59,26 +59,26 @@ struct Family {
     /// The guest's uid; `None` if it may have changed.
     user: Option<u32>,
     /// Whether the node answers this guest's wait calls.
-    here: bool,
+    is_local: bool,
     /// Children in creation order. Empty if wait calls are forwarded to home.
     children: Vec<Child>,
     /// Exited children for which the node has sent `SIGCHLD` and home may send a duplicate.
-    told: VecDeque<u32>,
+    signalled: VecDeque<u32>,
     /// The guest's blocked wait calls.
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingWait>,
     /// Total resource usage of reaped children, if known.
-    used: Option<Usage>,
+    children_usage: Option<Usage>,
 }
 
 #[derive(Debug)]
 struct Child {
     pid: u32,
-    end: Option<End>,
+    end: Option<ChildExit>,
 }
 
 /// Exit information of a child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
+pub struct ChildExit {
     /// The child's pid.
     pub pid: u32,
     /// The child's uid.
@@ -91,7 +91,7 @@ pub struct End {
 
 /// The children that a wait call selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which {
+pub enum WaitTarget {
     /// Any child.
     Any,
     /// The child with this pid.
@@ -102,18 +102,18 @@ pub enum Which {
 #[derive(Debug, Clone, Copy)]
 pub struct Wait {
     /// The children to wait for.
-    pub which: Which,
+    pub which: WaitTarget,
     /// Block until a child exits (no `WNOHANG`).
-    pub waits: bool,
+    pub is_blocking: bool,
     /// Leave the exited child waitable (`WNOWAIT`).
-    pub keeps: bool,
+    pub leaves_waitable: bool,
     /// Whether the caller requests the child's resource usage.
     pub wants_usage: bool,
 }
 
 /// A pending `wait4` or `waitid` call.
 #[derive(Debug)]
-pub struct Waiting {
+pub struct PendingWait {
     /// The call's frame id.
     pub id: u64,
     /// The call's parameters.
@@ -124,64 +124,64 @@ pub struct Waiting {
 
 /// The result of a wait call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum WaitResult {
     /// No matching child has exited yet.
     Nothing,
     /// No matching child exists (`ECHILD`).
     NoChild,
     /// A child has exited. The flag is true if this call reaped it.
-    Ended(End, bool),
+    Ended(ChildExit, bool),
 }
 
 /// How a new wait call is handled.
 #[derive(Debug)]
-pub enum Asked {
+pub enum WaitOutcome {
     /// The call completes immediately with this result.
-    Now(Found),
+    Transient(WaitResult),
     /// The call blocks on the node until a child exits.
     Later,
     /// These calls must be forwarded to home: the guest's blocked wait calls, then the new call.
-    Home(Vec<Waiting>),
+    Home(Vec<PendingWait>),
 }
 
 /// The actions required after a guest exits.
 #[derive(Debug, Default)]
-pub struct Ended {
+pub struct ExitActions {
     /// The parent's pid and the exit information, if the node answers the parent's wait calls.
-    pub parent: Option<(u32, End)>,
+    pub parent: Option<(u32, ChildExit)>,
     /// Wait calls completed by the exit, as frame id and result.
-    pub answers: Vec<(u64, Found)>,
+    pub answers: Vec<(u64, WaitResult)>,
     /// Wait calls that must now be forwarded to home.
-    pub left: Vec<Waiting>,
+    pub to_forward: Vec<PendingWait>,
 }
 
-impl Family {
+impl ProcessEntry {
     fn new(parent: Option<u32>, user: Option<u32>, here: bool) -> Self {
         Self {
             parent,
             orphan: false,
             user,
-            here: here && user.is_some(),
+            is_local: here && user.is_some(),
             children: Vec::new(),
-            told: VecDeque::new(),
+            signalled: VecDeque::new(),
             waiting: Vec::new(),
-            used: Some(Usage::default()),
+            children_usage: Some(Usage::default()),
         }
     }
 
     /// Stops answering this guest's wait calls locally. Returns the blocked calls for forwarding.
-    fn leave(&mut self) -> Vec<Waiting> {
-        self.here = false;
+    fn defer_to_home(&mut self) -> Vec<PendingWait> {
+        self.is_local = false;
         self.children.clear();
-        self.used = None;
+        self.children_usage = None;
         std::mem::take(&mut self.waiting)
     }
 
     /// Returns the result of a wait call, or `None` if the call must block.
-    fn answer(&mut self, wait: Wait) -> Option<Found> {
-        let is_wanted = |child: &Child| [Which::Any, Which::One(child.pid)].contains(&wait.which);
+    fn answer(&mut self, wait: Wait) -> Option<WaitResult> {
+        let is_wanted = |child: &Child| [WaitTarget::Any, WaitTarget::One(child.pid)].contains(&wait.which);
         if !self.children.iter().any(is_wanted) {
-            return Some(Found::NoChild);
+            return Some(WaitResult::NoChild);
         }
         let ended = |child: &Child| child.end.filter(|_| is_wanted(child));
         let first = self.children.iter().enumerate();
@@ -189,42 +189,43 @@ impl Family {
             .filter_map(|(index, child)| Some((index, ended(child)?)))
             .next()
         else {
-            return (!wait.waits).then_some(Found::Nothing);
+            return (!wait.is_blocking).then_some(WaitResult::Nothing);
         };
-        if !wait.keeps {
+        if !wait.leaves_waitable {
             self.children.remove(index);
-            self.used = self.used.zip(end.usage).map(|(mut sum, usage)| {
+            self.children_usage = self.children_usage.zip(end.usage).map(|(mut sum, usage)| {
                 sum.add(&usage);
                 sum
             });
         }
-        Some(Found::Ended(end, !wait.keeps))
+        Some(WaitResult::Ended(end, !wait.leaves_waitable))
     }
 
     /// Returns whether a wait call requests resource usage that the node does not know.
-    fn is_unsure(&self, wait: Wait) -> bool {
+    fn lacks_usage(&self, wait: Wait) -> bool {
         let unknown = |child: &Child| child.end.is_some_and(|end| end.usage.is_none());
         wait.wants_usage && self.children.iter().any(unknown)
     }
 }
 
-impl Register {
+impl ProcessTree {
     /// Registers a job's first process, running as `user`.
     pub fn begin(&mut self, pid: u32, user: u32, here: bool) {
-        self.families.insert(pid, Family::new(None, Some(user), here));
+        self.families
+            .insert(pid, ProcessEntry::new(None, Some(user), here));
     }
 
     /// Registers guest `pid`, created by `maker`. `is_child` is false if its parent is a process other than
     /// `maker`.
-    pub fn born(&mut self, maker: u32, pid: u32, is_child: bool, here: bool) {
+    pub fn add_child(&mut self, maker: u32, pid: u32, is_child: bool, here: bool) {
         let Some(family) = self.families.get_mut(&maker) else {
             return;
         };
-        if is_child && family.here {
+        if is_child && family.is_local {
             family.children.push(Child { pid, end: None });
         }
-        family.told.retain(|told| *told != pid);
-        let born = Family::new(is_child.then_some(maker), family.user, here);
+        family.signalled.retain(|told| *told != pid);
+        let born = ProcessEntry::new(is_child.then_some(maker), family.user, here);
         self.families.insert(pid, born);
     }
 
@@ -252,13 +253,13 @@ impl Register {
     }
 
     /// Returns whether the node answers a guest's wait calls.
-    pub fn is_here(&self, pid: u32) -> bool {
-        self.families.get(&pid).is_some_and(|family| family.here)
+    pub fn is_local(&self, pid: u32) -> bool {
+        self.families.get(&pid).is_some_and(|family| family.is_local)
     }
 
     /// Returns whether guest `pid`, whose wait calls the node answers, has been notified of the exit of
     /// `child`.
-    pub fn has_heard_of(&self, pid: u32, child: u32) -> bool {
+    pub fn was_notified_of(&self, pid: u32, child: u32) -> bool {
         let children = self.families.get(&pid).map(|family| family.children.as_slice());
         let lives = |other: &Child| other.pid == child && other.end.is_none();
         !children.unwrap_or_default().iter().any(lives)
@@ -266,58 +267,61 @@ impl Register {
 
     /// Returns whether home's `SIGCHLD` for `child` duplicates a signal that the node sent, and removes that
     /// record.
-    pub fn take_told(&mut self, pid: u32, child: u32) -> bool {
+    pub fn take_signalled(&mut self, pid: u32, child: u32) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
         };
-        let place = family.told.iter().position(|told| *told == child);
-        place.and_then(|place| family.told.remove(place)).is_some()
+        let place = family.signalled.iter().position(|told| *told == child);
+        place.and_then(|place| family.signalled.remove(place)).is_some()
     }
 
     /// Stops answering a guest's wait calls locally. Returns the blocked calls for forwarding.
-    pub fn leave(&mut self, pid: u32) -> Vec<Waiting> {
+    pub fn defer_to_home(&mut self, pid: u32) -> Vec<PendingWait> {
         let family = self.families.get_mut(&pid);
-        family.map(Family::leave).unwrap_or_default()
+        family.map(ProcessEntry::defer_to_home).unwrap_or_default()
     }
 
     /// Stops answering wait calls locally for all existing guests. Returns the blocked calls for forwarding.
-    pub fn leave_all(&mut self) -> Vec<Waiting> {
-        self.families.values_mut().flat_map(Family::leave).collect()
+    pub fn defer_all_to_home(&mut self) -> Vec<PendingWait> {
+        self.families
+            .values_mut()
+            .flat_map(ProcessEntry::defer_to_home)
+            .collect()
     }
 
     /// Records that a guest's uid may change, so that only home can report it. Stops answering the wait calls
     /// of the guest and its parent locally, and returns the blocked calls.
-    pub fn change_user(&mut self, pid: u32) -> Vec<Waiting> {
+    pub fn change_user(&mut self, pid: u32) -> Vec<PendingWait> {
         let Some(family) = self.families.get_mut(&pid) else {
             return Vec::new();
         };
         family.user = None;
-        let mut left = family.leave();
+        let mut left = family.defer_to_home();
         if let Some(parent) = family.parent {
-            left.extend(self.leave(parent));
+            left.extend(self.defer_to_home(parent));
         }
         left
     }
 
     /// Handles a new wait call of guest `pid`.
-    pub fn wait(&mut self, pid: u32, waiting: Waiting) -> Asked {
+    pub fn wait(&mut self, pid: u32, waiting: PendingWait) -> WaitOutcome {
         let Some(family) = self.families.get_mut(&pid) else {
-            return Asked::Home(vec![waiting]);
+            return WaitOutcome::Home(vec![waiting]);
         };
-        if !family.here || family.is_unsure(waiting.wait) {
-            let mut left = family.leave();
+        if !family.is_local || family.lacks_usage(waiting.wait) {
+            let mut left = family.defer_to_home();
             left.push(waiting);
-            return Asked::Home(left);
+            return WaitOutcome::Home(left);
         }
         if let Some(found) = family.answer(waiting.wait) {
-            return Asked::Now(found);
+            return WaitOutcome::Transient(found);
         }
         family.waiting.push(waiting);
-        Asked::Later
+        WaitOutcome::Later
     }
 
     /// Cancels a blocked wait call. Returns false if it was not blocked on the node.
-    pub fn give_up(&mut self, pid: u32, id: u64) -> bool {
+    pub fn cancel_wait(&mut self, pid: u32, id: u64) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
         };
@@ -332,8 +336,8 @@ impl Register {
     }
 
     /// Records a guest's exit and returns the resulting actions.
-    pub fn ended(&mut self, pid: u32, status: i32, usage: Usage) -> Ended {
-        let mut ended = Ended::default();
+    pub fn ended(&mut self, pid: u32, status: i32, usage: Usage) -> ExitActions {
+        let mut ended = ExitActions::default();
         let Some(family) = self.families.remove(&pid) else {
             return ended;
         };
@@ -341,34 +345,34 @@ impl Register {
         let parents = family
             .parent
             .and_then(|parent| Some((parent, self.families.get_mut(&parent)?)));
-        let Some((parent, parents)) = parents.filter(|(_, parents)| parents.here) else {
+        let Some((parent, parents)) = parents.filter(|(_, parents)| parents.is_local) else {
             return ended;
         };
         let child = parents.children.iter_mut().find(|child| child.pid == pid);
         let (Some(child), Some(user)) = (child, family.user) else {
             return ended;
         };
-        let end = End {
+        let end = ChildExit {
             pid,
             user,
             status,
-            usage: family.used.map(|mut used| {
+            usage: family.children_usage.map(|mut used| {
                 used.add(&usage);
                 used
             }),
         };
         child.end = Some(end);
         // Only home's kernel knows whether a core was dumped.
-        let unsure = |waiting: &Waiting| parents.is_unsure(waiting.wait);
+        let unsure = |waiting: &PendingWait| parents.lacks_usage(waiting.wait);
         if libc::WIFSIGNALED(status) && libc::WCOREDUMP(status) || parents.waiting.iter().any(unsure) {
-            ended.left = parents.leave();
+            ended.to_forward = parents.defer_to_home();
             return ended;
         }
         ended.parent = Some((parent, end));
-        if parents.told.len() >= TOLD_MAX {
-            parents.told.pop_front();
+        if parents.signalled.len() >= SIGNALLED_MAX {
+            parents.signalled.pop_front();
         }
-        parents.told.push_back(pid);
+        parents.signalled.push_back(pid);
         for waiting in std::mem::take(&mut parents.waiting) {
             match parents.answer(waiting.wait) {
                 Some(found) => ended.answers.push((waiting.id, found)),
@@ -384,16 +388,19 @@ mod tests {
     use super::*;
 
     const ANY: Wait = Wait {
-        which: Which::Any,
-        waits: true,
-        keeps: false,
+        which: WaitTarget::Any,
+        is_blocking: true,
+        leaves_waitable: false,
         wants_usage: true,
     };
-    const LOOK: Wait = Wait { waits: false, ..ANY };
+    const LOOK: Wait = Wait {
+        is_blocking: false,
+        ..ANY
+    };
 
     fn one(pid: u32) -> Wait {
         Wait {
-            which: Which::One(pid),
+            which: WaitTarget::One(pid),
             ..ANY
         }
     }
@@ -406,30 +413,32 @@ mod tests {
     }
 
     /// Builds a process tree whose root has pid 1, uid 7 and the given children.
-    fn family(children: &[u32]) -> Register {
-        let mut register = Register::default();
+    fn family(children: &[u32]) -> ProcessTree {
+        let mut register = ProcessTree::default();
         register.begin(1, 7, true);
         for &child in children {
-            register.born(1, child, true, true);
+            register.add_child(1, child, true, true);
         }
         register
     }
 
-    fn ask(register: &mut Register, pid: u32, id: u64, wait: Wait) -> Asked {
+    fn ask(register: &mut ProcessTree, pid: u32, id: u64, wait: Wait) -> WaitOutcome {
         let payload = vec![];
-        register.wait(pid, Waiting { id, wait, payload })
+        register.wait(pid, PendingWait { id, wait, payload })
     }
 
     /// Extracts the child's pid, status and user time from a completed wait.
-    fn found(asked: Asked) -> (u32, i32, Option<u64>) {
+    fn found(asked: WaitOutcome) -> (u32, i32, Option<u64>) {
         match asked {
-            Asked::Now(Found::Ended(end, _)) => (end.pid, end.status, end.usage.map(|usage| usage.user_us)),
+            WaitOutcome::Transient(WaitResult::Ended(end, _)) => {
+                (end.pid, end.status, end.usage.map(|usage| usage.user_us))
+            }
             other => panic!("{other:?}"),
         }
     }
 
     /// Returns the frame ids of the calls to be forwarded.
-    fn ids(left: &[Waiting]) -> Vec<u64> {
+    fn ids(left: &[PendingWait]) -> Vec<u64> {
         left.iter().map(|waiting| waiting.id).collect()
     }
 
@@ -438,7 +447,7 @@ mod tests {
         let mut register = family(&[2, 3, 4]);
         assert!(matches!(
             ask(&mut register, 1, 1, LOOK),
-            Asked::Now(Found::Nothing)
+            WaitOutcome::Transient(WaitResult::Nothing)
         ));
         for (pid, status) in [(4, 256), (3, 9)] {
             let ended = register.ended(pid, status, used(1));
@@ -446,40 +455,46 @@ mod tests {
                 ended.parent.map(|(parent, end)| (parent, end.user, end.status)),
                 Some((1, 7, status))
             );
-            assert!(ended.answers.is_empty() && ended.left.is_empty());
+            assert!(ended.answers.is_empty() && ended.to_forward.is_empty());
         }
-        let keeps = Wait { keeps: true, ..ANY };
+        let keeps = Wait {
+            leaves_waitable: true,
+            ..ANY
+        };
         assert_eq!(found(ask(&mut register, 1, 1, keeps)), (3, 9, Some(1)));
         assert_eq!(found(ask(&mut register, 1, 1, one(4))), (4, 256, Some(1)));
         assert_eq!(found(ask(&mut register, 1, 1, LOOK)), (3, 9, Some(1)));
         assert!(matches!(
             ask(&mut register, 1, 1, one(3)),
-            Asked::Now(Found::NoChild)
+            WaitOutcome::Transient(WaitResult::NoChild)
         ));
-        assert!(matches!(ask(&mut register, 1, 1, ANY), Asked::Later));
-        assert!(matches!(ask(&mut register, 1, 2, one(2)), Asked::Later));
-        assert!(register.give_up(1, 1) && !register.give_up(1, 1));
+        assert!(matches!(ask(&mut register, 1, 1, ANY), WaitOutcome::Later));
+        assert!(matches!(ask(&mut register, 1, 2, one(2)), WaitOutcome::Later));
+        assert!(register.cancel_wait(1, 1) && !register.cancel_wait(1, 1));
         let answers = register.ended(2, 0, used(1)).answers;
         assert!(
-            matches!(answers[..], [(2, Found::Ended(End { pid: 2, .. }, true))]),
+            matches!(
+                answers[..],
+                [(2, WaitResult::Ended(ChildExit { pid: 2, .. }, true))]
+            ),
             "{answers:?}"
         );
         assert!(matches!(
             ask(&mut register, 1, 3, ANY),
-            Asked::Now(Found::NoChild)
+            WaitOutcome::Transient(WaitResult::NoChild)
         ));
     }
 
     #[test]
     fn parents_are_known_while_they_live() {
         let mut register = family(&[2]);
-        register.born(2, 3, true, true);
-        register.born(2, 4, false, true);
-        let parents = |register: &Register| [1, 2, 3, 4].map(|pid| register.living_parent_of(pid));
+        register.add_child(2, 3, true, true);
+        register.add_child(2, 4, false, true);
+        let parents = |register: &ProcessTree| [1, 2, 3, 4].map(|pid| register.living_parent_of(pid));
         assert_eq!(parents(&register), [None, Some(1), Some(2), None]);
         register.ended(2, 0, used(1));
         // A new guest reuses the pid.
-        register.born(1, 2, true, true);
+        register.add_child(1, 2, true, true);
         assert_eq!(parents(&register), [None, Some(1), None, None]);
     }
 
@@ -488,86 +503,88 @@ mod tests {
         let mut register = family(&[2]);
         for id in 1..=3 {
             let keeps = Wait {
-                keeps: id == 1,
+                leaves_waitable: id == 1,
                 ..ANY
             };
-            assert!(matches!(ask(&mut register, 1, id, keeps), Asked::Later));
+            assert!(matches!(ask(&mut register, 1, id, keeps), WaitOutcome::Later));
         }
         let answers = register.ended(2, 0, used(1)).answers;
         let gone: Vec<_> = answers
             .iter()
-            .map(|(id, found)| (*id, matches!(found, Found::Ended(_, true))))
+            .map(|(id, found)| (*id, matches!(found, WaitResult::Ended(_, true))))
             .collect();
         assert_eq!(gone, [(1, false), (2, true), (3, false)]);
-        assert_eq!(answers[2].1, Found::NoChild);
+        assert_eq!(answers[2].1, WaitResult::NoChild);
     }
 
     #[test]
     fn use_of_resources_is_handed_on() {
         let mut register = family(&[2]);
-        register.born(2, 3, true, true);
+        register.add_child(2, 3, true, true);
         register.ended(3, 0, used(5));
         found(ask(&mut register, 2, 1, ANY));
         register.ended(2, 0, used(3));
         assert_eq!(found(ask(&mut register, 1, 1, ANY)), (2, 0, Some(8)));
         // Once a guest's waits are forwarded, only home knows its total usage.
         let mut register = family(&[2, 3]);
-        register.leave(2);
-        assert!(matches!(ask(&mut register, 1, 1, one(3)), Asked::Later));
+        register.defer_to_home(2);
+        assert!(matches!(ask(&mut register, 1, 1, one(3)), WaitOutcome::Later));
         let ended = register.ended(2, 0, used(3));
-        assert_eq!((ended.parent, ids(&ended.left)), (None, vec![1]));
+        assert_eq!((ended.parent, ids(&ended.to_forward)), (None, vec![1]));
         let mut register = family(&[2]);
-        register.leave(2);
+        register.defer_to_home(2);
         register.ended(2, 0, used(3));
         let asks_nothing = Wait {
             wants_usage: false,
             ..LOOK
         };
         assert_eq!(found(ask(&mut register, 1, 1, asks_nothing)), (2, 0, None));
-        assert!(register.is_here(1));
+        assert!(register.is_local(1));
     }
 
     #[test]
     fn an_end_is_told_once_whoever_is_asked() {
         let mut register = family(&[2, 3]);
         register.ended(2, 0, used(1));
-        register.leave(1);
+        register.defer_to_home(1);
         register.ended(3, 0, used(1));
-        assert!(register.take_told(1, 2) && !register.take_told(1, 2) && !register.take_told(1, 3));
+        assert!(
+            register.take_signalled(1, 2) && !register.take_signalled(1, 2) && !register.take_signalled(1, 3)
+        );
         let mut register = family(&[2]);
         register.ended(2, 0, used(1));
         // A new child reuses the pid.
-        register.born(1, 2, true, true);
-        assert!(!register.take_told(1, 2));
+        register.add_child(1, 2, true, true);
+        assert!(!register.take_signalled(1, 2));
     }
 
     #[test]
     fn home_is_asked_for_good() {
         let mut register = family(&[2, 3]);
-        register.born(2, 4, true, true);
-        assert!(matches!(ask(&mut register, 1, 1, ANY), Asked::Later));
-        assert!(matches!(ask(&mut register, 2, 2, ANY), Asked::Later));
-        assert!(!register.has_heard_of(1, 2) && register.has_heard_of(1, 5));
-        let mut left = ids(&register.leave_all());
+        register.add_child(2, 4, true, true);
+        assert!(matches!(ask(&mut register, 1, 1, ANY), WaitOutcome::Later));
+        assert!(matches!(ask(&mut register, 2, 2, ANY), WaitOutcome::Later));
+        assert!(!register.was_notified_of(1, 2) && register.was_notified_of(1, 5));
+        let mut left = ids(&register.defer_all_to_home());
         left.sort_unstable();
         assert_eq!(left, [1, 2]);
         assert!(register.ended(4, 0, used(1)).parent.is_none());
-        assert!(matches!(ask(&mut register, 1, 3, LOOK), Asked::Home(left) if ids(&left) == [3]));
+        assert!(matches!(ask(&mut register, 1, 3, LOOK), WaitOutcome::Home(left) if ids(&left) == [3]));
         // Guests created later are answered locally, unless only home knows their parent or uid.
-        register.born(1, 5, true, true);
-        register.born(5, 6, true, true);
-        assert!(register.is_here(5));
-        assert!(matches!(ask(&mut register, 5, 4, ANY), Asked::Later));
+        register.add_child(1, 5, true, true);
+        register.add_child(5, 6, true, true);
+        assert!(register.is_local(5));
+        assert!(matches!(ask(&mut register, 5, 4, ANY), WaitOutcome::Later));
         assert_eq!(ids(&register.change_user(6)), [4]);
-        register.born(6, 7, true, true);
-        assert!(![5, 6, 7].iter().any(|&pid| register.is_here(pid)));
+        register.add_child(6, 7, true, true);
+        assert!(![5, 6, 7].iter().any(|&pid| register.is_local(pid)));
     }
 
     #[test]
     fn core_dumps_are_home_s_to_tell_of() {
         let mut register = family(&[2]);
-        assert!(matches!(ask(&mut register, 1, 1, ANY), Asked::Later));
+        assert!(matches!(ask(&mut register, 1, 1, ANY), WaitOutcome::Later));
         let ended = register.ended(2, libc::SIGSEGV | 0x80, used(1));
-        assert_eq!((ended.parent, ids(&ended.left)), (None, vec![1]));
+        assert_eq!((ended.parent, ids(&ended.to_forward)), (None, vec![1]));
     }
 }

@@ -3,29 +3,29 @@
 use afield_abi::syscalls::nr;
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::{errno, memory};
-use afield_mount::facts::Question;
+use afield_mount::facts::FactQuery;
 use tracing::debug;
 
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 use super::{filters, threads, waits};
-use crate::forwarded::Then;
+use crate::forwarded::ReplyAction;
 
 /// Maximum length of a thread name, excluding the NUL.
 const NAME_BYTES_MAX: usize = 15;
 
-impl Door {
+impl SyscallSupervisor {
     /// Answers a query about a process from the cache, if home's earlier reply is still valid.
-    pub(crate) fn known(&self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
-        threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
-        let (tid, pid) = call.who();
+    pub(crate) fn answer_from_cache(&self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
+        threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
+        let (tid, pid) = call.caller();
         // The node learns of a deputy's exit before any other message from home can reveal it.
         if call.number == nr::GETPPID
             && let Some(parent) = self.doors.families.lock().living_parent_of(pid)
         {
             return Ok(Some(Verdict::Answer(Answer::Result(parent.into()))));
         }
-        let Some((question, place)) = Question::of(call.number, &call.arguments, pid) else {
+        let Some((question, place)) = FactQuery::of(call.number, &call.arguments, pid) else {
             return Ok(None);
         };
         let Some(said) = self.doors.mount.facts.get(pid, question) else {
@@ -38,15 +38,15 @@ impl Door {
     }
 
     /// Handles the `prctl` options that the node's kernel cannot handle alone.
-    pub(crate) fn control_process(&mut self, call: &Notified) -> Result<Option<Verdict>, i32> {
+    pub(crate) fn control_process(&mut self, call: &InterceptedCall) -> Result<Option<Verdict>, i32> {
         match call.arguments[0] as i32 {
             libc::PR_SET_CHILD_SUBREAPER => {
                 // A subreaper may adopt children that the node does not track.
-                waits::leave(&self.doors, call.pid);
+                waits::defer_to_home(&self.doors, call.pid);
                 Ok(None)
             }
             libc::PR_SET_PDEATHSIG => {
-                let then = Then::Continue(Box::new(waits::mind_parent));
+                let then = ReplyAction::Continue(Box::new(waits::watch_parent));
                 self.forward_on(call, then).map(Some)
             }
             libc::PR_SET_NAME => self.set_name(call).map(Some),
@@ -58,8 +58,8 @@ impl Door {
     }
 
     /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
-    fn set_name(&self, call: &Notified) -> Result<Verdict, i32> {
-        let (tid, pid) = call.who();
+    fn set_name(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
+        let (tid, pid) = call.caller();
         if self.doors.mount.guests.leader_of(pid) == Some(tid) {
             let place = call.arguments[1];
             let name = memory::read_string(tid, place, NAME_BYTES_MAX).or_else(|_| {

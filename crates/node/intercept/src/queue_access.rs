@@ -12,8 +12,8 @@ use rustix::fs::AtFlags;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::credentials;
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 
 const NAME_BYTES_MAX: usize = 255;
 
@@ -28,9 +28,9 @@ pub fn open_directory() -> io::Result<OwnedFd> {
     )?)
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `mq_open` and `mq_unlink`.
-    pub(super) fn access_queue(&self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn access_queue(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         match self.may_access_queue(call) {
             Some(false) => Err(libc::EACCES),
             _ => Ok(EXECUTE),
@@ -38,7 +38,7 @@ impl Door {
     }
 
     /// Returns `None` if permissions do not decide the call: the queue does not exist, or the kernel has another error for it.
-    fn may_access_queue(&self, call: &Notified) -> Option<bool> {
+    fn may_access_queue(&self, call: &InterceptedCall) -> Option<bool> {
         const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
         let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();
         let name = name.filter(|name| !name.contains(&b'/'))?;

@@ -8,12 +8,12 @@ use afield_guests::descriptors::look_up;
 use afield_guests::sys::{errno, memory};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.
-    pub(super) fn notify_of_message(&self, call: &Notified) -> Result<Verdict, i32> {
+    pub(super) fn notify_of_message(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         /// Size of the leading fields of `struct sigevent`: value, signal or socket, and notification method.
         const EVENT_BYTES: usize = 16;
         let place = call.arguments[1];

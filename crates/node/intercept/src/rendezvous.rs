@@ -8,26 +8,26 @@ use std::os::unix::ffi::OsStrExt;
 use afield_guests::descriptors::look_up;
 use afield_link::rendezvous::{self, Mapped};
 
-use super::handlers::Notified;
-use super::notify::{Door, Verdict};
-use crate::forwarded::Then;
+use super::handlers::InterceptedCall;
+use super::notify::{SyscallSupervisor, Verdict};
+use crate::forwarded::ReplyAction;
 
-impl Door {
+impl SyscallSupervisor {
     /// Forwards an `mmap` of a file if the guest has to make it at home.
-    pub(super) fn map_at_home(&self, call: &Notified) -> Option<Result<Verdict, i32>> {
+    pub(super) fn map_at_home(&self, call: &InterceptedCall) -> Option<Result<Verdict, i32>> {
         let mut arguments = call.arguments;
         arguments[0] = self.shared_object(call)? as u64;
-        Some(self.go_home(call.notification, call.who(), arguments, Then::Execute))
+        Some(self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Execute))
     }
 
-    fn shared_object(&self, call: &Notified) -> Option<Mapped> {
+    fn shared_object(&self, call: &InterceptedCall) -> Option<Mapped> {
         let [_, _, protection, flags, number, _] = call.arguments.map(|argument| argument as i32);
         if !self.is_spread || flags & libc::MAP_SHARED == 0 {
             return None;
         }
         let file = look_up(call.tid, number as u32)?;
         // Memory files and devices of the node reach only the guest's descendants, which stay with it.
-        if !self.doors.mount.files.places.is_mount(file.mount) {
+        if !self.doors.mount.files.mount_points.is_mount(file.mount) {
             return None;
         }
         let path = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).ok()?;

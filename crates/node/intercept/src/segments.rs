@@ -23,14 +23,14 @@ const NONE: &[u8] = b"-1\n";
 const FIRST: u32 = 1 << 30;
 
 /// Half the size of the kernel's segment table, which the low bits of an id index.
-const PLACES: u32 = 1 << 14;
+const SLOTS: u32 = 1 << 14;
 
 /// Maximum time to wait for a resumed `shmget` to consume the id. A call that finds an existing segment never
 /// does.
 const CALL_LIMIT: Duration = Duration::from_millis(2);
 
 /// Polling interval while waiting for `shmget` to consume the id.
-const LOOK: Duration = Duration::from_micros(20);
+const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// Opens `shm_next_id`. Must be called inside the sandbox, with its capabilities. The file requires
 /// `CONFIG_CHECKPOINT_RESTORE`.
@@ -70,19 +70,19 @@ impl Segments {
             return;
         }
         let begin = Instant::now();
-        while !is_given(next) && begin.elapsed() < CALL_LIMIT {
-            thread::sleep(LOOK);
+        while !is_consumed(next) && begin.elapsed() < CALL_LIMIT {
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
 /// Maps a random value to a segment id in the guests' range.
 fn number(random: u32) -> u32 {
-    FIRST | random & (FIRST - 1) & !PLACES
+    FIRST | random & (FIRST - 1) & !SLOTS
 }
 
 /// Returns whether a new segment has consumed the chosen id.
-fn is_given(next: &File) -> bool {
+fn is_consumed(next: &File) -> bool {
     let mut text = [0; 16];
     next.read_at(&mut text, 0)
         .is_ok_and(|count| &text[..count] == NONE)
@@ -97,7 +97,7 @@ mod tests {
         for random in [0, 1, u32::MAX, 0x8000_7fff, 0x1234_5678] {
             let number = number(random);
             assert!(number >= FIRST && i32::try_from(number).is_ok(), "{number}");
-            assert!(number % (2 * PLACES) < PLACES, "{number}");
+            assert!(number % (2 * SLOTS) < SLOTS, "{number}");
         }
     }
 }

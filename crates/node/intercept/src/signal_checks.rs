@@ -7,11 +7,11 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::Doors;
+use crate::SupervisorState;
 
 /// Age at which a blocked call is checked for pending signals. An early signal interrupts the call this much
 /// later.
-const LOOK_AFTER: Duration = Duration::from_millis(5);
+const CHECK_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of calls queued for a signal check.
 const CALLS_MAX: usize = 1024;
@@ -26,14 +26,14 @@ thread_local! {
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 
-/// Enables deferred signal checks for calls started by this thread, which must then call [`look`] regularly.
+/// Enables deferred signal checks for calls started by this thread, which must then call [`run_due`] regularly.
 pub fn begin() {
     CALLS.set(Some(VecDeque::new()));
 }
 
 /// Queues a signal check for a new call. Returns false if this thread does not defer checks or its queue is
 /// full.
-pub fn note(id: u64) -> bool {
+pub fn defer(id: u64) -> bool {
     CALLS.with_borrow_mut(|calls| match calls {
         Some(calls) if calls.len() < CALLS_MAX => {
             calls.push_back(Call {
@@ -47,17 +47,17 @@ pub fn note(id: u64) -> bool {
 }
 
 /// Runs the signal checks that are due. Returns the time until the next check.
-pub fn look(doors: &Doors) -> Option<Duration> {
+pub fn run_due(doors: &SupervisorState) -> Option<Duration> {
     CALLS.with_borrow_mut(|calls| {
         let calls = calls.as_mut()?;
         loop {
             let Call { id, begun } = calls.front()?;
             if doors.has_call(*id) {
-                let left = LOOK_AFTER.saturating_sub(begun.elapsed());
+                let left = CHECK_DELAY.saturating_sub(begun.elapsed());
                 if !left.is_zero() {
                     return Some(left);
                 }
-                doors.look_at_call(*id);
+                doors.check_signals(*id);
             }
             calls.pop_front();
         }

@@ -1,19 +1,19 @@
 //! Decides whether a guest's signal is delivered on the node or forwarded to home.
 
 use afield_abi::syscalls::nr;
-use afield_guests::OfChildren;
+use afield_guests::SigchldDisposition;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
 use afield_trace::Order;
 
-use super::handlers::{EXECUTE, Notified};
-use super::notify::{Door, Verdict};
+use super::handlers::{EXECUTE, InterceptedCall};
+use super::notify::{SyscallSupervisor, Verdict};
 use super::{threads, waits};
-use crate::forwarded::Then;
+use crate::forwarded::ReplyAction;
 
 /// Returns whether a signal must be sent by home's kernel: `SIGKILL`, the job-control signals, and the
 /// existence check with signal 0.
-pub(super) fn is_homes(signal: i32) -> bool {
+pub(super) fn must_be_sent_by_home(signal: i32) -> bool {
     [
         0,
         libc::SIGKILL,
@@ -30,7 +30,7 @@ pub(super) fn is_homes(signal: i32) -> bool {
 const ACTION_BYTES: usize = 32;
 const MASK_BYTES: u64 = 8;
 
-impl Door {
+impl SyscallSupervisor {
     /// Returns whether a guest has called `execve` since it was forked, according to the flags in
     /// `/proc/PID/stat`.
     pub(super) fn has_executed(&self, pid: u32) -> bool {
@@ -68,27 +68,34 @@ impl Door {
                 .map_or(0, |word| u64::from_ne_bytes(*word))
         };
         let [handler, flags] = [0, 8].map(word);
-        let wanted = OfChildren::new(handler, flags);
+        let wanted = SigchldDisposition::new(handler, flags);
         if signal as i32 != libc::SIGCHLD {
             let told = self.doors.mount.home.ignores(pid, signal as u32, wanted.ignored);
             return told.map_err(|_| libc::EIO).and(Ok(EXECUTE));
         }
         let known = match self.doors.mount.guests.lock().process_mut(pid) {
-            Some(process) => std::mem::replace(&mut process.of_children, wanted),
+            Some(process) => std::mem::replace(&mut process.sigchld, wanted),
             None => return Ok(EXECUTE),
         };
-        if !wanted.keeps() {
-            waits::leave(&self.doors, pid);
+        if !wanted.keeps_zombies() {
+            waits::defer_to_home(&self.doors, pid);
         }
         match known == wanted {
             true => Ok(EXECUTE),
-            false => self.forward(notification, tid, pid, nr::RT_SIGACTION, arguments, Then::Execute),
+            false => self.forward(
+                notification,
+                tid,
+                pid,
+                nr::RT_SIGACTION,
+                arguments,
+                ReplyAction::Execute,
+            ),
         }
     }
 
     /// Handles `kill` and `sigqueue`.
-    pub(super) fn signal(&mut self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
-        threads::is_about_one(self, call.number, &mut call.arguments, call.tid);
+    pub(super) fn signal(&mut self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
+        threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
         // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
         let follows_hangup = call.arguments[0] as u32 != call.pid
             && self
@@ -115,7 +122,7 @@ impl Door {
         // A migrating guest gets its signals through home.
         let is_here = self.doors.mount.guests.process(target as u32) == Some(true)
             && !self.doors.mount.guests.is_departing(target as u32);
-        if target <= 0 || is_homes(signal) || !is_here {
+        if target <= 0 || must_be_sent_by_home(signal) || !is_here {
             return false;
         }
         self.expect_queued(notification, target as u32);
@@ -141,7 +148,7 @@ impl Door {
         }
         match self.doors.mount.guests.find_inner(target) {
             Some((_, owner)) if number != nr::TKILL && owner != arguments[0] as u32 => Err(libc::ESRCH),
-            Some((_, owner)) if owner == pid || !is_homes(signal) => {
+            Some((_, owner)) if owner == pid || !must_be_sent_by_home(signal) => {
                 self.expect_queued(notification, owner);
                 self.signal_natively(notification.id, owner);
                 Ok(Verdict::Later)
@@ -150,10 +157,10 @@ impl Door {
                 // Home knows only a guest's main thread, and these signals affect the whole process anyway.
                 let place = if number == nr::TKILL { 0 } else { 1 };
                 arguments[place] = u64::from(owner);
-                self.forward(notification, tid, pid, number, arguments, Then::Answer)
+                self.forward(notification, tid, pid, number, arguments, ReplyAction::Answer)
             }
             None if number != nr::TKILL && arguments[0] as u32 == pid => Err(libc::ESRCH),
-            None => self.forward(notification, tid, pid, number, arguments, Then::Answer),
+            None => self.forward(notification, tid, pid, number, arguments, ReplyAction::Answer),
         }
     }
 
@@ -190,7 +197,7 @@ impl Door {
         };
         if let Some(tid) = waiting {
             self.doors.note_timer(target);
-            self.doors.tracer.give(Order::Look { tid });
+            self.doors.tracer.send(Order::CheckSignals { tid });
         }
     }
 }

@@ -8,30 +8,30 @@ use afield_mount::session::{Session, Shared};
 use afield_trace::{Handle, Orders};
 
 use crate::circuits::Circuits;
-use crate::forwarded::Forwarded;
+use crate::forwarded::PendingCalls;
 use crate::in_flight::DescriptorsInFlight;
 use crate::installer::Installer;
-use crate::mounted::Around;
-use crate::process_tree::Families;
+use crate::mounted::SessionRef;
+use crate::process_tree::SharedProcessTree;
 use crate::segments::Segments;
 use crate::sockets::promotion::Promotions;
 
 /// Work that accesses guest memory and therefore runs on the dedicated memory thread.
-pub type MemoryTask = Box<dyn FnOnce(&Arc<Doors>) + Send>;
+pub type MemoryTask = Box<dyn FnOnce(&Arc<SupervisorState>) + Send>;
 
 /// Per-session state of the syscall supervisor, including what it shares with the FUSE server and the tracer.
 #[derive(Debug)]
-pub struct Doors {
+pub struct SupervisorState {
     /// The link, the guest registry and the FUSE server.
     pub mount: Arc<Shared>,
     /// Handle to the tracer thread.
     pub tracer: Arc<Handle>,
     /// Parent-child relationships among guests.
-    pub families: Families,
+    pub families: SharedProcessTree,
     /// Installs file descriptors in guests.
     pub installer: Installer,
     /// Forwarded calls that await home's reply.
-    pub(crate) forwarded: Forwarded,
+    pub(crate) forwarded: PendingCalls,
     /// Descriptors in transit between guests over sockets at home.
     pub(crate) in_flight: DescriptorsInFlight,
     /// State for moving node-local objects to home when guests pass them to processes there.
@@ -48,7 +48,7 @@ pub struct Doors {
     memory: Mutex<Sender<MemoryTask>>,
 }
 
-impl Doors {
+impl SupervisorState {
     /// Creates a session's supervisor state. `mount` builds the state shared with the FUSE server, which
     /// needs a reference back to the supervisor. `memory` is the task queue of the memory thread.
     pub fn new(
@@ -60,13 +60,13 @@ impl Doors {
         memory: Sender<MemoryTask>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|doors| {
-            let mount = Arc::new(mount(Box::new(Around(Weak::clone(doors)))));
+            let mount = Arc::new(mount(Box::new(SessionRef(Weak::clone(doors)))));
             Self {
                 tracer: Arc::new(Handle::new(Arc::clone(&mount), orders)),
                 mount,
-                families: Families::default(),
+                families: SharedProcessTree::default(),
                 installer: Installer::default(),
-                forwarded: Forwarded::default(),
+                forwarded: PendingCalls::default(),
                 in_flight: DescriptorsInFlight::default(),
                 promotions: Promotions::default(),
                 circuits: Circuits::default(),

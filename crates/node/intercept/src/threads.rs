@@ -4,19 +4,24 @@ use afield_abi::syscalls::nr;
 use afield_guests::sys::signals;
 
 use super::calls;
-use super::notify::Door;
-use crate::forwarded::Then;
+use super::notify::SyscallSupervisor;
+use crate::forwarded::ReplyAction;
 
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
-const PRIORITY_OF_ONE: [u32; 2] = [0, 1];
+const WHICH_PROCESS: [u32; 2] = [0, 1];
 
 /// Returns whether a call applies to one non-leader thread, which only the node's kernel knows. In
 /// process-wide calls, rewrites a thread id argument to its process's pid.
-pub(super) fn is_about_one(door: &Door, number: u32, arguments: &mut [u64; 6], tid: i32) -> bool {
+pub(super) fn targets_single_thread(
+    door: &SyscallSupervisor,
+    number: u32,
+    arguments: &mut [u64; 6],
+    tid: i32,
+) -> bool {
     let place = match number {
         nr::KILL | nr::RT_SIGQUEUEINFO | nr::GETPGID | nr::GETSID | nr::PRLIMIT64 => 0,
-        nr::GETPRIORITY | nr::SETPRIORITY if arguments[0] as u32 == PRIORITY_OF_ONE[0] => 1,
-        nr::IOPRIO_GET | nr::IOPRIO_SET if arguments[0] as u32 == PRIORITY_OF_ONE[1] => 1,
+        nr::GETPRIORITY | nr::SETPRIORITY if arguments[0] as u32 == WHICH_PROCESS[0] => 1,
+        nr::IOPRIO_GET | nr::IOPRIO_SET if arguments[0] as u32 == WHICH_PROCESS[1] => 1,
         _ => return false,
     };
     let guests = &door.doors.mount.guests;
@@ -41,19 +46,23 @@ pub(super) fn is_about_one(door: &Door, number: u32, arguments: &mut [u64; 6], t
 
 /// For a `SIGKILL` sent to a guest, returns a continuation that kills it as soon as home confirms. Home's own
 /// kill order arrives later, and the guest must not react to other signals in between.
-pub(super) fn after_killing(door: &Door, number: u32, arguments: &[u64; 6]) -> Option<Then> {
+pub(super) fn after_killing(
+    door: &SyscallSupervisor,
+    number: u32,
+    arguments: &[u64; 6],
+) -> Option<ReplyAction> {
     let target = u32::try_from(arguments[0] as i32).ok()?;
     if number != nr::KILL || arguments[1] as i32 != libc::SIGKILL {
         return None;
     }
     door.doors.mount.guests.leader_of(target)?;
-    Some(Then::Continue(Box::new(move |doors, call, reply| {
+    Some(ReplyAction::Continue(Box::new(move |doors, call, reply| {
         if reply.result == 0
             && let Some(leader) = doors.mount.guests.leader_of(target)
         {
             // The guest may already be gone.
             let _ = signals::kill(leader, libc::SIGKILL);
         }
-        calls::settle(doors, call, &reply);
+        calls::complete_call(doors, call, &reply);
     })))
 }

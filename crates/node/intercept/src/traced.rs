@@ -6,20 +6,20 @@ use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 use afield_trace::Session;
 
-use crate::forwarded::Then;
-use crate::{Doors, waits};
+use crate::forwarded::ReplyAction;
+use crate::{SupervisorState, waits};
 
-impl Session for Doors {
-    fn hear_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
-        waits::heard(self, pid, siginfo)
+impl Session for SupervisorState {
+    fn record_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
+        waits::record_signal(self, pid, siginfo)
     }
 
     fn kill(&self, pid: u32) -> bool {
         waits::kill(self, pid)
     }
 
-    fn born(&self, maker: u32, pid: u32, exit_signal: Option<i32>) {
-        waits::born(self, maker, pid, exit_signal);
+    fn record_fork(&self, maker: u32, pid: u32, exit_signal: Option<i32>) {
+        waits::record_fork(self, maker, pid, exit_signal);
     }
 
     fn ended(&self, pid: u32, status: i32, usage: Usage) {
@@ -46,10 +46,10 @@ impl Session for Doors {
         let Some(call) = self.take_call(id) else {
             return;
         };
-        if !self.families.lock().give_up(call.pid, id) {
+        if !self.families.lock().cancel_wait(call.pid, id) {
             self.mount.cancel(id);
         }
-        if let Then::Install(gift) = call.then {
+        if let ReplyAction::Install(gift) = call.then {
             // Home may already have created the object.
             self.mount.files.handles.forget(gift.handle);
             self.close_object(call.pid, gift.handle);

@@ -10,29 +10,29 @@ use afield_guests::descriptors::look_up;
 use afield_guests::sys::signals::{self, info};
 use afield_link::frame::Kind;
 use afield_link::wire::{RUSAGE_BYTES, Usage};
-use afield_trace::{Answered, Order};
+use afield_trace::{CallAnswer, Order};
 use tracing::debug;
 
 use super::calls;
-use super::handlers::Notified;
-use super::notify::{Door, Verdict, later};
+use super::handlers::InterceptedCall;
+use super::notify::{SyscallSupervisor, Verdict, later};
 use crate::forwarded::{Call, Reply};
-use crate::process_tree::{Asked, End, Found, Wait, Waiting, Which};
-use crate::{Doors, MemoryTask};
+use crate::process_tree::{ChildExit, PendingWait, Wait, WaitOutcome, WaitResult, WaitTarget};
+use crate::{MemoryTask, SupervisorState};
 
 /// Parses a wait call's arguments. Returns `None` if the node cannot answer this kind of wait.
-pub(super) fn wanted(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
+pub(super) fn parse_wait(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
     let (which, options, usage, known) = if number == nr::WAIT4 {
         let which = match arguments[0] as i32 {
-            -1 => Which::Any,
-            pid @ 1.. => Which::One(pid as u32),
+            -1 => WaitTarget::Any,
+            pid @ 1.. => WaitTarget::One(pid as u32),
             _ => return None,
         };
         (which, arguments[2] as i32, arguments[3], libc::WNOHANG)
     } else {
         let which = match (arguments[0] as u32, arguments[1] as i32) {
-            (libc::P_ALL, _) => Which::Any,
-            (libc::P_PID, pid @ 1..) => Which::One(pid as u32),
+            (libc::P_ALL, _) => WaitTarget::Any,
+            (libc::P_PID, pid @ 1..) => WaitTarget::One(pid as u32),
             _ => return None,
         };
         let options = arguments[3] as i32;
@@ -48,16 +48,16 @@ pub(super) fn wanted(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
     };
     (options & !known == 0).then_some(Wait {
         which,
-        waits: options & libc::WNOHANG == 0,
-        keeps: options & libc::WNOWAIT != 0,
+        is_blocking: options & libc::WNOHANG == 0,
+        leaves_waitable: options & libc::WNOWAIT != 0,
         wants_usage: usage != 0,
     })
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles two special waits: `wait4` for a thread that the caller traces, and `waitid` on a node-local
     /// pidfd.
-    pub(super) fn wait_for_child(&self, call: &mut Notified) -> Result<Option<Verdict>, i32> {
+    pub(super) fn wait_for_child(&self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
         if call.number == nr::WAIT4 {
             return Ok(self.wait_for_attached(call));
         }
@@ -67,7 +67,7 @@ impl Door {
                 return Err(libc::EINVAL);
             }
             let descriptor = look_up(call.tid, number as u32).ok_or(libc::EBADF)?;
-            let process = self.doors.mount.guests.process_of_descriptor(&descriptor);
+            let process = self.doors.mount.guests.pid_of_pidfd(&descriptor);
             call.arguments[0] = libc::P_PID.into();
             call.arguments[1] = u64::from(process.ok_or(libc::EBADF)?);
         }
@@ -79,11 +79,11 @@ impl Door {
         let (pid, doors) = (call.pid, &self.doors);
         later(doors.begin(call, true, |id| {
             let order = doors.families.in_order();
-            let asked = doors.families.lock().wait(pid, Waiting { id, wait, payload });
+            let asked = doors.families.lock().wait(pid, PendingWait { id, wait, payload });
             let task = match asked {
-                Asked::Now(found) => answer(doors, pid, id, found),
-                Asked::Later => None,
-                Asked::Home(left) => {
+                WaitOutcome::Transient(found) => answer(doors, pid, id, found),
+                WaitOutcome::Later => None,
+                WaitOutcome::Home(left) => {
                     ask_home(doors, &left);
                     None
                 }
@@ -98,21 +98,21 @@ impl Door {
 }
 
 /// Forwards a guest's blocked and future wait calls to home. Must not be called by the link reader.
-pub fn leave(doors: &Doors, pid: u32) {
+pub fn defer_to_home(doors: &SupervisorState, pid: u32) {
     let _order = doors.families.in_order();
-    let left = doors.families.lock().leave(pid);
+    let left = doors.families.lock().defer_to_home(pid);
     ask_home(doors, &left);
 }
 
 /// Hands waits over to home because a guest's uid, which its parent sees when it exits, may change.
-pub(super) fn change_user(doors: &Doors, pid: u32) {
+pub(super) fn change_user(doors: &SupervisorState, pid: u32) {
     let _order = doors.families.in_order();
     let left = doors.families.lock().change_user(pid);
     ask_home(doors, &left);
 }
 
 /// Forwards wait calls to home from the memory thread, for callers that must not write to the link.
-pub fn ask_later(doors: &Doors, left: Vec<Waiting>) {
+pub fn forward_later(doors: &SupervisorState, left: Vec<PendingWait>) {
     if left.is_empty() {
         return;
     }
@@ -124,8 +124,8 @@ pub fn ask_later(doors: &Doors, left: Vec<Waiting>) {
 
 /// Forwards wait calls to home. Errors are only logged, since they mean that the link and the session are
 /// ending.
-fn ask_home(doors: &Doors, left: &[Waiting]) {
-    for Waiting { id, payload, .. } in left {
+fn ask_home(doors: &SupervisorState, left: &[PendingWait]) {
+    for PendingWait { id, payload, .. } in left {
         if let Err(error) = doors.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
             debug!("asking home about children: {error}");
         }
@@ -135,7 +135,7 @@ fn ask_home(doors: &Doors, left: &[Waiting]) {
 
 /// Updates the process tree for a signal from home. Returns false if it duplicates a `SIGCHLD` that the node
 /// has already sent.
-pub fn heard(doors: &Doors, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
+pub fn record_signal(doors: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let word = |at: usize| {
         siginfo[at..]
             .first_chunk()
@@ -145,35 +145,35 @@ pub fn heard(doors: &Doors, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let mut register = doors.families.lock();
     let left = match word(info::CODE) {
         libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED if of_child => {
-            if register.take_told(pid, word(info::PID) as u32) {
+            if register.take_signalled(pid, word(info::PID) as u32) {
                 return false;
             }
-            if !register.is_here(pid) {
+            if !register.is_local(pid) {
                 return true;
             }
-            if register.has_heard_of(pid, word(info::PID) as u32) {
+            if register.was_notified_of(pid, word(info::PID) as u32) {
                 return false;
             }
             // A process at home has killed the child.
-            register.leave(pid)
+            register.defer_to_home(pid)
         }
         _ if of_child => return true,
-        _ => register.leave_all(),
+        _ => register.defer_all_to_home(),
     };
     drop(register);
-    ask_later(doors, left);
+    forward_later(doors, left);
     true
 }
 
 /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
-pub(crate) fn kill(doors: &Doors, pid: u32) -> bool {
+pub(crate) fn kill(doors: &SupervisorState, pid: u32) -> bool {
     // Other guests may be killed by the same signal and must not observe this exit first.
     let left = {
         let mut families = doors.families.lock();
         families.orphan_children_of(pid);
-        families.leave_all()
+        families.defer_all_to_home()
     };
-    ask_later(doors, left);
+    forward_later(doors, left);
     let leader = doors.mount.guests.leader_of(pid);
     if let Some(leader) = leader
         && let Err(error) = signals::kill(leader, libc::SIGKILL)
@@ -185,8 +185,8 @@ pub(crate) fn kill(doors: &Doors, pid: u32) -> bool {
 
 /// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that is
 /// `None`.
-pub fn born(doors: &Doors, maker: u32, pid: u32, exit_signal: Option<i32>) {
-    let keeps = |child: &Process| child.of_children.keeps();
+pub fn record_fork(doors: &SupervisorState, maker: u32, pid: u32, exit_signal: Option<i32>) {
+    let keeps = |child: &Process| child.sigchld.keeps_zombies();
     let keeps = doors.mount.guests.lock().process(pid).is_some_and(keeps);
     let mut register = doors.families.lock();
     let left = match exit_signal {
@@ -194,22 +194,24 @@ pub fn born(doors: &Doors, maker: u32, pid: u32, exit_signal: Option<i32>) {
         Some(_) => Some(maker),
         None => register.parent_of(maker),
     };
-    let left = left.map(|parent| register.leave(parent)).unwrap_or_default();
-    register.born(maker, pid, exit_signal.is_some(), keeps);
+    let left = left
+        .map(|parent| register.defer_to_home(parent))
+        .unwrap_or_default();
+    register.add_child(maker, pid, exit_signal.is_some(), keeps);
     drop(register);
-    ask_later(doors, left);
+    forward_later(doors, left);
 }
 
 /// Reports a guest's exit to home and then to its parent.
-pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
+pub fn ended(doors: &SupervisorState, pid: u32, status: i32, usage: Usage) {
     let _order = doors.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = doors.families.lock().ended(pid, status, usage);
-    doors.mount.files.coherent.tell_opened(&doors.mount);
+    doors.mount.files.coherent.report_opened(&doors.mount);
     if let Err(error) = doors.mount.home.exit(pid, status, usage) {
         debug!("notifying home: {error}");
     }
-    ask_home(doors, &ended.left);
+    ask_home(doors, &ended.to_forward);
     let Some((parent, end)) = ended.parent else {
         return;
     };
@@ -223,7 +225,7 @@ pub fn ended(doors: &Doors, pid: u32, status: i32, usage: Usage) {
 }
 
 /// Interrupts a wait call that is blocked on the node, because its thread has a signal.
-pub fn interrupt(doors: &Arc<Doors>, id: u64) {
+pub fn interrupt(doors: &Arc<SupervisorState>, id: u64) {
     let Some(call) = doors.take_call(id) else { return };
     let reply = reply(-i64::from(libc::EINTR), Vec::new());
     if let Some(task) = finish(doors, call, reply) {
@@ -233,13 +235,13 @@ pub fn interrupt(doors: &Arc<Doors>, id: u64) {
 
 /// Completes `PR_SET_PDEATHSIG` after home's reply. The tracer starts watching the parent thread before the
 /// guest resumes.
-pub(super) fn mind_parent(doors: &Arc<Doors>, call: Call, reply: Reply) {
+pub(super) fn watch_parent(doors: &Arc<SupervisorState>, call: Call, reply: Reply) {
     if let Some(process) = doors.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;
     }
-    doors.tracer.give(Order::MindParent {
+    doors.tracer.send(Order::WatchParent {
         pid: call.pid,
-        answer: Answered {
+        answer: CallAnswer {
             tid: call.tid,
             listener: call.listener,
             notification: call.notification,
@@ -250,8 +252,8 @@ pub(super) fn mind_parent(doors: &Arc<Doors>, call: Call, reply: Reply) {
 
 /// Answers a wait call, notifying home of a reaped child. Work that accesses guest memory is returned as a
 /// task.
-fn answer(doors: &Doors, pid: u32, id: u64, found: Found) -> Option<MemoryTask> {
-    if let Found::Ended(end, true) = found
+fn answer(doors: &SupervisorState, pid: u32, id: u64, found: WaitResult) -> Option<MemoryTask> {
+    if let WaitResult::Ended(end, true) = found
         && let Err(error) = doors.mount.home.reap(pid, end.pid)
     {
         debug!("notifying home: {error}");
@@ -261,7 +263,7 @@ fn answer(doors: &Doors, pid: u32, id: u64, found: Found) -> Option<MemoryTask> 
     finish(doors, call, reply)
 }
 
-fn finish(doors: &Doors, call: Call, reply: Reply) -> Option<MemoryTask> {
+fn finish(doors: &SupervisorState, call: Call, reply: Reply) -> Option<MemoryTask> {
     calls::finish(doors, call, reply).unwrap_or_else(|error| {
         debug!("answering a wait: {error}");
         None
@@ -278,11 +280,11 @@ fn reply(result: i64, data: Vec<u8>) -> Reply {
 }
 
 /// Builds the reply that home would give to a wait call, covering only the bytes that the kernel writes.
-fn result(call: &mut Call, found: Found) -> Reply {
+fn result(call: &mut Call, found: WaitResult) -> Reply {
     let end = match found {
-        Found::NoChild => return reply(-i64::from(libc::ECHILD), Vec::new()),
-        Found::Nothing => None,
-        Found::Ended(end, _) => Some(end),
+        WaitResult::NoChild => return reply(-i64::from(libc::ECHILD), Vec::new()),
+        WaitResult::Nothing => None,
+        WaitResult::Ended(end, _) => Some(end),
     };
     let mut data = Vec::new();
     for (place, length) in std::mem::take(&mut call.outputs) {
@@ -310,7 +312,7 @@ fn result(call: &mut Call, found: Found) -> Reply {
 }
 
 /// Builds the `SIGCHLD` siginfo for an exited child. `usage` excludes the child's descendants.
-fn siginfo(end: &End, usage: Usage) -> [u8; INFO_BYTES] {
+fn siginfo(end: &ChildExit, usage: Usage) -> [u8; INFO_BYTES] {
     const USER: usize = 20;
     const STATUS: usize = 24;
     const TIMES: usize = 32;

@@ -18,7 +18,7 @@ const KINDS: usize = 12;
 
 /// A query whose result can be cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Question {
+pub enum FactQuery {
     /// `getppid` of a guest whose parent is not a guest.
     Parent,
     /// The caller's process group (`getpgrp`).
@@ -34,7 +34,7 @@ pub enum Question {
     Terminal,
 }
 
-impl Question {
+impl FactQuery {
     /// Returns the cacheable query that a system call makes, if any, and the guest address of its output
     /// buffer.
     pub fn of(number: u32, arguments: &[u64; 6], pid: u32) -> Option<(Self, Option<u64>)> {
@@ -68,7 +68,7 @@ pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
 
 /// The cached result of a system call executed at home.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Said {
+pub struct CachedResult {
     /// The call's return value; never an error.
     pub result: i64,
     /// The bytes that the call wrote to its output buffer.
@@ -77,12 +77,12 @@ pub struct Said {
 
 /// The effect of a forwarded system call on the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Concern {
+pub enum CacheEffect {
     /// The call does not affect the cache.
     #[default]
     None,
     /// The reply can be cached if the given generation is still current.
-    Asks(Question, u64),
+    Query(FactQuery, u64),
     /// The call may change cached values at any time until it returns.
     Changes,
 }
@@ -91,7 +91,7 @@ pub enum Concern {
 #[derive(Debug, Clone, Default)]
 pub struct Inheritance {
     generation: u64,
-    said: Vec<(Question, Said)>,
+    results: Vec<(FactQuery, CachedResult)>,
 }
 
 #[derive(Debug, Default)]
@@ -99,8 +99,8 @@ struct State {
     generation: u64,
     /// Caching is disabled: a guest has moved to or from another node, so this session no longer sees all
     /// calls by which guests affect each other.
-    is_over: bool,
-    of: HashMap<u32, Vec<(Question, Said)>>,
+    is_disabled: bool,
+    of: HashMap<u32, Vec<(FactQuery, CachedResult)>>,
 }
 
 /// A session's cache of system call results, by guest.
@@ -113,7 +113,7 @@ impl Facts {
     }
 
     /// Returns the cached result of a query for guest `pid`.
-    pub fn get(&self, pid: u32, question: Question) -> Option<Said> {
+    pub fn get(&self, pid: u32, question: FactQuery) -> Option<CachedResult> {
         let state = self.lock();
         let said = state.of.get(&pid)?;
         let (_, said) = said.iter().find(|(known, _)| *known == question)?;
@@ -122,64 +122,64 @@ impl Facts {
 
     /// Classifies a system call that is about to be forwarded, and clears the cache if the call may change
     /// cached values.
-    pub fn sent(&self, number: u32, arguments: &[u64; 6], pid: u32) -> Concern {
+    pub fn sent(&self, number: u32, arguments: &[u64; 6], pid: u32) -> CacheEffect {
         if changes(number, arguments) {
-            self.doubt();
-            return Concern::Changes;
+            self.invalidate_all();
+            return CacheEffect::Changes;
         }
-        match Question::of(number, arguments, pid) {
-            Some((question, _)) => self.asks(question),
-            None => Concern::None,
+        match FactQuery::of(number, arguments, pid) {
+            Some((question, _)) => self.begin_query(question),
+            None => CacheEffect::None,
         }
     }
 
     /// Tags a query with the current generation before it is sent. For queries that are not forwarded system
     /// calls.
-    pub fn asks(&self, question: Question) -> Concern {
-        Concern::Asks(question, self.lock().generation)
+    pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
+        CacheEffect::Query(question, self.lock().generation)
     }
 
     /// Updates the cache with home's reply to a call. Must be called in link order.
-    pub fn replied(&self, pid: u32, concern: Concern, result: i64, data: &[u8]) {
+    pub fn replied(&self, pid: u32, concern: CacheEffect, result: i64, data: &[u8]) {
         match concern {
-            Concern::None => {}
-            Concern::Changes => self.doubt(),
-            Concern::Asks(question, generation) => {
+            CacheEffect::None => {}
+            CacheEffect::Changes => self.invalidate_all(),
+            CacheEffect::Query(question, generation) => {
                 let mut state = self.lock();
-                if result < 0 || generation != state.generation || state.is_over {
+                if result < 0 || generation != state.generation || state.is_disabled {
                     return;
                 }
                 let of = state.of.entry(pid).or_default();
                 of.retain(|(known, _)| *known != question);
                 if of.len() < KINDS {
                     let data = data.to_vec();
-                    of.push((question, Said { result, data }));
+                    of.push((question, CachedResult { result, data }));
                 }
             }
         }
     }
 
     /// Clears the cache and starts a new generation.
-    pub fn doubt(&self) {
+    pub fn invalidate_all(&self) {
         let mut state = self.lock();
         state.generation += 1;
         state.of.clear();
     }
 
     /// Disables the cache permanently. Called when a guest moves to or from another node.
-    pub fn end(&self) {
-        self.lock().is_over = true;
-        self.doubt();
+    pub fn disable(&self) {
+        self.lock().is_disabled = true;
+        self.invalidate_all();
     }
 
     /// Snapshots the entries that a child of `pid` inherits. Call before sending the fork request to home.
     pub fn to_inherit(&self, pid: u32) -> Inheritance {
         let state = self.lock();
         let said = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
-        let inherited = said.iter().filter(|(question, _)| *question != Question::Parent);
+        let inherited = said.iter().filter(|(question, _)| *question != FactQuery::Parent);
         Inheritance {
             generation: state.generation,
-            said: inherited.cloned().collect(),
+            results: inherited.cloned().collect(),
         }
     }
 
@@ -187,8 +187,8 @@ impl Facts {
     pub fn begin(&self, pid: u32, inheritance: Inheritance) {
         let mut state = self.lock();
         state.of.remove(&pid);
-        if inheritance.generation == state.generation && !inheritance.said.is_empty() {
-            state.of.insert(pid, inheritance.said);
+        if inheritance.generation == state.generation && !inheritance.results.is_empty() {
+            state.of.insert(pid, inheritance.results);
         }
     }
 
@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn group(facts: &Facts, pid: u32) -> Option<i64> {
-        facts.get(pid, Question::Group).map(|said| said.result)
+        facts.get(pid, FactQuery::Group).map(|said| said.result)
     }
 
     #[test]
@@ -227,9 +227,9 @@ mod tests {
         facts.replied(2, concern, 0, &[]);
         assert_eq!(group(&facts, 1), None);
         // Home reports a change while the query is in flight.
-        ask(&facts, 1, 7, || facts.doubt());
+        ask(&facts, 1, 7, || facts.invalidate_all());
         assert_eq!(group(&facts, 1), None);
-        facts.end();
+        facts.disable();
         ask(&facts, 1, 7, || {});
         assert_eq!(group(&facts, 1), None);
     }
@@ -245,8 +245,8 @@ mod tests {
         facts.begin(2, early);
         facts.begin(3, late.clone());
         assert_eq!((group(&facts, 2), group(&facts, 3)), (None, Some(7)));
-        assert_eq!(facts.get(3, Question::Parent), None);
-        facts.doubt();
+        assert_eq!(facts.get(3, FactQuery::Parent), None);
+        facts.invalidate_all();
         facts.begin(4, late);
         assert_eq!(group(&facts, 4), None);
     }
@@ -254,11 +254,11 @@ mod tests {
     #[test]
     fn only_questions_about_the_caller_are_kept() {
         let limit = u64::from(libc::RLIMIT_NPROC);
-        let of = |number, arguments| Question::of(number, &arguments, 9).map(|(question, _)| question);
-        assert_eq!(of(nr::GETPGID, [9, 0, 0, 0, 0, 0]), Some(Question::Group));
+        let of = |number, arguments| FactQuery::of(number, &arguments, 9).map(|(question, _)| question);
+        assert_eq!(of(nr::GETPGID, [9, 0, 0, 0, 0, 0]), Some(FactQuery::Group));
         assert_eq!(of(nr::GETPGID, [8, 0, 0, 0, 0, 0]), None);
         let read = [0, limit, 0, 4096, 0, 0];
-        assert_eq!(of(nr::PRLIMIT64, read), Some(Question::Limit(limit as u32)));
+        assert_eq!(of(nr::PRLIMIT64, read), Some(FactQuery::Limit(limit as u32)));
         assert!(changes(nr::PRLIMIT64, &[0, limit, 4096, 0, 0, 0]) && !changes(nr::PRLIMIT64, &read));
         assert_eq!(of(nr::PRLIMIT64, [8, limit, 0, 4096, 0, 0]), None);
     }

@@ -9,7 +9,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_guests::sys::memory;
-use afield_link::sys::{AREA_BYTES, Area, Data, Room};
+use afield_link::sys::{AREA_BYTES, Area, RawSlice, RawSliceMut};
 
 /// The allocation unit. A buffer consists of contiguous slots.
 const SLOT_BYTES: usize = 64 << 10;
@@ -25,18 +25,18 @@ pub const LENGTH_MAX: usize = 16 * SLOT_BYTES;
 
 /// The allocator for memory shared with home.
 #[derive(Debug)]
-pub struct Leases {
+pub struct SharedBuffers {
     area: Area,
     /// Whether each slot is allocated.
-    lent: Mutex<[bool; SLOTS]>,
+    allocated: Mutex<[bool; SLOTS]>,
     /// The buffers of in-flight operations, by frame ID.
-    asked: Mutex<HashMap<u64, Lease>>,
+    in_flight: Mutex<HashMap<u64, SharedBuffer>>,
 }
 
 /// A buffer in memory shared with home. It is freed on drop.
 #[derive(Debug)]
-pub struct Lease {
-    leases: Arc<Leases>,
+pub struct SharedBuffer {
+    leases: Arc<SharedBuffers>,
     /// The index of the buffer's first slot; `count` is the number of slots.
     first: usize,
     count: usize,
@@ -47,28 +47,28 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Leases {
+impl SharedBuffers {
     /// Maps the shared memory `file` and creates an allocator for it.
     pub fn new(file: BorrowedFd<'_>) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             area: Area::map(file)?,
-            lent: Mutex::new([false; SLOTS]),
-            asked: Mutex::default(),
+            allocated: Mutex::new([false; SLOTS]),
+            in_flight: Mutex::default(),
         }))
     }
 
     /// Allocates a buffer of `length` bytes. Returns `None` if the length is out of range or no space is
     /// free.
-    pub fn lend(self: &Arc<Self>, length: usize) -> Option<Lease> {
+    pub fn allocate(self: &Arc<Self>, length: usize) -> Option<SharedBuffer> {
         if !(LENGTH_MIN..=LENGTH_MAX).contains(&length) {
             return None;
         }
         let count = length.div_ceil(SLOT_BYTES);
-        let mut lent = lock(&self.lent);
+        let mut lent = lock(&self.allocated);
         // First fit, so that little of the memory is ever touched.
         let first = lent.windows(count).position(|row| !row.contains(&true))?;
         lent[first..first + count].fill(true);
-        Some(Lease {
+        Some(SharedBuffer {
             leases: Arc::clone(self),
             first,
             count,
@@ -77,19 +77,19 @@ impl Leases {
     }
 
     /// Keeps a buffer allocated for the operation with frame ID `id`.
-    pub fn keep(&self, id: u64, lease: Lease) {
-        lock(&self.asked).insert(id, lease);
+    pub fn keep(&self, id: u64, lease: SharedBuffer) {
+        lock(&self.in_flight).insert(id, lease);
     }
 
     /// Takes the buffer of an operation that home has answered or that could not be sent.
-    pub fn take(&self, id: u64) -> Option<Lease> {
-        lock(&self.asked).remove(&id)
+    pub fn take(&self, id: u64) -> Option<SharedBuffer> {
+        lock(&self.in_flight).remove(&id)
     }
 }
 
-impl Lease {
+impl SharedBuffer {
     /// Returns the buffer's offset in the shared memory and its length.
-    pub fn place(&self) -> (usize, usize) {
+    pub fn extent(&self) -> (usize, usize) {
         (self.first * SLOT_BYTES, self.length)
     }
 
@@ -109,38 +109,42 @@ impl Lease {
     pub fn shrink(&mut self, length: usize) {
         self.length = self.length.min(length);
         let count = self.length.div_ceil(SLOT_BYTES).clamp(1, self.count);
-        lock(&self.leases.lent)[self.first + count..self.first + self.count].fill(false);
+        lock(&self.leases.allocated)[self.first + count..self.first + self.count].fill(false);
         self.count = count;
     }
 
     /// Returns the whole buffer as the destination for a system call.
-    pub fn room(&self) -> Room<'_> {
-        let room = self.leases.area.room(self.first * SLOT_BYTES, self.length);
+    pub fn as_destination(&self) -> RawSliceMut<'_> {
+        let room = self.leases.area.slice_mut(self.first * SLOT_BYTES, self.length);
         room.unwrap_or_else(|| (&mut [][..]).into())
     }
 
     /// Returns the first `count` bytes of the buffer.
-    pub fn data(&self, count: usize) -> Data<'_> {
+    pub fn data(&self, count: usize) -> RawSlice<'_> {
         let data = self
             .leases
             .area
-            .data(self.first * SLOT_BYTES, count.min(self.length));
+            .slice(self.first * SLOT_BYTES, count.min(self.length));
         data.unwrap_or_else(|| (&[][..]).into())
     }
 
     /// Copies guest memory at `address` into the buffer at offset `start`.
     pub fn read_guest(&self, tid: i32, address: u64, start: usize, length: usize) -> io::Result<()> {
         let length = length.min(self.length.saturating_sub(start));
-        match self.leases.area.room(self.first * SLOT_BYTES + start, length) {
+        match self
+            .leases
+            .area
+            .slice_mut(self.first * SLOT_BYTES + start, length)
+        {
             Some(room) => memory::read_to(tid, address, &room),
             None => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 }
 
-impl Drop for Lease {
+impl Drop for SharedBuffer {
     fn drop(&mut self) {
-        lock(&self.leases.lent)[self.first..self.first + self.count].fill(false);
+        lock(&self.leases.allocated)[self.first..self.first + self.count].fill(false);
     }
 }
 
@@ -153,33 +157,33 @@ mod tests {
     #[test]
     fn places_do_not_overlap_and_come_back() {
         let file = Area::create().unwrap();
-        let leases = Leases::new(file.as_fd()).unwrap();
-        assert!(leases.lend(LENGTH_MIN - 1).is_none());
-        assert!(leases.lend(LENGTH_MAX + 1).is_none());
+        let leases = SharedBuffers::new(file.as_fd()).unwrap();
+        assert!(leases.allocate(LENGTH_MIN - 1).is_none());
+        assert!(leases.allocate(LENGTH_MAX + 1).is_none());
         let mut lent = Vec::new();
-        while let Some(lease) = leases.lend(SLOT_BYTES + 1) {
+        while let Some(lease) = leases.allocate(SLOT_BYTES + 1) {
             lent.push(lease);
         }
-        let mut places: Vec<_> = lent.iter().map(|lease| lease.place().0).collect();
+        let mut places: Vec<_> = lent.iter().map(|lease| lease.extent().0).collect();
         places.dedup();
         assert_eq!(places.len(), SLOTS / 2);
         lent.swap_remove(3);
         lent.swap_remove(0);
-        assert!(leases.lend(LENGTH_MAX).is_none());
-        assert_eq!(leases.lend(LENGTH_MIN).map(|lease| lease.place().0), Some(0));
+        assert!(leases.allocate(LENGTH_MAX).is_none());
+        assert_eq!(leases.allocate(LENGTH_MIN).map(|lease| lease.extent().0), Some(0));
         lent.clear();
-        let mut all: Vec<_> = (0..SLOTS).map_while(|_| leases.lend(LENGTH_MAX)).collect();
+        let mut all: Vec<_> = (0..SLOTS).map_while(|_| leases.allocate(LENGTH_MAX)).collect();
         assert_eq!(all.len(), SLOTS / 16);
         let mut last = all.pop().unwrap();
-        assert!(leases.lend(LENGTH_MIN).is_none());
+        assert!(leases.allocate(LENGTH_MIN).is_none());
         last.shrink(SLOT_BYTES + 1);
-        assert_eq!(last.place().1, SLOT_BYTES + 1);
-        let rest = leases.lend(14 * SLOT_BYTES).unwrap();
-        assert_eq!(rest.place().0, last.place().0 + 2 * SLOT_BYTES);
+        assert_eq!(last.extent().1, SLOT_BYTES + 1);
+        let rest = leases.allocate(14 * SLOT_BYTES).unwrap();
+        assert_eq!(rest.extent().0, last.extent().0 + 2 * SLOT_BYTES);
         drop((last, rest));
-        assert!(leases.lend(LENGTH_MAX).is_some());
+        assert!(leases.allocate(LENGTH_MAX).is_some());
         leases.keep(7, all.into_iter().next().unwrap());
         assert!(leases.take(8).is_none());
-        assert_eq!(leases.take(7).map(|lease| lease.place()), Some((0, LENGTH_MAX)));
+        assert_eq!(leases.take(7).map(|lease| lease.extent()), Some((0, LENGTH_MAX)));
     }
 }

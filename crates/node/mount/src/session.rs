@@ -16,7 +16,7 @@ use tracing::debug;
 use crate::facts::Facts;
 use crate::fs::connections::ConnectionSet;
 use crate::fs::{Files, HomeReply};
-use crate::leases::{Lease, Leases};
+use crate::leases::{SharedBuffer, SharedBuffers};
 
 /// Stack size of a session's threads, none of which recurses.
 const STACK_BYTES: usize = 256 << 10;
@@ -35,7 +35,7 @@ pub struct Shared {
     /// The FUSE server's state.
     pub files: Files,
     /// The allocator for memory shared with home, if this node is embedded.
-    pub leases: Option<Arc<Leases>>,
+    pub leases: Option<Arc<SharedBuffers>>,
     /// The session that the FUSE server belongs to.
     pub session: Box<dyn Session>,
 }
@@ -43,7 +43,7 @@ pub struct Shared {
 /// The services that the FUSE server needs from its session.
 pub trait Session: Debug + Send + Sync {
     /// Queues a command for the tracer. Commands are executed in order.
-    fn order(&self, order: Order);
+    fn order(&self, order: TracerCommand);
 
     /// Runs a task on the memory thread. FUSE server threads must not access guest memory, which may be
     /// backed by a file that they serve.
@@ -60,7 +60,7 @@ pub trait Session: Debug + Send + Sync {
 
     /// Lets the session handle an object operation with frame ID `id` locally. Returns false if it must be
     /// sent to home.
-    fn takes(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
+    fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
     /// Interrupts a request that the session handles locally. Returns false if the request was sent to home.
     fn interrupts(&self, id: u64) -> bool;
@@ -70,7 +70,7 @@ pub trait Session: Debug + Send + Sync {
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
 /// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
-pub enum Order {
+pub enum TracerCommand {
     /// Deliver `reply`, an `EINTR`, and restart the thread's system call as the kernel would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
     /// Deliver `reply` to a thread, and correct the result of its system call.
@@ -87,9 +87,9 @@ pub enum Order {
     },
     /// Keep every thread that stops from now on stopped, because the kernel's file caches are being
     /// invalidated.
-    Hush,
+    HoldStopped,
     /// Deliver `reply` to a thread, and stop the thread before it returns to user mode.
-    ReplyHushed { tid: i32, reply: HomeReply },
+    ReplyAndStop { tid: i32, reply: HomeReply },
 }
 
 /// A correction to a system call's result, for objects that the node's kernel cannot represent accurately.
@@ -126,7 +126,7 @@ impl Shared {
     }
 
     /// Takes the shared memory buffer of the finished operation with frame ID `id`.
-    pub fn take_lease(&self, id: u64) -> Option<Lease> {
+    pub fn take_lease(&self, id: u64) -> Option<SharedBuffer> {
         self.leases.as_ref()?.take(id)
     }
 

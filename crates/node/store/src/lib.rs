@@ -22,14 +22,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use afield_link::contents::{Hash, PIECE_BYTES, hash};
+use afield_link::contents::{CHUNK_BYTES, Hash, hash};
 use thiserror::Error;
 use tracing::{debug, warn};
 
-use quota::Room;
+use quota::Quota;
 
 /// Minimum interval between updates of a piece's last-use time.
-const USED_LATELY: Duration = Duration::from_secs(60);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An error opening the disk cache.
 #[derive(Debug, Error)]
@@ -61,7 +61,7 @@ pub struct Policy {
 pub struct Store {
     /// The directory that holds this home's pieces.
     directory: PathBuf,
-    room: Room,
+    quota: Quota,
     /// Counter for naming temporary files.
     next: AtomicU64,
 }
@@ -86,13 +86,13 @@ impl Store {
                 return Err(StoreError::Shared(path.clone()));
             }
         }
-        let room = Room::open(&policy.directory, policy.most_bytes).map_err(|source| {
+        let room = Quota::open(&policy.directory, policy.most_bytes).map_err(|source| {
             let path = policy.directory.clone();
             StoreError::Directory { path, source }
         })?;
         Ok(Self {
             directory,
-            room,
+            quota: room,
             next: AtomicU64::new(0),
         })
     }
@@ -134,7 +134,7 @@ impl Store {
         if missing.is_empty() {
             return Ok(0);
         }
-        let mut room = self.room.lock()?;
+        let mut room = self.quota.lock()?;
         for (path, piece) in &missing {
             room.reserve(piece.len() as u64)?;
             self.write(path, piece)?;
@@ -188,9 +188,9 @@ fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
     if !status.is_file() {
         return Err(io::Error::other("no file"));
     }
-    let mut piece = Vec::with_capacity(status.len().min(PIECE_BYTES as u64) as usize + 1);
+    let mut piece = Vec::with_capacity(status.len().min(CHUNK_BYTES as u64) as usize + 1);
     Read::by_ref(&mut file)
-        .take(PIECE_BYTES as u64 + 1)
+        .take(CHUNK_BYTES as u64 + 1)
         .read_to_end(&mut piece)?;
     mark_used(&file, &status);
     Ok(piece)
@@ -201,7 +201,7 @@ fn mark_used(file: &File, status: &fs::Metadata) {
     let now = SystemTime::now();
     let lately = status
         .modified()
-        .is_ok_and(|used| now.duration_since(used).is_ok_and(|since| since < USED_LATELY));
+        .is_ok_and(|used| now.duration_since(used).is_ok_and(|since| since < TOUCH_INTERVAL));
     if !lately {
         // Failure is harmless, for example on a disk that has become read-only.
         let _ = file.set_modified(now);

@@ -19,11 +19,11 @@ use tracing::debug;
 pub const UNFINISHED: &str = ".unfinished-";
 
 /// Eviction frees at least the size limit divided by this value, so that it is not needed again soon.
-const SPARE_PART: u64 = 10;
+const EVICTION_DIVISOR: u64 = 10;
 
 /// The disk cache's size limit and usage counter.
 #[derive(Debug)]
-pub struct Room {
+pub struct Quota {
     directory: PathBuf,
     total: File,
     /// Serialises this session's threads. The file lock excludes only other sessions, because the threads
@@ -32,7 +32,7 @@ pub struct Room {
     most_bytes: u64,
 }
 
-impl Room {
+impl Quota {
     /// Opens the usage counter in `directory`, with a limit of `most_bytes`.
     pub fn open(directory: &Path, most_bytes: u64) -> io::Result<Self> {
         let total = OpenOptions::new()
@@ -52,11 +52,11 @@ impl Room {
     }
 
     /// Blocks until the caller has exclusive access for adding pieces.
-    pub fn lock(&self) -> io::Result<Locked<'_>> {
+    pub fn lock(&self) -> io::Result<QuotaGuard<'_>> {
         let turn = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
         let mut bytes = [0; 8];
-        let mut locked = Locked {
+        let mut locked = QuotaGuard {
             room: self,
             bytes: 0,
             _turn: turn,
@@ -74,38 +74,38 @@ impl Room {
 
 /// A guard that grants exclusive access for adding pieces to the disk cache.
 #[derive(Debug)]
-pub struct Locked<'a> {
-    room: &'a Room,
+pub struct QuotaGuard<'a> {
+    room: &'a Quota,
     bytes: u64,
     _turn: MutexGuard<'a, ()>,
 }
 
 /// The metadata of a piece on disk.
-struct Kept {
+struct StoredPiece {
     used: SystemTime,
     bytes: u64,
     path: PathBuf,
 }
 
-impl Locked<'_> {
+impl QuotaGuard<'_> {
     /// Accounts for a piece that is about to be written, evicting others if necessary.
     ///
     /// # Errors
     /// `StorageFull` if the piece cannot fit.
     pub fn reserve(&mut self, bytes: u64) -> io::Result<()> {
-        self.make(bytes)?;
+        self.evict_for(bytes)?;
         self.bytes += bytes;
         self.save()
     }
 
-    fn make(&mut self, bytes: u64) -> io::Result<()> {
+    fn evict_for(&mut self, bytes: u64) -> io::Result<()> {
         let most = self.room.most_bytes;
         if self.bytes.saturating_add(bytes) <= most {
             return Ok(());
         }
         let mut all = self.all()?;
         self.bytes = all.iter().map(|piece| piece.bytes).sum();
-        let target = most.saturating_sub(bytes.max(most / SPARE_PART));
+        let target = most.saturating_sub(bytes.max(most / EVICTION_DIVISOR));
         all.sort_by_key(|piece| piece.used);
         let mut oldest = all.into_iter();
         while self.bytes > target
@@ -130,7 +130,7 @@ impl Locked<'_> {
 
     /// Lists all pieces. Also removes temporary files, which must be stale because only the lock holder
     /// writes.
-    fn all(&self) -> io::Result<Vec<Kept>> {
+    fn all(&self) -> io::Result<Vec<StoredPiece>> {
         let mut all = Vec::new();
         for home in folders(&self.room.directory)? {
             for folder in folders(&home)? {
@@ -144,7 +144,7 @@ impl Locked<'_> {
                         .as_encoded_bytes()
                         .starts_with(UNFINISHED.as_bytes())
                     {
-                        all.push(Kept {
+                        all.push(StoredPiece {
                             used,
                             bytes: status.len(),
                             path: entry.path(),
@@ -160,7 +160,7 @@ impl Locked<'_> {
     }
 }
 
-impl Drop for Locked<'_> {
+impl Drop for QuotaGuard<'_> {
     fn drop(&mut self) {
         // Unlocking an open file cannot fail; if it did, closing the file would release the lock.
         let _ = flock(&self.room.total, FlockOperation::Unlock);

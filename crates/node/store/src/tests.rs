@@ -3,9 +3,9 @@ use super::*;
 use std::sync::atomic::AtomicUsize;
 
 /// A temporary directory that is removed on drop.
-struct Place(PathBuf);
+struct TempDirectory(PathBuf);
 
-impl Place {
+impl TempDirectory {
     fn new() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -22,7 +22,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TempDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -42,7 +42,7 @@ fn keep(store: &Store, piece: &[u8]) -> Hash {
 
 #[test]
 fn what_is_kept_is_found_by_another_session() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let wanted = keep(&place.store("a", 1 << 20), &piece(1));
     let other = place.store("a", 1 << 20);
     assert_eq!(other.read(&wanted), Some(piece(1)));
@@ -52,7 +52,7 @@ fn what_is_kept_is_found_by_another_session() {
 
 #[test]
 fn a_home_does_not_see_what_another_has_sent() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let (one, other) = (place.store("a", 1 << 20), place.store("b", 1 << 20));
     let wanted = keep(&one, &piece(1));
     assert_eq!(other.read(&wanted), None);
@@ -60,7 +60,7 @@ fn a_home_does_not_see_what_another_has_sent() {
 
 #[test]
 fn nobody_else_can_read_it() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = place.store("a", 1 << 20);
     let path = store.path(&keep(&store, &piece(1)));
     let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
@@ -77,7 +77,7 @@ fn nobody_else_can_read_it() {
 
 #[test]
 fn damage_is_seen_and_repaired() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = place.store("a", 1 << 20);
     let wanted = keep(&store, &piece(1));
     let path = store.path(&wanted);
@@ -112,7 +112,7 @@ fn bytes_in(directory: &Path) -> u64 {
 
 #[test]
 fn what_was_not_used_goes_first_and_the_bound_holds() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = place.store("a", 100_000);
     let hashes: Vec<Hash> = (0..100).map(|number| keep(&store, &piece(number))).collect();
     let old = SystemTime::now() - Duration::from_secs(7200);
@@ -134,7 +134,7 @@ fn what_was_not_used_goes_first_and_the_bound_holds() {
         assert!(bytes_in(&place.0) <= 100_000);
     }
     // A piece that is larger than the limit.
-    let large = vec![0; PIECE_BYTES];
+    let large = vec![0; CHUNK_BYTES];
     let small = place.store("c", 1000);
     let error = small.add([(hash(&large), &large[..])]).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
@@ -142,11 +142,11 @@ fn what_was_not_used_goes_first_and_the_bound_holds() {
 
 #[test]
 fn the_bound_holds_after_a_session_has_ended_while_it_wrote() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = place.store("a", 10_000);
     let first = store.path(&keep(&store, &piece(0)));
     let unfinished = first.with_file_name(format!("{}1-0", quota::UNFINISHED));
-    store.room.lock().unwrap().reserve(1000).unwrap();
+    store.quota.lock().unwrap().reserve(1000).unwrap();
     fs::write(&unfinished, piece(1)).unwrap();
     for number in 2..30 {
         keep(&store, &piece(number));
@@ -157,7 +157,7 @@ fn the_bound_holds_after_a_session_has_ended_while_it_wrote() {
 
 #[test]
 fn a_wrong_total_is_put_right() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = place.store("a", 10_000);
     for total in [u64::MAX, 0, 5] {
         fs::write(place.0.join("total"), total.to_le_bytes()).unwrap();
@@ -172,7 +172,7 @@ fn a_wrong_total_is_put_right() {
 
 #[test]
 fn threads_of_one_session_count_all_their_pieces() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let store = &place.store("a", 1_000_000);
     std::thread::scope(|scope| {
         for first in [0, 200] {
@@ -188,7 +188,7 @@ fn threads_of_one_session_count_all_their_pieces() {
 
 #[test]
 fn sessions_do_not_disturb_each_other() {
-    let place = Place::new();
+    let place = TempDirectory::new();
     let threads: Vec<_> = (0..4)
         .map(|_| {
             // Open the store separately, as another process would: the lock belongs to the open file.

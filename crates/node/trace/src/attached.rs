@@ -24,7 +24,7 @@ pub(super) struct Attached {
     by: u32,
     stopped: bool,
     /// Whether a wait call has already reported the stop.
-    told: bool,
+    is_reported: bool,
     waiting: Option<Waiter>,
 }
 
@@ -38,22 +38,22 @@ pub struct Waiter {
     pub listener: Arc<Listener>,
     pub notification: u64,
     /// Guest address for the wait status, or 0.
-    pub place: u64,
+    pub status_address: u64,
     /// The result that the call returns when this value is dropped.
-    pub otherwise: i64,
+    pub result: i64,
 }
 
 impl Waiter {
     /// Completes the wait, reporting that the thread with sandbox id `inner` has stopped.
-    fn tell(mut self, mount: &Shared, inner: u32) {
+    fn report_stop(mut self, mount: &Shared, inner: u32) {
         mount.with_memory(Box::new(move |_| {
             // Move all of `self` into the closure, because dropping it answers the call.
             let waiter = &mut self;
-            let written = match waiter.place {
+            let written = match waiter.status_address {
                 0 => Ok(()),
                 place => memory::write(waiter.tid, place, &STOPPED.to_ne_bytes()),
             };
-            waiter.otherwise = match written {
+            waiter.result = match written {
                 Ok(()) => inner.into(),
                 Err(error) => -i64::from(afield_guests::sys::errno(&error)),
             };
@@ -63,7 +63,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        let answer = Answer::Result(self.otherwise);
+        let answer = Answer::Result(self.result);
         if let Err(error) = self.listener.answer(self.notification, answer) {
             debug!("answering a wait: {error}");
         }
@@ -81,13 +81,13 @@ impl Tracer {
         thread.attached = Some(Attached {
             by,
             stopped,
-            told: false,
+            is_reported: false,
             waiting: None,
         });
         let disturbs = thread.can_be_stopped();
         self.mount.guests.lock().set_attached(tid, true);
         if disturbs {
-            self.disturb(tid);
+            self.request_hidden_stop(tid);
         }
         self.check_attached();
         Ok(())
@@ -98,13 +98,13 @@ impl Tracer {
         let Ok(attached) = self.attached(by, tid) else {
             return;
         };
-        if attached.stopped && !attached.told {
-            attached.told = true;
-            waiter.tell(&self.mount, inner);
+        if attached.stopped && !attached.is_reported {
+            attached.is_reported = true;
+            waiter.report_stop(&self.mount, inner);
         } else if waits {
             attached.waiting = Some(waiter);
         } else {
-            waiter.otherwise = 0;
+            waiter.result = 0;
         }
     }
 
@@ -123,7 +123,7 @@ impl Tracer {
     /// Detaches guest `by` from a thread and resumes the thread.
     pub fn detach(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         self.stopped_for(by, tid)?;
-        self.let_go(tid);
+        self.release_attached(tid);
         Ok(())
     }
 
@@ -133,11 +133,11 @@ impl Tracer {
         let threads = self.threads.iter();
         let theirs = threads.filter(|(_, thread)| thread.attached.as_ref().is_some_and(is_its));
         for tid in theirs.map(|(tid, _)| *tid).collect::<Vec<_>>() {
-            self.let_go(tid);
+            self.release_attached(tid);
         }
     }
 
-    fn let_go(&mut self, tid: i32) {
+    fn release_attached(&mut self, tid: i32) {
         self.mount.guests.lock().set_attached(tid, false);
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -173,9 +173,9 @@ impl Tracer {
             }
             attached.stopped = true;
             if let Some(waiter) = attached.waiting.take() {
-                attached.told = true;
+                attached.is_reported = true;
                 let inner = afield_guests::read_inner(tid).unwrap_or_default();
-                waiter.tell(&self.mount, inner);
+                waiter.report_stop(&self.mount, inner);
             }
         }
     }

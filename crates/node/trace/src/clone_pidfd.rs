@@ -9,7 +9,7 @@ use afield_guests::sys::memory;
 use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
 
-use super::{Resume, Tracer, Within};
+use super::{PendingOperation, Resume, Tracer};
 
 /// State of a pidfd replacement in progress.
 #[derive(Debug)]
@@ -72,11 +72,11 @@ impl Tracer {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
         };
-        thread.within = Some(Within::HandingOver(Box::new(Handover {
+        thread.operation = Some(PendingOperation::HandingOver(Box::new(Handover {
             begun: false,
             ..handover
         })));
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
         true
     }
 
@@ -85,9 +85,9 @@ impl Tracer {
         if !handover.begun {
             handover.begun = true;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::HandingOver(handover));
+                thread.operation = Some(PendingOperation::HandingOver(handover));
             }
-            return self.go_on(tid, Resume::ToCallEnd);
+            return self.resume_or_park(tid, Resume::ToCallEnd);
         }
         let result = ptrace::registers(tid).map_or(-1, |registers| registers.rax as i64);
         let next = match handover.step {
@@ -107,6 +107,6 @@ impl Tracer {
         if let Err(error) = ptrace::set_registers(tid, &registers) {
             debug!("registers of {tid}: {error}");
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 }

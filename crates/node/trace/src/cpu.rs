@@ -24,7 +24,7 @@ impl Tracer {
     pub(super) fn intercept_sigill(&mut self, tid: i32, pid: u32) -> bool {
         match IllegalInstruction::examine(tid) {
             IllegalInstruction::Intended => return false,
-            IllegalInstruction::Emulated => self.go_on(tid, Resume::Run(0)),
+            IllegalInstruction::Emulated => self.resume_or_park(tid, Resume::Run(0)),
             IllegalInstruction::Missing(address) => {
                 if let Some(thread) = self.threads.get_mut(&tid)
                     && thread.cpu_request == CpuRequest::Declined(address)
@@ -43,7 +43,7 @@ impl Tracer {
     pub(super) fn start_program(&mut self, tid: i32, pid: u32, arguments: &[u8]) {
         match native_flags::find(arguments) {
             Some(flag) => self.request_cpu(tid, pid, CpuNeed::NativeFlag(flag.to_owned())),
-            None => self.go_on(tid, Resume::Run(0)),
+            None => self.resume_or_park(tid, Resume::Run(0)),
         }
     }
 
@@ -54,13 +54,13 @@ impl Tracer {
         };
         let mut threads = self.threads.values();
         if !threads.any(|thread| thread.pid == pid && matches!(thread.cpu_request, CpuRequest::Pending(_))) {
-            self.tell(self.mount.home.needs_cpu(pid, need));
+            self.log_send_error(self.mount.home.needs_cpu(pid, need));
         }
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.cpu_request = CpuRequest::Pending(address);
         }
         // The thread can only be captured at an interrupt stop, which comes before its next instruction.
-        self.disturb(tid);
+        self.request_hidden_stop(tid);
         resume(tid, Resume::Run(0));
     }
 

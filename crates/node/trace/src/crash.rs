@@ -12,7 +12,7 @@ use afield_guests::sys::signals::{self, State, bit};
 use tracing::debug;
 
 use super::{Resume, Tracer, resume};
-use crate::migration::Journey;
+use crate::migration::MigrationState;
 
 /// Signals whose default action dumps core.
 const DUMPING: u64 = bit(libc::SIGQUIT)
@@ -42,17 +42,18 @@ impl Tracer {
     /// If `signal` would dump core, leaves it pending and asks home to take the process back. Returns whether
     /// it did.
     pub(super) fn dies_at_home(&mut self, tid: i32, pid: u32, signal: i32) -> bool {
-        if bit(signal) & DUMPING == 0 || self.has_borrowed(pid) {
+        if bit(signal) & DUMPING == 0 || self.is_vfork_child(pid) {
             return false;
         }
         let Some(process) = self.processes.get(&pid) else {
             return false;
         };
-        let may_go = process.executed && process.death != Death::Here && process.journey == Journey::None;
+        let may_go =
+            process.executed && process.death != Death::Here && process.migration == MigrationState::None;
         if !may_go || !State::of(tid).is_ok_and(|state| state.is_default(signal)) {
             return false;
         }
-        if let Err(error) = self.put_back(tid, pid, signal) {
+        if let Err(error) = self.requeue_signal(tid, pid, signal) {
             debug!("signal {signal} of {tid}: {error}");
             return false;
         }
@@ -61,23 +62,23 @@ impl Tracer {
         {
             let limits = limits_of(tid).unwrap_or_default();
             let most = limits.get(libc::RLIMIT_CORE as usize).map_or(0, |limit| limit.0);
-            self.tell(self.mount.home.crashes(pid, most));
+            self.log_send_error(self.mount.home.crashes(pid, most));
         }
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.dying = true;
         }
         // The thread stops again before it dequeues signals.
-        self.disturb(tid);
+        self.request_hidden_stop(tid);
         resume(tid, Resume::Run(0));
         true
     }
 
     /// Requeues the signal for which a thread is stopped.
-    fn put_back(&self, tid: i32, pid: u32, signal: i32) -> io::Result<()> {
+    fn requeue_signal(&self, tid: i32, pid: u32, signal: i32) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid);
         let leader = leader.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
         let truth = ptrace::signal_info(tid)?;
-        let value = self.handle.siginfos.keep(pid, signal, &truth);
+        let value = self.handle.siginfos.store(pid, signal, &truth);
         let mark = signals::queued_info(signal, value);
         let queued = signals::queue_to_thread(leader, tid, signal, &mark);
         queued.inspect_err(|_| self.handle.siginfos.drop_unsent(pid, value))

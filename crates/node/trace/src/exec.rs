@@ -6,7 +6,7 @@
 use std::ffi::CString;
 
 use afield_guests::status::{arguments_of, digest, name_of};
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::ptrace;
 use tracing::debug;
 
@@ -57,14 +57,14 @@ impl Tracer {
             }
         }
         for before in gone.into_iter().chain([tid]) {
-            self.maker_is(before, Some(tid));
+            self.set_parent_thread(before, Some(tid));
         }
         for thread in self.threads.values_mut() {
             if let Some(fork) = thread.fork.as_mut().filter(|fork| fork.waits_for(pid)) {
-                fork.part();
+                fork.mark_executed();
             }
         }
-        if self.has_come(tid, pid) {
+        if self.park_if_arriving(tid, pid) {
             return;
         }
         let arguments = arguments_of(tid).ok();
@@ -79,7 +79,7 @@ impl Tracer {
         let first = !process.executed;
         process.executed = true;
         let program = CString::new(format!("/proc/{tid}/exe")).unwrap_or_default();
-        let program = fuse_node(&program).map_or(0, |(_, node)| node);
+        let program = fuse_inode(&program).map_or(0, |(_, node)| node);
         // Report the start to home before other threads can see the guest as started and send messages about
         // it.
         if first {
@@ -87,7 +87,7 @@ impl Tracer {
         }
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {
             process.executed = true;
-            process.of_children.executed();
+            process.sigchld.executed();
             process.program = program;
             // The new program has not seen the numbers of a former node.
             process.devices.iter_mut().for_each(Vec::clear);
@@ -98,7 +98,7 @@ impl Tracer {
                 if let Some(process) = self.mount.guests.lock().process_mut(pid) {
                     process.title = digest(&arguments);
                 }
-                self.tell(self.mount.home.exec(pid, name, arguments));
+                self.log_send_error(self.mount.home.exec(pid, name, arguments));
             }
             None => debug!("{pid} has ended"),
         }

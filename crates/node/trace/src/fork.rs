@@ -17,7 +17,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_guests::quota::{Seat, too_many};
+use afield_guests::quota::{QuotaPermit, limit_message};
 use afield_guests::read_inner;
 use afield_guests::sys::clone::{CLONE_ARGUMENTS_BYTES, CloneArguments};
 use afield_guests::sys::ptrace::{self, Registers};
@@ -26,7 +26,7 @@ use afield_mount::facts::Inheritance;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::{Early, Order, Resume, Thread, Tracer, Watch, Within, limits, resume};
+use super::{Early, Order, PendingOperation, Resume, Thread, Tracer, Watch, limits, resume};
 use crate::signalfd::{self, RED_ZONE_BYTES};
 
 /// State of a guest's fork in progress.
@@ -43,9 +43,9 @@ pub(super) struct Fork {
     /// Whether the node's kernel has created the child.
     made: bool,
     /// Whether the child has called `execve` and no longer shares the parent's memory.
-    apart: bool,
+    has_executed: bool,
     /// The child's slot in this home's guest quota.
-    seat: Seat,
+    seat: QuotaPermit,
     /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
     /// The caller's cached query results that the child inherits.
@@ -54,7 +54,7 @@ pub(super) struct Fork {
 
 /// A fork request that awaits home's reply.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct PendingFork {
     /// Home pid of the forking process.
     parent: u32,
     /// The calling thread; `None` if it has since exited.
@@ -63,7 +63,7 @@ pub(super) struct Asked {
 
 /// The registers and signal mask to restore in the child of a rewritten fork, at its first stop.
 #[derive(Debug)]
-pub(super) struct First {
+pub(super) struct ChildFixup {
     registers: Registers,
     blocked: Option<u64>,
 }
@@ -71,13 +71,13 @@ pub(super) struct First {
 impl Fork {
     /// Returns whether the caller is suspended by `CLONE_VFORK` while `child` uses its memory.
     pub(super) fn waits_for(&self, child: u32) -> bool {
-        let waits = self.arguments.flags & libc::CLONE_VFORK as u64 != 0 && self.made && !self.apart;
+        let waits = self.arguments.flags & libc::CLONE_VFORK as u64 != 0 && self.made && !self.has_executed;
         waits && self.child == Some(child)
     }
 
     /// Records that the child has called `execve`.
-    pub(super) fn part(&mut self) {
-        self.apart = true;
+    pub(super) fn mark_executed(&mut self) {
+        self.has_executed = true;
     }
 
     /// Returns whether the caller requested a pidfd for the child.
@@ -87,7 +87,7 @@ impl Fork {
 }
 
 /// Maximum number of times that a fork is restarted for signals, so that constant signals cannot starve it.
-const AGAIN_MAX: u32 = 8;
+const RESTARTS_MAX: u32 = 8;
 
 /// The namespace-creating `clone` flags, which guests may not use.
 const NAMESPACES: u64 = (libc::CLONE_NEWNS
@@ -127,12 +127,12 @@ impl Tracer {
             Err(error) => return self.finish_call(tid, registers, -i64::from(error)),
         };
         if arguments.flags & libc::CLONE_THREAD as u64 != 0 && arguments.flags & NAMESPACES == 0 {
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         if arguments.flags & (NAMESPACES | CLONE_INTO_CGROUP) != 0 || arguments.set_tid_size != 0 {
             if let Some(thread) = self.threads.get(&tid) {
                 let (pid, call) = (thread.pid, registers.orig_rax as u32);
-                self.tell(self.mount.home.unsupported(pid, call, libc::EPERM));
+                self.log_send_error(self.mount.home.unsupported(pid, call, libc::EPERM));
             }
             return self.finish_call(tid, registers, -i64::from(libc::EPERM));
         }
@@ -147,7 +147,7 @@ impl Tracer {
         let seat = match self.quota.take() {
             Ok(seat) => seat,
             Err(most) => {
-                self.tell(self.mount.home.notice(pid, too_many(most)));
+                self.log_send_error(self.mount.home.notice(pid, limit_message(most)));
                 return self.finish_call(tid, registers, -i64::from(libc::EAGAIN));
             }
         };
@@ -157,7 +157,7 @@ impl Tracer {
             begun: Instant::now(),
             child: None,
             made: false,
-            apart: false,
+            has_executed: false,
             seat,
             blocked: None,
             facts: self.mount.facts.to_inherit(pid),
@@ -171,23 +171,23 @@ impl Tracer {
             && !sibling
             && let Some(child) = self.take_spare(pid)
         {
-            return self.has_deputy(tid, Ok(child));
+            return self.continue_fork(tid, Ok(child));
         }
         self.forks_asked += 1;
         let id = self.forks_asked;
-        let asked = Asked {
+        let asked = PendingFork {
             parent: pid,
             thread: Some(tid),
         };
         self.forks.insert(id, asked);
         let handle = Arc::clone(&self.handle);
-        self.tell(
+        self.log_send_error(
             self.mount
                 .home
                 .fork_then(pid, exit_signal, sibling, is_alone, move |result| {
                     // No reply means that the session is ending.
                     let result = result.unwrap_or(Err(libc::EAGAIN));
-                    handle.give(Order::Forked { id, result });
+                    handle.send(Order::Forked { id, result });
                 }),
         );
     }
@@ -198,7 +198,7 @@ impl Tracer {
             return;
         };
         match (asked.thread, result) {
-            (Some(tid), result) => self.has_deputy(tid, result),
+            (Some(tid), result) => self.continue_fork(tid, result),
             (None, Ok(child)) => self.unfork(asked.parent, child),
             (None, Err(_)) => {}
         }
@@ -207,11 +207,11 @@ impl Tracer {
     /// Asks home to discard a deputy whose guest will not be created.
     pub(super) fn unfork(&mut self, parent: u32, child: u32) {
         self.settling.remove(&child);
-        self.tell(self.mount.home.unfork(parent, child));
+        self.log_send_error(self.mount.home.unfork(parent, child));
     }
 
     /// Continues a thread's fork with the child deputy's pid, or fails it with home's errno.
-    fn has_deputy(&mut self, tid: i32, result: Result<u32, i32>) {
+    fn continue_fork(&mut self, tid: i32, result: Result<u32, i32>) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
         };
@@ -230,20 +230,20 @@ impl Tracer {
                 return self.finish_call(tid, registers, -i64::from(error));
             }
         };
-        let (registers, again, since) = (fork.registers, thread.forks_again, fork.begun);
-        let is_again = again < AGAIN_MAX && self.has_group_signal(parent, tid);
+        let (registers, again, since) = (fork.registers, thread.fork_restarts, fork.begun);
+        let is_again = again < RESTARTS_MAX && self.has_group_signal(parent, tid);
         let early_signals = self.signals_for_child(parent, since);
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
         };
         if is_again {
-            thread.forks_again = again + 1;
+            thread.fork_restarts = again + 1;
             thread.fork = None;
             self.unfork(parent, child);
-            self.make_again(tid, registers);
-            return self.go_on(tid, Resume::Run(0));
+            self.restart_call(tid, registers);
+            return self.resume_or_park(tid, Resume::Run(0));
         }
-        thread.forks_again = 0;
+        thread.fork_restarts = 0;
         let Some(fork) = thread.fork.as_mut() else {
             return;
         };
@@ -267,7 +267,7 @@ impl Tracer {
         fork.blocked = ptrace::blocked(tid)
             .ok()
             .filter(|_| ptrace::set_blocked(tid, u64::MAX).is_ok());
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
     }
 
     /// Handles the ptrace event for a new thread or process, which is already traced.
@@ -290,7 +290,7 @@ impl Tracer {
                 self.mount.facts.begin(home_pid, std::mem::take(&mut fork.facts));
                 new.pid = home_pid;
                 let blocked = unblock(tid, fork);
-                new.first = Some(First {
+                new.child_fixup = Some(ChildFixup {
                     registers: fork.registers,
                     blocked,
                 });
@@ -302,7 +302,7 @@ impl Tracer {
                     register.inherit(pid, home_pid);
                     let is_first = register.process(pid).is_some_and(|parent| parent.leader == tid);
                     if let Some(born) = register.process_mut(home_pid) {
-                        born.other_maker = (!is_first).then_some(tid);
+                        born.forking_thread = (!is_first).then_some(tid);
                     }
                     if fork.arguments.flags & libc::CLONE_FILES as u64 != 0 {
                         register.note_shared_descriptors([pid, home_pid]);
@@ -310,7 +310,8 @@ impl Tracer {
                 }
                 let is_child = fork.arguments.flags & libc::CLONE_PARENT as u64 == 0;
                 let exit_signal = fork.arguments.exit_signal as i32;
-                self.session.born(pid, home_pid, is_child.then_some(exit_signal));
+                self.session
+                    .record_fork(pid, home_pid, is_child.then_some(exit_signal));
                 born = self.unborn.remove(&home_pid).unwrap_or_default();
                 let parent = self.processes.get(&pid);
                 let process = super::Process {
@@ -320,7 +321,7 @@ impl Tracer {
                     writes_stop: parent.is_some_and(|parent| parent.writes_stop),
                     watches: parent.map(|parent| parent.watches).unwrap_or_default(),
                     seat: std::mem::take(&mut born.seat),
-                    maker: is_child.then_some(tid),
+                    parent_thread: is_child.then_some(tid),
                     ..super::Process::default()
                 };
                 if let Some(parent) = parent {
@@ -336,7 +337,7 @@ impl Tracer {
             .and_then(|thread| thread.fork.as_ref())
             .is_some_and(Fork::gives_descriptor)
         {
-            self.mount.guests.remember_descriptors_of(new.pid);
+            self.mount.guests.record_pidfd_inode(new.pid);
         }
         let born_pid = new.pid;
         self.threads.insert(child, new);
@@ -356,7 +357,7 @@ impl Tracer {
             // it.
             Some(Early::Ended(_)) | None => {}
         }
-        self.go_on(tid, how);
+        self.resume_or_park(tid, how);
     }
 
     /// Dispatches a syscall stop. After a rewritten fork, restores the caller's registers and handles
@@ -366,24 +367,24 @@ impl Tracer {
             return;
         };
         let parent = thread.pid;
-        if let Some(within) = thread.within.take() {
+        if let Some(within) = thread.operation.take() {
             match within {
-                Within::SignalWait(place) => self.signal_wait_ended(tid, parent, place),
-                Within::Read(read) => self.read_ended(tid, parent, &read),
-                Within::Installing(registers) => self.make_again(tid, registers),
-                Within::HandingOver(handover) => return self.handed_over(tid, handover),
-                Within::Exempt => self.end_exemption(parent, tid),
-                Within::Limiting(limiting) => return self.limited(tid, limiting),
-                Within::Taking(taking) => return self.taken(tid, taking),
-                Within::Locking(before) => self.lock_ended(tid, &before),
-                Within::Forced(forced) => return self.forced(tid, forced),
-                Within::Rest(rest) => return self.rest_written(tid, rest),
-                Within::Opening(opening) => return self.opened(tid, opening),
+                PendingOperation::SignalWait(place) => self.signal_wait_ended(tid, parent, place),
+                PendingOperation::Read(read) => self.read_ended(tid, parent, &read),
+                PendingOperation::Installing(registers) => self.restart_call(tid, registers),
+                PendingOperation::HandingOver(handover) => return self.handed_over(tid, handover),
+                PendingOperation::Exempt => self.end_exemption(parent, tid),
+                PendingOperation::InstallingFilter(limiting) => return self.filter_call_stop(tid, limiting),
+                PendingOperation::Extracting(taking) => return self.extraction_call_stop(tid, taking),
+                PendingOperation::Locking(before) => self.lock_ended(tid, &before),
+                PendingOperation::Injected(forced) => return self.injected_call_stop(tid, forced),
+                PendingOperation::PartialWrite(rest) => return self.rest_written(tid, rest),
+                PendingOperation::Opening(opening) => return self.opened(tid, opening),
             }
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         let Some(mut fork) = thread.fork.take() else {
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         };
         unblock(tid, &mut fork);
         let result = match ptrace::registers(tid) {
@@ -408,7 +409,7 @@ impl Tracer {
                 match afield_guests::pid_max::make_room(pid) {
                     Ok(raised) => retry = raised,
                     Err(why) => {
-                        self.tell(self.mount.home.notice(parent, why));
+                        self.log_send_error(self.mount.home.notice(parent, why));
                         registers.rax = -i64::from(libc::EAGAIN) as u64;
                     }
                 }
@@ -422,11 +423,11 @@ impl Tracer {
         if let Err(error) = ptrace::set_registers(tid, &registers) {
             debug!("registers of {tid}: {error}");
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 
     /// Restores the registers and signal mask that the child of a rewritten fork would have natively.
-    pub(super) fn put_right_child(&mut self, tid: i32, first: &First) {
+    pub(super) fn fix_up_child(&mut self, tid: i32, first: &ChildFixup) {
         let result = ptrace::registers(tid).and_then(|mut registers| {
             registers.rdi = first.registers.rdi;
             registers.rsi = first.registers.rsi;
@@ -491,7 +492,7 @@ impl Tracer {
             warn!("registers of {tid}: {error}");
             return resume(tid, Resume::Run(0));
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 }
 
@@ -557,7 +558,7 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
                 return Err(libc::E2BIG);
             }
             let arguments = CloneArguments::read_from_bytes(known).map_err(|_| libc::EINVAL)?;
-            match is_sound(&arguments) {
+            match is_valid(&arguments) {
                 true => Ok(arguments),
                 false => Err(libc::EINVAL),
             }
@@ -568,7 +569,7 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
 
 /// Validates `clone3` arguments as the kernel does. The kernel's own check would come after home has forked,
 /// and would not see the original exit signal.
-fn is_sound(arguments: &CloneArguments) -> bool {
+fn is_valid(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);
     arguments.flags & !(flags | CLONE_CLEAR_SIGHAND | CLONE_INTO_CGROUP | libc::CLONE_NEWTIME as u64) == 0

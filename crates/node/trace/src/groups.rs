@@ -21,13 +21,13 @@ use afield_guests::sys::signals::{self, INFO_BYTES, State, bit, info};
 use super::Tracer;
 
 /// Maximum number of recent signals remembered.
-const LATELY_MAX: usize = 256;
+const RECENT_MAX: usize = 256;
 
 /// Window within which identical signals to different guests count as one group signal.
-const TOGETHER: Duration = Duration::from_millis(100);
+const GROUP_WINDOW: Duration = Duration::from_millis(100);
 
 /// The set of signals that a terminal generates.
-const OF_TERMINALS: u64 =
+const TERMINAL_SIGNALS: u64 =
     signals::STOPS | bit(libc::SIGINT) | bit(libc::SIGQUIT) | bit(libc::SIGHUP) | bit(libc::SIGCONT);
 
 /// A signal that may have been sent to a process group.
@@ -43,9 +43,9 @@ struct Sent {
 
 /// Recent signals that may have been sent to a process group.
 #[derive(Debug, Default)]
-pub(super) struct Lately(VecDeque<Sent>);
+pub(super) struct RecentSignals(VecDeque<Sent>);
 
-impl Lately {
+impl RecentSignals {
     /// Records a signal received by a process, if it could be a group signal.
     pub(super) fn note(&mut self, receiver: u32, siginfo: &[u8; INFO_BYTES], when: Instant) {
         let word = |at: usize| {
@@ -56,10 +56,10 @@ impl Lately {
         let signal = word(info::SIGNAL);
         let sender = match word(info::CODE) {
             libc::SI_USER => word(info::PID) as u32,
-            libc::SI_KERNEL if OF_TERMINALS & bit(signal) != 0 => 0,
+            libc::SI_KERNEL if TERMINAL_SIGNALS & bit(signal) != 0 => 0,
             _ => return,
         };
-        if self.0.len() >= LATELY_MAX {
+        if self.0.len() >= RECENT_MAX {
             self.0.pop_front();
         }
         self.0.push_back(Sent {
@@ -72,7 +72,7 @@ impl Lately {
     }
 
     /// Returns the set of recent signals to `receiver` that may have been group signals.
-    fn to(&self, receiver: u32) -> u64 {
+    fn received_by(&self, receiver: u32) -> u64 {
         let to = self.0.iter().filter(|sent| sent.receiver == receiver);
         to.fold(0, |set, sent| set | bit(sent.signal))
     }
@@ -89,7 +89,7 @@ impl Lately {
             self.0.iter().any(|other| {
                 let apart = other.when.max(sent.when) - other.when.min(sent.when);
                 let same = (other.signal, other.sender) == (sent.signal, sent.sender);
-                same && other.receiver != receiver && apart < TOGETHER
+                same && other.receiver != receiver && apart < GROUP_WINDOW
             })
         };
         self.0
@@ -105,15 +105,15 @@ impl Tracer {
     /// Returns whether a thread has a deliverable pending signal that may have been sent to its process
     /// group.
     pub(super) fn has_group_signal(&self, pid: u32, tid: i32) -> bool {
-        let set = self.lately.to(pid);
+        let set = self.recent_signals.received_by(pid);
         set != 0 && State::of(tid).is_ok_and(|state| state.interrupting(state.pending & set) != 0)
     }
 
     /// Returns the signals that a new child must get because they reached its parent's group during the fork.
     pub(super) fn signals_for_child(&self, parent: u32, since: Instant) -> Vec<[u8; INFO_BYTES]> {
         let guests = &self.mount.guests;
-        self.lately
-            .to_group_since(parent, since, |sender| guests.has_been(sender))
+        self.recent_signals
+            .to_group_since(parent, since, |sender| guests.was_ever_guest(sender))
     }
 }
 
@@ -133,8 +133,8 @@ mod tests {
     fn a_child_gets_what_was_for_the_group() {
         let start = Instant::now();
         let after = |milliseconds| start + Duration::from_millis(milliseconds);
-        let mut lately = Lately::default();
-        let signals = |lately: &Lately, since| {
+        let mut lately = RecentSignals::default();
+        let signals = |lately: &RecentSignals, since| {
             let infos = lately.to_group_since(10, since, |sender| sender == 5);
             infos.iter().map(|info| i32::from(info[0])).collect::<Vec<_>>()
         };
@@ -156,9 +156,9 @@ mod tests {
         lately.note(10, &siginfo(libc::SIGHUP, libc::SI_USER, 7), after(10));
         lately.note(11, &siginfo(libc::SIGHUP, libc::SI_USER, 7), after(300));
         assert!(signals(&lately, after(7)).is_empty());
-        for _ in 0..2 * LATELY_MAX {
+        for _ in 0..2 * RECENT_MAX {
             lately.note(11, &siginfo(libc::SIGTERM, libc::SI_USER, 5), after(400));
         }
-        assert_eq!((lately.0.len(), lately.to(10)), (LATELY_MAX, 0));
+        assert_eq!((lately.0.len(), lately.received_by(10)), (RECENT_MAX, 0));
     }
 }

@@ -12,8 +12,8 @@ use super::Tracer;
 use super::orders::{Order, Orders, Task};
 use super::siginfo::SignalInfos;
 use super::spares::Spares;
-use super::starts::Starting;
-use crate::injected::Forced;
+use super::starts::StartWaiter;
+use crate::injected::PendingInjections;
 
 /// Timeout for a synchronous request to the tracer, which may be busy.
 const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
@@ -29,9 +29,9 @@ pub struct Handle {
     /// Deputies that home has forked in advance.
     pub(super) spares: Spares,
     /// Threads that are expected to block in an injected call.
-    pub(super) forced: Mutex<Option<Forced>>,
+    pub(super) forced: Mutex<Option<PendingInjections>>,
     /// Recipients of the start result for guests being started, by pid.
-    pub(super) starting: Mutex<HashMap<u32, Starting>>,
+    pub(super) starting: Mutex<HashMap<u32, StartWaiter>>,
 }
 
 impl Handle {
@@ -48,8 +48,8 @@ impl Handle {
     }
 
     /// Queues a command for the tracer.
-    pub fn give(&self, order: Order) {
-        self.orders.give(order);
+    pub fn send(&self, order: Order) {
+        self.orders.send(order);
     }
 
     /// Runs `work` on the tracer thread and waits for the result.
@@ -61,7 +61,7 @@ impl Handle {
         work: impl FnOnce(&mut Tracer) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (sender, done) = channel();
-        self.give(Order::Do(Task(Box::new(move |tracer: &mut Tracer| {
+        self.send(Order::Do(Task(Box::new(move |tracer: &mut Tracer| {
             // The caller may have timed out.
             let _ = sender.send(work(tracer));
         }))));

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use afield_guests::sys::process;
 
-use super::{Journey, Resume, Tracer};
+use super::{MigrationState, Resume, Tracer};
 
 /// Polling interval for threads that wake up while all guests are frozen.
-pub(super) const FROZEN_LOOK: Duration = Duration::from_millis(20);
+pub(super) const FROZEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Tracer {
     /// Pauses a guest until `release` is called.
@@ -66,8 +66,8 @@ impl Tracer {
     }
 
     /// Resumes the threads that were kept stopped while the kernel's file caches were invalidated.
-    pub(super) fn unhush(&mut self) {
-        self.hushed = false;
+    pub(super) fn end_invalidation(&mut self) {
+        self.is_invalidating = false;
         self.resume_parked(None);
     }
 
@@ -83,7 +83,7 @@ impl Tracer {
             threads.filter(|(tid, thread)| thread.parked.is_none() && process::state(**tid) == Some(b'R'));
         let running: Vec<i32> = running.map(|(tid, _)| *tid).collect();
         for tid in running {
-            self.disturb(tid);
+            self.request_hidden_stop(tid);
         }
     }
 
@@ -93,28 +93,28 @@ impl Tracer {
             .threads
             .get(&tid)
             .and_then(|thread| self.processes.get(&thread.pid));
-        process.is_some_and(|process| match process.journey {
+        process.is_some_and(|process| match process.migration {
             // To be captured, a held thread has to advance to the point just before its program's next instruction.
-            Journey::None => process.held && !self.stays(tid),
-            Journey::Coming => false,
-            Journey::Departing | Journey::Left | Journey::Making => true,
+            MigrationState::None => process.held && !self.must_stay_stopped(tid),
+            MigrationState::Arriving => false,
+            MigrationState::Departing | MigrationState::Left | MigrationState::Restoring => true,
         })
     }
 
     pub(super) fn resume_parked(&mut self, pid: Option<u32>) {
-        if self.frozen || self.hushed {
+        if self.frozen || self.is_invalidating {
             return;
         }
         let parked: Vec<(i32, Resume, bool)> = self
             .threads
             .iter_mut()
             .filter(|(_, thread)| pid.is_none_or(|pid| thread.pid == pid))
-            .filter_map(|(tid, thread)| Some((*tid, thread.parked.take()?, thread.calm)))
+            .filter_map(|(tid, thread)| Some((*tid, thread.parked.take()?, thread.at_safe_point)))
             .collect();
         for (tid, how, calm) in parked {
             // Quiesced threads stay stopped, except that a thread stopped mid-operation first runs to a safe
             // point.
-            self.go_on_from(tid, how, calm);
+            self.resume_or_park_at(tid, how, calm);
         }
     }
 }

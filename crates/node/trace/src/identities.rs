@@ -32,7 +32,7 @@ impl Tracer {
             .unwrap_or(point);
         self.mount
             .files
-            .places
+            .mount_points
             .mount_at(point.replace("\\040", " ").as_ref())
     }
 }

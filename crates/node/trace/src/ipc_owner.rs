@@ -13,25 +13,25 @@ use crate::signalfd::RED_ZONE_BYTES;
 
 impl Tracer {
     /// Arranges for a thread to drop `CAP_IPC_OWNER` if its current call succeeds.
-    pub fn gives_up_ownership(&mut self, tid: i32) {
+    pub fn schedule_ipc_owner_drop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.gives_up_ownership = true;
+            thread.drops_ipc_owner = true;
         }
-        self.disturb(tid);
+        self.request_hidden_stop(tid);
     }
 
     /// Drops `CAP_IPC_OWNER` from a thread stopped after a successful call that gave up the capability.
-    pub(crate) fn take_ownership(&mut self, tid: i32) {
+    pub(crate) fn drop_ipc_owner(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
         };
-        if !std::mem::take(&mut thread.gives_up_ownership) {
+        if !std::mem::take(&mut thread.drops_ipc_owner) {
             return;
         }
         let pid = thread.pid;
         // A restarted call is intercepted again, which sets the flag again.
         if ptrace::registers(tid).is_ok_and(|registers| registers.rax == 0)
-            && let Err(error) = self.mount.guests.inject(pid, || give_up(tid))
+            && let Err(error) = self.mount.guests.inject(pid, || inject_capset(tid))
         {
             debug!("capabilities of {tid}: {error}");
         }
@@ -39,7 +39,7 @@ impl Tracer {
 }
 
 /// Injects a `capset` that drops `CAP_IPC_OWNER` into a stopped thread, preserving all other state.
-fn give_up(tid: i32) -> Result<(), afield_image::Error> {
+fn inject_capset(tid: i32) -> Result<(), afield_image::Error> {
     let failed = |error| afield_image::Error::Kernel {
         step: "capset".to_owned(),
         source: error,
@@ -55,7 +55,8 @@ fn give_up(tid: i32) -> Result<(), afield_image::Error> {
         & !15;
     memory::write(tid, place, sets.as_bytes()).map_err(failed)?;
     let call = Call::new(libc::SYS_capset, [place, place + CAPABILITY_HEADER_BYTES]);
-    let given_up = Caller::prepare(tid).and_then(|caller| Injector::new(tid)?.must(&caller, "capset", call));
+    let given_up =
+        Caller::prepare(tid).and_then(|caller| Injector::new(tid)?.call_checked(&caller, "capset", call));
     ptrace::set_registers(tid, &before).map_err(failed)?;
     ptrace::set_blocked(tid, blocked).map_err(failed)?;
     given_up.map(drop)

@@ -3,6 +3,11 @@
 //! One thread traces all guests of a session. It receives ptrace stops from the kernel and [`Order`]s from
 //! other threads. It never blocks on home: a guest that needs a reply stays stopped until the reply arrives
 //! as an order.
+//!
+//! # Lock order
+//!
+//! This crate's mutexes are not nested within each other. Callbacks for injected system calls run, and are
+//! dropped, after the mutex that stores them is released, because they may call back into the tracer.
 
 mod attached;
 mod clone_pidfd;
@@ -40,25 +45,25 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_guests::quota::{Quota, Seat};
-use afield_guests::sys::ptrace::{self, Registers, Waited};
+use afield_guests::quota::{Quota, QuotaPermit};
+use afield_guests::sys::ptrace::{self, Registers, WaitEvent};
 use afield_image::{NodePriorities, OwnPriorities};
 use afield_link::control::Statistics;
 use afield_link::wire::Usage;
 use afield_mount::session::{Correction, Shared};
-use afield_rpc::stages::{Served, Stage, mark};
+use afield_rpc::stages::{ServerTimings, Stage, mark};
 use afield_rpc::{Answer, CallError};
 use tracing::{debug, warn};
 
 pub use attached::Waiter;
 use crash::Death;
 pub use handle::Handle;
-pub use injected::{OnForced, Waiting};
-use migration::Journey;
-pub use migration::NotStill;
-pub use orders::{Answered, Order, Orders, Task};
-pub use precopy::Renewal;
-pub use quiesce::{ForcedCall, OnStill};
+pub use injected::{BlockedThread, OnInjected};
+pub use migration::CaptureError;
+use migration::MigrationState;
+pub use orders::{CallAnswer, Order, Orders, Task};
+pub use precopy::PrecopyState;
+pub use quiesce::{InjectedCall, OnQuiesced};
 pub use received_paths::Received;
 pub use session::Session;
 pub use starts::died;
@@ -72,32 +77,32 @@ struct Thread {
     /// The thread's fork in progress, if any.
     fork: Option<fork::Fork>,
     /// Number of times that the current fork was restarted for signals.
-    forks_again: u32,
+    fork_restarts: u32,
     /// State to restore at the first stop, if this is the child of a rewritten fork.
-    first: Option<fork::First>,
+    child_fixup: Option<fork::ChildFixup>,
     /// A FUSE request was answered with `EINTR`, which must be turned into a syscall restart.
     restart: bool,
     /// Fix-up to apply to the result of the current system call.
     correction: Option<Correction>,
     /// The operation in progress that needs a syscall-exit stop.
-    within: Option<Within>,
+    operation: Option<PendingOperation>,
     /// System calls for which a tracing filter is to be installed at the next stop.
-    installs: Option<&'static [u32]>,
+    pending_filter: Option<&'static [u32]>,
     /// Received `O_PATH` descriptors to extract from their carrier sockets at the next stop.
-    takes: Option<Received>,
+    pending_descriptors: Option<Received>,
     /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
     /// The thread is stopped at a safe point: about to return to user mode, with no operation in progress.
-    calm: bool,
+    at_safe_point: bool,
     /// The tracer has requested a stop that the guest must not notice.
-    disturbed: bool,
+    has_hidden_stop: bool,
     /// The remainder of a write that a stop cut short.
-    rest: Option<Box<partial_writes::Rest>>,
+    rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
-    opening: Option<Box<open_retry::Opening>>,
+    opening: Option<Box<open_retry::OpenRetry>>,
     /// Whether an exit stop is wanted, and whether it still has to be enabled at the next stop.
-    tells_of_end: bool,
-    is_to_tell: bool,
+    wants_exit_stop: bool,
+    needs_exit_option: bool,
     /// The thread has reached its exit stop.
     ending: bool,
     /// Set if another guest has attached to the thread with `ptrace`.
@@ -106,7 +111,7 @@ struct Thread {
     dying: bool,
     cpu_request: cpu::CpuRequest,
     /// The current system call drops `CAP_IPC_OWNER` if it succeeds.
-    gives_up_ownership: bool,
+    drops_ipc_owner: bool,
 }
 
 impl Thread {
@@ -114,32 +119,32 @@ impl Thread {
         Self {
             pid,
             fork: None,
-            forks_again: 0,
-            first: None,
+            fork_restarts: 0,
+            child_fixup: None,
             restart: false,
             correction: None,
-            within: None,
-            installs: None,
-            takes: None,
+            operation: None,
+            pending_filter: None,
+            pending_descriptors: None,
             parked: None,
-            calm: false,
-            disturbed: false,
+            at_safe_point: false,
+            has_hidden_stop: false,
             rest: None,
             opening: None,
-            tells_of_end: false,
-            is_to_tell: false,
+            wants_exit_stop: false,
+            needs_exit_option: false,
             ending: false,
             attached: None,
             dying: false,
             cpu_request: cpu::CpuRequest::None,
-            gives_up_ownership: false,
+            drops_ipc_owner: false,
         }
     }
 }
 
 /// An operation for which the tracer awaits a thread's syscall-exit stop.
 #[derive(Debug)]
-enum Within {
+enum PendingOperation {
     /// `rt_sigtimedwait`, with the address of its siginfo buffer.
     SignalWait(u64),
     /// A read from a signalfd.
@@ -151,17 +156,17 @@ enum Within {
     /// A write to a home object, during which the node's `RLIMIT_FSIZE` is lifted.
     Exempt,
     /// An injected filter installation after a completed call, for example to trace writes.
-    Limiting(Box<limits::Limiting>),
+    InstallingFilter(Box<limits::FilterInstallation>),
     /// Injected calls that extract `O_PATH` descriptors from carrier sockets.
-    Taking(Box<received_paths::Taking>),
+    Extracting(Box<received_paths::Extraction>),
     /// `flock` on a directory, with the call's original registers.
     Locking(Box<Registers>),
     /// Calls injected into a quiesced thread, for example to receive descriptors.
-    Forced(Box<quiesce::Forced>),
+    Injected(Box<quiesce::Injection>),
     /// Injected calls that complete a partial write.
-    Rest(Box<partial_writes::Rest>),
+    PartialWrite(Box<partial_writes::PartialWrite>),
     /// An `open` that is being retried without `O_NOFOLLOW`.
-    Opening(Box<open_retry::Opening>),
+    Opening(Box<open_retry::OpenRetry>),
 }
 
 /// The tracer's per-process state.
@@ -186,11 +191,11 @@ struct Process {
     /// Threads currently writing to home objects, exempt from `RLIMIT_FSIZE`.
     exempt: limits::Exempt,
     /// The process's slot in this home's guest quota.
-    seat: Seat,
+    seat: QuotaPermit,
     /// The parent thread, if it belongs to a guest.
-    maker: Option<i32>,
+    parent_thread: Option<i32>,
     /// The process's migration state.
-    journey: Journey,
+    migration: MigrationState,
     /// Where the process dies if it dumps core.
     death: Death,
     /// The priorities with which it arrived.
@@ -199,7 +204,7 @@ struct Process {
 
 impl Process {
     /// Returns the number of seccomp filters that afield has installed in the process.
-    fn own_filters(&self) -> usize {
+    fn afield_filter_count(&self) -> usize {
         1 + usize::from(self.reads_stop) + usize::from(self.writes_stop) + self.watches.count()
     }
 }
@@ -220,7 +225,7 @@ enum Resume {
 #[derive(Debug, Clone, Copy)]
 enum Early {
     Stopped,
-    Ended(Waited),
+    Ended(WaitEvent),
 }
 
 /// The tracer's state, owned by the tracer thread.
@@ -241,19 +246,19 @@ pub struct Tracer {
     /// reporting them.
     doomed: HashSet<u32>,
     /// Fork requests that await home's reply, by request id.
-    forks: HashMap<u64, fork::Asked>,
+    forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
     /// Children whose pre-forked deputy home has not finished setting up, with the time of the fork.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
-    lately: groups::Lately,
+    recent_signals: groups::RecentSignals,
     /// All guests are paused because home is unreachable.
     frozen: bool,
     /// Threads that stop must stay stopped while the kernel's file caches are invalidated.
-    hushed: bool,
+    is_invalidating: bool,
     /// Guests that are quiesced or being quiesced.
-    still: HashSet<u32>,
-    stilling: Option<quiesce::Stilling>,
+    quiesced: HashSet<u32>,
+    quiesce_request: Option<quiesce::QuiesceRequest>,
 }
 
 impl Tracer {
@@ -278,11 +283,11 @@ impl Tracer {
             forks: HashMap::new(),
             forks_asked: 0,
             settling: HashMap::new(),
-            lately: groups::Lately::default(),
+            recent_signals: groups::RecentSignals::default(),
             frozen: false,
-            hushed: false,
-            still: HashSet::new(),
-            stilling: None,
+            is_invalidating: false,
+            quiesced: HashSet::new(),
+            quiesce_request: None,
         }
     }
 
@@ -311,19 +316,19 @@ impl Tracer {
                     self.mount.writer.shutdown();
                     return;
                 }
-                self.obey(order);
+                self.handle_order(order);
             }
             if !busy && orders.wait(self.poll_interval()).is_err() {
                 return;
             }
             self.check_timers();
             self.check_frozen();
-            self.check_still();
+            self.check_quiesced();
             self.check_attached();
         }
     }
 
-    fn obey(&mut self, order: Order) {
+    fn handle_order(&mut self, order: Order) {
         match order {
             Order::Expect { pid } => {
                 self.unborn.insert(pid, Process::default());
@@ -414,33 +419,33 @@ impl Tracer {
                 then.0();
             }
             Order::AnswerReceived { received, answer } => self.answer_received(received, &answer),
-            Order::MindParent { pid, answer } => self.mind_parent(pid, &answer),
-            Order::Look { tid } => self.look_for_interruption(tid),
-            Order::KeepStill {
+            Order::WatchParent { pid, answer } => self.watch_parent(pid, &answer),
+            Order::CheckSignals { tid } => self.check_signals(tid),
+            Order::Quiesce {
                 pids,
                 sender,
                 later,
                 then,
-            } => self.keep_still(&pids, (sender, later), then.0),
-            Order::Force { calls, then } => self.force(calls, then.0),
-            Order::EndStillness => self.end_stillness(),
+            } => self.quiesce(&pids, (sender, later), then.0),
+            Order::InjectCalls { calls, then } => self.inject_calls(calls, then.0),
+            Order::EndQuiesce => self.end_quiesce(),
             Order::Guests { answer } => {
                 let executed = self.processes.iter().filter(|(_, process)| process.executed);
                 let guests = executed.map(|(pid, _)| *pid).collect();
-                self.tell(answer.send(&guests));
+                self.log_send_error(answer.send(&guests));
             }
             Order::Freeze => self.freeze(),
             Order::Thaw => self.thaw(),
-            Order::Hush => self.hushed = true,
-            Order::Unhush => self.unhush(),
-            Order::ReplyHushed { tid, reply } => {
+            Order::BeginInvalidation => self.is_invalidating = true,
+            Order::EndInvalidation => self.end_invalidation(),
+            Order::ReplyAndStop { tid, reply } => {
                 self.interrupt(tid);
                 self.mount.files.pass_on(&reply);
             }
-            Order::Statistics { answer } => self.tell_statistics(answer),
+            Order::Statistics { answer } => self.send_statistics(answer),
             Order::ExpectMoved { pid } => {
                 let coming = Process {
-                    journey: Journey::Coming,
+                    migration: MigrationState::Arriving,
                     ..Process::default()
                 };
                 self.unborn.insert(pid, coming);
@@ -450,23 +455,23 @@ impl Tracer {
         }
     }
 
-    fn tell_statistics(&mut self, answer: Answer<Statistics>) {
+    fn send_statistics(&mut self, answer: Answer<Statistics>) {
         // The timestamps recorded so far describe the sending of the previous reply.
-        let before = Served::sent();
+        let before = ServerTimings::sent();
         mark(Stage::Begun);
         let held = self.processes.values().filter(|process| process.held).count();
         let mut statistics = Statistics {
             guests: self.processes.len() as u32,
             held: held as u32,
             calls: self.session.call_count() as u32,
-            served: Served::default(),
+            served: ServerTimings::default(),
         };
         mark(Stage::Executed);
-        statistics.served = Served::now(&before);
-        self.tell(answer.send(&statistics));
+        statistics.served = ServerTimings::now(&before);
+        self.log_send_error(answer.send(&statistics));
     }
 
-    fn seize(&mut self, pid: u32, tid: i32, seat: Seat) -> io::Result<()> {
+    fn seize(&mut self, pid: u32, tid: i32, seat: QuotaPermit) -> io::Result<()> {
         ptrace::seize(tid)?;
         self.mount.guests.lock().add_process(pid, tid, false, 0);
         self.threads.insert(tid, Thread::new(pid));
@@ -496,8 +501,8 @@ impl Tracer {
         }
     }
 
-    fn waited(&mut self, waited: Waited) {
-        let Waited { tid, status, .. } = waited;
+    fn waited(&mut self, waited: WaitEvent) {
+        let WaitEvent { tid, status, .. } = waited;
         if !self.threads.contains_key(&tid) {
             let early = if libc::WIFSTOPPED(status) {
                 Early::Stopped
@@ -512,7 +517,7 @@ impl Tracer {
             self.ended(waited);
             return;
         }
-        self.expect_end(tid);
+        self.enable_exit_stop(tid);
         let signal = libc::WSTOPSIG(status);
         match status >> 16 {
             0 if signal == libc::SIGTRAP | 0x80 => self.call_ended(tid),
@@ -522,72 +527,81 @@ impl Tracer {
                 self.made_child(tid)
             }
             libc::PTRACE_EVENT_EXEC => self.executed(tid),
-            libc::PTRACE_EVENT_EXIT => self.about_to_end(tid),
+            libc::PTRACE_EVENT_EXIT => self.exit_stop(tid),
             ptrace::EVENT_STOP => self.plain_stop(tid),
             event => {
                 debug!("thread {tid} stopped for event {event}");
-                self.go_on(tid, Resume::Run(0));
+                self.resume_or_park(tid, Resume::Run(0));
             }
         }
     }
 
     /// Handles a stop requested with `PTRACE_INTERRUPT`, or a new thread's first stop.
     fn plain_stop(&mut self, tid: i32) {
-        if let Some(first) = self.threads.get_mut(&tid).and_then(|thread| thread.first.take()) {
-            self.put_right_child(tid, &first);
+        if let Some(first) = self
+            .threads
+            .get_mut(&tid)
+            .and_then(|thread| thread.child_fixup.take())
+        {
+            self.fix_up_child(tid, &first);
         }
         let thread = self.threads.get(&tid);
-        let has_rest = thread.is_some_and(|thread| matches!(thread.within, Some(Within::Rest(_))));
-        if has_rest && self.stays(tid) {
+        let has_rest =
+            thread.is_some_and(|thread| matches!(thread.operation, Some(PendingOperation::PartialWrite(_))));
+        if has_rest && self.must_stay_stopped(tid) {
             self.end_rest(tid);
         }
-        match self.threads.get(&tid).and_then(|thread| thread.within.as_ref()) {
+        match self
+            .threads
+            .get(&tid)
+            .and_then(|thread| thread.operation.as_ref())
+        {
             // The injected call has not started yet.
-            Some(Within::Forced(_)) => return resume(tid, Resume::ToCallEnd),
+            Some(PendingOperation::Injected(_)) => return resume(tid, Resume::ToCallEnd),
             Some(
-                Within::Rest(_)
-                | Within::Opening(_)
-                | Within::Limiting(_)
-                | Within::Taking(_)
-                | Within::HandingOver(_),
-            ) => return self.go_on(tid, Resume::ToCallEnd),
+                PendingOperation::PartialWrite(_)
+                | PendingOperation::Opening(_)
+                | PendingOperation::InstallingFilter(_)
+                | PendingOperation::Extracting(_)
+                | PendingOperation::HandingOver(_),
+            ) => return self.resume_or_park(tid, Resume::ToCallEnd),
             _ => {}
         }
         self.correct_result(tid);
-        self.calm(tid);
-        self.take_ownership(tid);
+        self.hide_stop(tid);
+        self.drop_ipc_owner(tid);
         if self.take_descriptors(tid) || self.install_filter(tid) {
             return;
         }
-        self.go_on_from(tid, Resume::Run(0), true);
+        self.resume_or_park_at(tid, Resume::Run(0), true);
     }
 
     /// Resumes a stopped thread, unless it must stay paused.
-    fn go_on(&mut self, tid: i32, how: Resume) {
-        self.go_on_from(tid, how, false);
+    fn resume_or_park(&mut self, tid: i32, how: Resume) {
+        self.resume_or_park_at(tid, how, false);
     }
 
-    /// Like `go_on`; `calm` means that the thread is at a safe point, about to return to user mode.
-    fn go_on_from(&mut self, tid: i32, how: Resume, calm: bool) {
+    /// Like `resume_or_park`; `calm` means that the thread is at a safe point, about to return to user mode.
+    fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
         };
-        thread.calm = calm;
-        let is_bound = thread.fork.is_some() || thread.makes_call();
-        let awaits_signal = matches!(thread.within, Some(Within::SignalWait(_)));
-        if self.frozen || self.hushed || self.is_kept(tid) {
+        thread.at_safe_point = calm;
+        let is_bound = thread.fork.is_some() || thread.is_in_injected_call();
+        let awaits_signal = matches!(thread.operation, Some(PendingOperation::SignalWait(_)));
+        if self.frozen || self.is_invalidating || self.is_kept(tid) {
             return self.park(tid, how);
         }
-        if self.stays(tid) {
+        if self.must_stay_stopped(tid) {
             match how {
                 // Let a fork or injected call in progress finish.
                 Resume::ToCallEnd if is_bound => {}
                 Resume::ToCallEnd if awaits_signal => {
-                    self.disturb(tid);
+                    self.request_hidden_stop(tid);
                 }
                 // Run on until just before the return to user mode.
                 Resume::Run(_) if !calm => {
-                    self.disturb(tid);
+                    self.request_hidden_stop(tid);
                 }
                 how => {
                     self.park(tid, how);
@@ -598,8 +612,8 @@ impl Tracer {
         self.proceed(tid, how);
     }
 
-    fn ended(&mut self, waited: Waited) {
-        let Waited { tid, status, usage } = waited;
+    fn ended(&mut self, waited: WaitEvent) {
+        let WaitEvent { tid, status, usage } = waited;
         let Some(thread) = self.threads.remove(&tid) else {
             return;
         };
@@ -615,28 +629,30 @@ impl Tracer {
         }
         if leader != Some(tid) {
             // Children with a parent-death signal were already notified at the exit stop.
-            self.maker_is_gone(pid, tid);
+            self.reparent_children(pid, tid);
             return;
         }
-        self.maker_is(tid, None);
+        self.set_parent_thread(tid, None);
         self.debugger_ended(pid);
         self.mount.guests.lock().remove_process(pid);
         self.handle.siginfos.forget(pid);
         self.mount.facts.forget(pid);
         match self.processes.remove(&pid) {
-            Some(process) if process.journey == Journey::Left => {
+            Some(process) if process.migration == MigrationState::Left => {
                 // The exit is not reported to home, but the files that it closed must be released there.
-                self.settle_files();
+                self.flush_closes();
                 self.session.forget(pid);
             }
             Some(process) if process.executed => {
-                self.settle_files();
+                self.flush_closes();
                 self.session.ended(pid, status, usage_of(&usage));
             }
             process => {
                 self.session.forget(pid);
                 // For a migration target, the start result has already been reported.
-                if process.is_some_and(|process| process.executing && process.journey != Journey::Making) {
+                if process.is_some_and(|process| {
+                    process.executing && process.migration != MigrationState::Restoring
+                }) {
                     self.killed_at_its_start(pid);
                 }
             }
@@ -645,9 +661,9 @@ impl Tracer {
 
     /// Cleans up the operations that an exited thread had in progress.
     fn abandon(&mut self, tid: i32, thread: Thread) {
-        match thread.within {
-            Some(Within::Exempt) => self.end_exemption(thread.pid, tid),
-            Some(Within::Forced(_)) => self.handle.lost(tid),
+        match thread.operation {
+            Some(PendingOperation::Exempt) => self.end_exemption(thread.pid, tid),
+            Some(PendingOperation::Injected(_)) => self.handle.stop_expecting(tid),
             _ => {}
         }
         if let Some(fork) = thread.fork {
@@ -662,14 +678,14 @@ impl Tracer {
     }
 
     /// Flushes guests' file closes, so that home sees them before the tracer's next message.
-    fn settle_files(&self) {
-        if let Err(error) = afield_mount::fs::settle(&self.mount) {
+    fn flush_closes(&self) {
+        if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
             debug!("the FUSE server: {error}");
         }
     }
 
     /// Logs a failure to notify home. It needs no handling, since the session ends with the link.
-    fn tell(&self, told: Result<(), CallError>) {
+    fn log_send_error(&self, told: Result<(), CallError>) {
         if let Err(error) = told {
             debug!("notifying home: {error}");
         }

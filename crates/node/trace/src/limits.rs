@@ -18,7 +18,7 @@ use afield_guests::sys::seccomp::Answer;
 use tracing::debug;
 
 use super::quiesce::{leave_sequence, system_call_instruction};
-use super::{Answered, Resume, Tracer, Within};
+use super::{CallAnswer, PendingOperation, Resume, Tracer};
 use crate::signalfd::filter_call;
 
 /// Maximum time to wait for an exempt write to pass the kernel's file size check.
@@ -45,7 +45,7 @@ impl Exempt {
 
 /// State of a filter installation injected after a thread's system call.
 #[derive(Debug)]
-pub(super) struct Limiting {
+pub(super) struct FilterInstallation {
     /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
@@ -66,7 +66,7 @@ fn set(tid: i32, soft: u64) {
 
 impl Tracer {
     /// Applies a new `RLIMIT_FSIZE` and answers the call that set it.
-    pub(super) fn limit_files(&mut self, target: u32, soft: u64, answer: &Answered) {
+    pub(super) fn limit_files(&mut self, target: u32, soft: u64, answer: &CallAnswer) {
         let leader = self.mount.guests.leader_of(target);
         if let (Some(process), Some(leader)) = (self.processes.get_mut(&target), leader) {
             process.exempt.soft = soft;
@@ -79,10 +79,10 @@ impl Tracer {
                 && thread.pid == target
                 && soft != UNLIMITED
                 && !process.writes_stop
-                && is_free(answer.tid, process.own_filters())
+                && has_no_guest_filters(answer.tid, process.afield_filter_count())
             {
                 process.writes_stop = true;
-                thread.installs = Some(&FILE_WRITES);
+                thread.pending_filter = Some(&FILE_WRITES);
                 self.interrupt(answer.tid);
             }
         }
@@ -100,13 +100,13 @@ impl Tracer {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
         };
-        let Some(calls) = thread.installs.take() else {
+        let Some(calls) = thread.pending_filter.take() else {
             return false;
         };
         match begin(tid, calls) {
             Ok(limiting) => {
-                thread.within = Some(Within::Limiting(Box::new(limiting)));
-                self.go_on(tid, Resume::ToCallEnd);
+                thread.operation = Some(PendingOperation::InstallingFilter(Box::new(limiting)));
+                self.resume_or_park(tid, Resume::ToCallEnd);
                 true
             }
             Err(error) => {
@@ -117,13 +117,13 @@ impl Tracer {
     }
 
     /// Handles the entry or exit stop of an injected filter installation.
-    pub(super) fn limited(&mut self, tid: i32, mut limiting: Box<Limiting>) {
+    pub(super) fn filter_call_stop(&mut self, tid: i32, mut limiting: Box<FilterInstallation>) {
         if !limiting.begun {
             limiting.begun = true;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::Limiting(limiting));
+                thread.operation = Some(PendingOperation::InstallingFilter(limiting));
             }
-            return self.go_on(tid, Resume::ToCallEnd);
+            return self.resume_or_park(tid, Resume::ToCallEnd);
         }
         let restored = ptrace::set_blocked(tid, limiting.blocked)
             .and_then(|()| ptrace::set_registers(tid, &limiting.registers));
@@ -131,10 +131,10 @@ impl Tracer {
             debug!("registers of {tid}: {error}");
         }
         // The kernel checks for a syscall restart only when leaving a stop, so request another.
-        if ptrace::is_made_again(limiting.registers.rax as i64) {
+        if ptrace::is_restart_code(limiting.registers.rax as i64) {
             self.interrupt(tid);
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 
     /// Handles the seccomp stop of a write, lifting `RLIMIT_FSIZE` if the target is a home object.
@@ -147,7 +147,7 @@ impl Tracer {
             (Some(process), Some(thread)) => {
                 process.writes_stop = true;
                 if of_home && lift(&mut process.exempt, tid) {
-                    thread.within = Some(Within::Exempt);
+                    thread.operation = Some(PendingOperation::Exempt);
                     Resume::ToCallEnd
                 } else {
                     // The kernel checks the limit when a write starts, so writes that have since blocked no
@@ -162,7 +162,7 @@ impl Tracer {
             }
             _ => Resume::Run(0),
         };
-        self.go_on(tid, how);
+        self.resume_or_park(tid, how);
     }
 
     /// Ends a thread's exemption from `RLIMIT_FSIZE` after its write or exit. Restores the limit if it was
@@ -197,7 +197,7 @@ fn lift(exempt: &mut Exempt, tid: i32) -> bool {
         set(tid, UNLIMITED);
         exempt.lifted = true;
     }
-    exempt.threads.push((tid, process::waits(tid)));
+    exempt.threads.push((tid, process::voluntary_switches(tid)));
     true
 }
 
@@ -206,7 +206,7 @@ fn lift(exempt: &mut Exempt, tid: i32) -> bool {
 fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
     let deadline = Instant::now() + BEGIN_MAX;
     loop {
-        if process::state(tid) != Some(b'R') || process::waits(tid) > before {
+        if process::state(tid) != Some(b'R') || process::voluntary_switches(tid) > before {
             return true;
         }
         if Instant::now() > deadline {
@@ -217,7 +217,7 @@ fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
 }
 
 /// Returns true unless the guest has installed its own seccomp filters, which could forbid injected calls.
-pub(super) fn is_free(tid: i32, ours: usize) -> bool {
+pub(super) fn has_no_guest_filters(tid: i32, ours: usize) -> bool {
     let filters = |thread: &str| {
         let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
         let line = status
@@ -232,7 +232,7 @@ pub(super) fn is_free(tid: i32, ours: usize) -> bool {
 
 /// Injects a `seccomp` call into a thread stopped before its return to user mode. Signals are blocked so that
 /// no handler runs first.
-fn begin(tid: i32, calls: &[u32]) -> std::io::Result<Limiting> {
+fn begin(tid: i32, calls: &[u32]) -> std::io::Result<FilterInstallation> {
     let mut registers = ptrace::registers(tid)?;
     let instruction = match registers.orig_rax as i64 {
         // The thread was stopped in user code, not in a system call.
@@ -256,7 +256,7 @@ fn begin(tid: i32, calls: &[u32]) -> std::io::Result<Limiting> {
             ..installing
         },
     )?;
-    Ok(Limiting {
+    Ok(FilterInstallation {
         registers,
         blocked,
         begun: false,

@@ -8,7 +8,7 @@ use afield_guests::descriptors::is_directory;
 use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
 
-use super::{Resume, Tracer, Within};
+use super::{PendingOperation, Resume, Tracer};
 
 impl Tracer {
     /// Handles the seccomp stop of `flock`, rewriting it into an `ioctl` if the target is a directory.
@@ -16,7 +16,7 @@ impl Tracer {
         let known = [libc::LOCK_SH, libc::LOCK_EX, libc::LOCK_UN];
         let operation = registers.rsi as i32;
         if !known.contains(&(operation & !libc::LOCK_NB)) || !is_directory(tid, registers.rdi as u32) {
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         let control = Registers {
             orig_rax: libc::SYS_ioctl as u64,
@@ -26,12 +26,12 @@ impl Tracer {
         };
         match (ptrace::set_registers(tid, &control), self.threads.get_mut(&tid)) {
             (Ok(()), Some(thread)) => {
-                thread.within = Some(Within::Locking(Box::new(registers)));
-                self.go_on(tid, Resume::ToCallEnd);
+                thread.operation = Some(PendingOperation::Locking(Box::new(registers)));
+                self.resume_or_park(tid, Resume::ToCallEnd);
             }
             (Err(error), _) => {
                 debug!("registers of {tid}: {error}");
-                self.go_on(tid, Resume::Run(0));
+                self.resume_or_park(tid, Resume::Run(0));
             }
             (Ok(()), None) => {}
         }

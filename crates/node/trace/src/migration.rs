@@ -6,16 +6,16 @@ use std::collections::hash_map::Entry;
 use afield_abi::state::process as rows;
 use afield_guests::read_inner;
 use afield_guests::sys::ptrace;
-use afield_image::{Image, Restore, Signal, Sleepers, ThreadId};
+use afield_image::{Image, Restore, Signal, SleepSamples, ThreadId};
 use tracing::debug;
 
-use super::limits::is_free;
+use super::limits::has_no_guest_filters;
 use super::quiesce::has_ended;
 use super::{Resume, Thread, Tracer, siginfo};
 
 /// The reason why a guest cannot be captured for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotStill {
+pub enum CaptureError {
     /// A thread has not reached a safe point yet; a retry may succeed.
     Busy(String),
     /// The guest cannot be captured, and retrying will not help.
@@ -24,7 +24,7 @@ pub enum NotStill {
 
 /// The migration state of a process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Journey {
+pub(crate) enum MigrationState {
     /// The process is not migrating.
     #[default]
     None,
@@ -33,9 +33,9 @@ pub(crate) enum Journey {
     /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
     /// An arriving process is about to execute its skeleton program, and resumes from any stop until then.
-    Coming,
+    Arriving,
     /// An arriving process is being restored from its image.
-    Making,
+    Restoring,
 }
 
 impl Tracer {
@@ -48,10 +48,14 @@ impl Tracer {
         if threads().any(|(_, thread)| thread.attached.is_some()) {
             return Err(rows::TRACER.refusal(""));
         }
-        let own = self.processes.get(&pid).map_or(0, super::Process::own_filters);
+        let own = self
+            .processes
+            .get(&pid)
+            .map_or(0, super::Process::afield_filter_count);
         // The count of filters is in flux while the tracer installs one.
-        let is_settled = threads().all(|(_, thread)| !thread.makes_call() && thread.installs.is_none());
-        match is_settled && threads().any(|(&tid, _)| !is_free(tid, own) && !has_ended(tid)) {
+        let is_settled =
+            threads().all(|(_, thread)| !thread.is_in_injected_call() && thread.pending_filter.is_none());
+        match is_settled && threads().any(|(&tid, _)| !has_no_guest_filters(tid, own) && !has_ended(tid)) {
             true => Err(rows::SECCOMP.refusal("")),
             false => Ok(()),
         }
@@ -59,8 +63,8 @@ impl Tracer {
 
     /// Captures the image of a guest whose threads are all stopped at safe points. The guest stays stopped
     /// afterwards.
-    pub fn capture(&mut self, pid: u32, sleepers: &Sleepers) -> Result<Image, NotStill> {
-        let never = |why: &str| Err(NotStill::Never(why.to_owned()));
+    pub fn capture(&mut self, pid: u32, sleepers: &SleepSamples) -> Result<Image, CaptureError> {
+        let never = |why: &str| Err(CaptureError::Never(why.to_owned()));
         let threads = {
             let register = self.mount.guests.lock();
             register.process(pid).map(|process| process.threads.clone())
@@ -68,18 +72,18 @@ impl Tracer {
         let (Some(threads), Some(process)) = (threads, self.processes.get(&pid)) else {
             return never("it has ended");
         };
-        self.check_movable(pid).map_err(NotStill::Never)?;
-        let own = process.own_filters();
+        self.check_movable(pid).map_err(CaptureError::Never)?;
+        let own = process.afield_filter_count();
         let mut ids = Vec::with_capacity(threads.len());
         for outer in threads {
-            let is_calm = self.threads.get(&outer).is_some_and(Thread::is_calm);
+            let is_calm = self.threads.get(&outer).is_some_and(Thread::is_at_safe_point);
             let (true, Some(inner)) = (is_calm, read_inner(outer)) else {
-                return Err(NotStill::Busy(format!(
+                return Err(CaptureError::Busy(format!(
                     "thread {outer} does not stop: {}",
-                    self.occupation(outer)
+                    self.describe_activity(outer)
                 )));
             };
-            if !is_free(outer, own) {
+            if !has_no_guest_filters(outer, own) {
                 return never(&rows::SECCOMP.refusal(""));
             }
             ids.push(ThreadId { outer, inner });
@@ -88,7 +92,7 @@ impl Tracer {
             .mount
             .guests
             .inject(pid, || afield_image::capture(&ids, sleepers));
-        let mut image = captured.map_err(|refusal| NotStill::Never(refusal.to_string()))?;
+        let mut image = captured.map_err(|refusal| CaptureError::Never(refusal.to_string()))?;
         self.priorities.withdraw(&mut image, &process.priorities);
         let is_for_it = |signal: &Signal| {
             !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)
@@ -101,18 +105,18 @@ impl Tracer {
         let of_threads = image.threads.iter_mut().flat_map(|thread| &mut thread.pending);
         for signal in image.pending.iter_mut().chain(of_threads) {
             // Replace placeholders with the real siginfos from home.
-            if let Some(truth) = self.handle.siginfos.look(pid, &signal.0) {
+            if let Some(truth) = self.handle.siginfos.peek(pid, &signal.0) {
                 signal.0 = truth.to_vec();
             }
         }
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.journey = Journey::Departing;
+            process.migration = MigrationState::Departing;
         }
         Ok(image)
     }
 
     /// Describes what a thread is doing, for error messages.
-    fn occupation(&self, tid: i32) -> String {
+    fn describe_activity(&self, tid: i32) -> String {
         let Some(thread) = self.threads.get(&tid) else {
             return "it has ended".to_owned();
         };
@@ -129,12 +133,12 @@ impl Tracer {
     }
 
     /// Resumes a captured guest on this node.
-    pub fn go_on_here(&mut self, pid: u32) {
-        self.mount.guests.lock().set_takes_copy(pid, false);
+    pub fn resume_captured(&mut self, pid: u32) {
+        self.mount.guests.lock().set_moves_for_exec(pid, false);
         let Some(process) = self.processes.get_mut(&pid) else {
             return;
         };
-        if std::mem::take(&mut process.journey) == Journey::None {
+        if std::mem::take(&mut process.migration) == MigrationState::None {
             return;
         }
         let threads = self.threads.iter().filter(|(_, thread)| thread.pid == pid);
@@ -148,7 +152,7 @@ impl Tracer {
     /// Kills the local copy of a guest that has migrated away.
     pub fn end_copy(&mut self, pid: u32) {
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.journey = Journey::Left;
+            process.migration = MigrationState::Left;
         }
         self.mount.guests.lock().leave(pid);
         if let Some(leader) = self.mount.guests.leader_of(pid)
@@ -160,13 +164,13 @@ impl Tracer {
 
     /// Parks an arriving guest that has just executed its skeleton program. Returns false for any other
     /// guest.
-    pub(crate) fn has_come(&mut self, tid: i32, pid: u32) -> bool {
-        let comes = |process: &super::Process| process.journey == Journey::Coming;
+    pub(crate) fn park_if_arriving(&mut self, tid: i32, pid: u32) -> bool {
+        let comes = |process: &super::Process| process.migration == MigrationState::Arriving;
         if !self.processes.get(&pid).is_some_and(comes) {
             return false;
         }
         if let Some(process) = self.processes.get_mut(&pid) {
-            process.journey = Journey::Making;
+            process.migration = MigrationState::Restoring;
         }
         self.park(tid, Resume::Run(0));
         self.handle.started(pid, Ok(()));
@@ -230,7 +234,7 @@ impl Tracer {
             }
             self.park(outer, Resume::Run(0));
             if let Some(thread) = self.threads.get_mut(&outer) {
-                thread.calm = true;
+                thread.at_safe_point = true;
             }
         }
         Ok(())
@@ -241,7 +245,7 @@ impl Tracer {
         let Some(process) = self.processes.get_mut(&pid) else {
             return;
         };
-        process.journey = Journey::None;
+        process.migration = MigrationState::None;
         process.executed = true;
         let early = std::mem::take(&mut process.early_signals);
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {

@@ -8,11 +8,11 @@
 use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
 
-use super::{Resume, Tracer, Within};
+use super::{PendingOperation, Resume, Tracer};
 
 /// State of an `open` that is retried without `O_NOFOLLOW`.
 #[derive(Debug)]
-pub(crate) struct Opening {
+pub(crate) struct OpenRetry {
     /// The thread's registers at the end of the original call.
     registers: Registers,
     /// The `O_PATH` descriptor for the link, if the original call opened it.
@@ -40,7 +40,7 @@ impl Tracer {
         if (link.is_some() || IS_LINK.contains(&(registers.rax as i64)))
             && let Some(thread) = self.threads.get_mut(&tid)
         {
-            thread.opening = Some(Box::new(Opening {
+            thread.opening = Some(Box::new(OpenRetry {
                 registers,
                 link,
                 begun: false,
@@ -49,7 +49,7 @@ impl Tracer {
     }
 
     /// Injects the next call of an `open` retry: closing the link's descriptor, or the `open` itself.
-    pub(crate) fn open_again(&mut self, tid: i32, opening: Box<Opening>) {
+    pub(crate) fn open_again(&mut self, tid: i32, opening: Box<OpenRetry>) {
         let mut registers = opening.registers;
         match opening.link {
             Some(link) => {
@@ -64,20 +64,20 @@ impl Tracer {
         }
         if let Err(error) = ptrace::set_registers(tid, &ptrace::before_call(&registers)) {
             debug!("registers of {tid}: {error}");
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         self.within_opening(tid, opening);
     }
 
-    fn within_opening(&mut self, tid: i32, opening: Box<Opening>) {
+    fn within_opening(&mut self, tid: i32, opening: Box<OpenRetry>) {
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.within = Some(Within::Opening(opening));
+            thread.operation = Some(PendingOperation::Opening(opening));
         }
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
     }
 
     /// Handles the entry or exit stop of a call injected to retry an `open`.
-    pub(crate) fn opened(&mut self, tid: i32, mut opening: Box<Opening>) {
+    pub(crate) fn opened(&mut self, tid: i32, mut opening: Box<OpenRetry>) {
         if !opening.begun {
             opening.begun = true;
             return self.within_opening(tid, opening);
@@ -87,7 +87,8 @@ impl Tracer {
             return self.open_again(tid, opening);
         }
         let restored = ptrace::registers(tid).and_then(|Registers { rax, .. }| {
-            let registers = match ptrace::is_made_again(rax as i64) || rax as i64 == -i64::from(libc::EINTR) {
+            let registers = match ptrace::is_restart_code(rax as i64) || rax as i64 == -i64::from(libc::EINTR)
+            {
                 true => ptrace::before_call(&opening.registers),
                 false => Registers {
                     rax,
@@ -99,7 +100,7 @@ impl Tracer {
         if let Err(error) = restored {
             debug!("registers of {tid}: {error}");
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 
     /// Cancels an `open` retry because a signal arrived. The original call is restarted afterwards.
@@ -108,8 +109,8 @@ impl Tracer {
             return;
         };
         let mut opening = thread.opening.take();
-        if let Some(Within::Opening(_)) = thread.within
-            && let Some(Within::Opening(begun)) = thread.within.take()
+        if let Some(PendingOperation::Opening(_)) = thread.operation
+            && let Some(PendingOperation::Opening(begun)) = thread.operation.take()
         {
             opening = Some(begun);
         }

@@ -6,16 +6,16 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use afield_guests::quota::Seat;
+use afield_guests::quota::QuotaPermit;
 use afield_guests::sys::seccomp::Listener;
 use afield_link::control::Statistics;
 use afield_mount::fs::HomeReply;
-use afield_mount::session::{Correction, Order as FileOrder};
+use afield_mount::session::{Correction, TracerCommand as FileOrder};
 use afield_rpc::Answer;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
-use super::{ForcedCall, OnStill, Received, Tracer, Watch};
-use crate::injected::OnForced;
+use super::{InjectedCall, OnQuiesced, Received, Tracer, Watch};
+use crate::injected::OnInjected;
 
 /// A command for the tracer. Threads are identified by their id in the session's pid namespace, processes by
 /// home pid.
@@ -33,7 +33,7 @@ pub enum Order {
         pid: u32,
         tid: i32,
         /// The process's slot in this home's guest quota.
-        seat: Seat,
+        seat: QuotaPermit,
         answer: SyncSender<io::Result<()>>,
     },
     /// Home's reply to a fork request.
@@ -78,10 +78,10 @@ pub enum Order {
     LimitFiles {
         process: u32,
         soft: u64,
-        answer: Answered,
+        answer: CallAnswer,
     },
     /// Answer a receive call whose descriptors need further setup by the tracer.
-    AnswerReceived { received: Received, answer: Answered },
+    AnswerReceived { received: Received, answer: CallAnswer },
     /// Trace calls of a thread's process that may now involve home objects. The filter is installed when the
     /// thread's current call ends; `then` runs once that is arranged.
     Watch {
@@ -90,34 +90,34 @@ pub enum Order {
         then: Task<OnWatched>,
     },
     /// Quiesce guests, except for the blocked thread `sender`, and then run `then`.
-    KeepStill {
+    Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
         /// Delay the first check by one polling interval.
         later: bool,
-        then: Task<OnStill>,
+        then: Task<OnQuiesced>,
     },
     /// Inject calls into one thread of each quiesced guest, and then run `then`.
-    Force {
-        calls: Vec<(u32, Vec<ForcedCall>)>,
-        then: Task<OnForced>,
+    InjectCalls {
+        calls: Vec<(u32, Vec<InjectedCall>)>,
+        then: Task<OnInjected>,
     },
     /// Resume all quiesced guests.
-    EndStillness,
+    EndQuiesce,
     /// Watch the parent thread of a guest that has set `PR_SET_PDEATHSIG` at home, then answer the call.
-    MindParent { pid: u32, answer: Answered },
+    WatchParent { pid: u32, answer: CallAnswer },
     /// Check for pending signals on a thread that is blocked in a forwarded call.
-    Look { tid: i32 },
+    CheckSignals { tid: i32 },
     /// Pause all guests because home is unreachable.
     Freeze,
     /// Resume frozen guests because home is reachable again.
     Thaw,
     /// Keep any thread that stops from resuming while the kernel's file caches are invalidated.
-    Hush,
+    BeginInvalidation,
     /// Cache invalidation is complete; resume the threads kept by `Hush`.
-    Unhush,
+    EndInvalidation,
     /// Send the FUSE `reply`, but stop the thread before it can see the result.
-    ReplyHushed { tid: i32, reply: HomeReply },
+    ReplyAndStop { tid: i32, reply: HomeReply },
     /// A guest migrating to this node is about to be created.
     ExpectMoved { pid: u32 },
     /// Run a closure on the tracer thread.
@@ -148,8 +148,8 @@ impl From<FileOrder> for Order {
                 watch: Watch::Links,
                 then: Task(then),
             },
-            FileOrder::Hush => Self::Hush,
-            FileOrder::ReplyHushed { tid, reply } => Self::ReplyHushed { tid, reply },
+            FileOrder::HoldStopped => Self::BeginInvalidation,
+            FileOrder::ReplyAndStop { tid, reply } => Self::ReplyAndStop { tid, reply },
         }
     }
 }
@@ -171,7 +171,7 @@ impl<T> std::fmt::Debug for Task<T> {
 
 /// An intercepted call and the result to answer it with.
 #[derive(Debug)]
-pub struct Answered {
+pub struct CallAnswer {
     /// The calling thread.
     pub tid: i32,
     /// The seccomp listener that received the call.
@@ -207,7 +207,7 @@ impl Orders {
 
     /// Queues a command. Each command stems from an in-flight request, notification or frame, so the limits
     /// on those bound the queue.
-    pub fn give(&self, order: Order) {
+    pub fn send(&self, order: Order) {
         // The receiver lives as long as `self`.
         let _ = self.sender.send(order);
         // The write fails only if the counter is at its maximum, in which case it is readable anyway.

@@ -10,7 +10,7 @@
 use afield_guests::sys::{ptrace, seccomp};
 use tracing::debug;
 
-use super::{Answered, Process, Resume, Tracer, resume};
+use super::{CallAnswer, Process, Resume, Tracer, resume};
 
 /// The `PF_EXITING` bit in the flags field of `/proc/TID/stat`.
 const EXITING: u64 = 4;
@@ -18,16 +18,16 @@ const EXITING: u64 = 4;
 impl Tracer {
     /// Requests an exit stop for the parent thread of `pid`, then answers its `PR_SET_PDEATHSIG` call.
     /// Without the stop, a leader's exit is reported only after all other threads have exited.
-    pub(super) fn mind_parent(&mut self, pid: u32, answer: &Answered) {
-        let maker = self.processes.get(&pid).and_then(|process| process.maker);
+    pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
+        let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
         if let Some((parent, maker)) = parent
             && self.is_ending(maker)
         {
             // The exit began before the request, so reparent without a signal.
-            self.maker_is_gone(parent, maker);
+            self.reparent_children(parent, maker);
         }
-        self.mind(pid);
+        self.request_exit_stop(pid);
         if let Err(error) = answer
             .listener
             .answer(answer.notification, seccomp::Answer::Result(answer.result))
@@ -38,37 +38,37 @@ impl Tracer {
 
     /// Requests an exit stop for a process's parent thread. The thread is interrupted so that it cannot exit
     /// before that is enabled.
-    fn mind(&mut self, pid: u32) {
-        let maker = self.processes.get(&pid).and_then(|process| process.maker);
+    fn request_exit_stop(&mut self, pid: u32) {
+        let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))
-            && !thread.tells_of_end
+            && !thread.wants_exit_stop
         {
-            thread.tells_of_end = true;
-            thread.is_to_tell = true;
+            thread.wants_exit_stop = true;
+            thread.needs_exit_option = true;
             self.interrupt(tid);
         }
     }
 
     /// Enables `PTRACE_O_TRACEEXIT` on a stopped thread if that has been requested.
-    pub(super) fn expect_end(&mut self, tid: i32) {
+    pub(super) fn enable_exit_stop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid)
-            && std::mem::take(&mut thread.is_to_tell)
-            && let Err(error) = ptrace::tell_of_end(tid)
+            && std::mem::take(&mut thread.needs_exit_option)
+            && let Err(error) = ptrace::enable_exit_stop(tid)
         {
             debug!("the end of {tid}: {error}");
         }
     }
 
     /// Handles a thread's exit stop, triggering its children's parent-death signals.
-    pub(super) fn about_to_end(&mut self, tid: i32) {
+    pub(super) fn exit_stop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.ending = true;
             let parent = thread.pid;
-            for pid in self.maker_is_gone(parent, tid) {
+            for pid in self.reparent_children(parent, tid) {
                 if let Err(error) = self.mount.home.deserted(pid) {
                     debug!("notifying home: {error}");
                 }
-                self.mind(pid);
+                self.request_exit_stop(pid);
             }
         }
         // Resume even if guests are paused: this thread runs no more user code.
@@ -77,16 +77,16 @@ impl Tracer {
 
     /// Reparents an exiting thread's children to another thread of its process. Returns the children that
     /// need a parent-death signal; none if the whole process is exiting, since home then signals them.
-    pub(super) fn maker_is_gone(&mut self, pid: u32, tid: i32) -> Vec<u32> {
-        let is_its = |child: &Process| child.maker == Some(tid);
+    pub(super) fn reparent_children(&mut self, pid: u32, tid: i32) -> Vec<u32> {
+        let is_its = |child: &Process| child.parent_thread == Some(tid);
         if !self.processes.values().any(is_its) {
             return Vec::new();
         }
-        let heir = self.heir_of(pid, tid);
+        let heir = self.surviving_thread(pid, tid);
         let register = self.mount.guests.lock();
         let mut told = Vec::new();
         for (child, process) in self.processes.iter_mut().filter(|(_, process)| is_its(process)) {
-            process.maker = heir;
+            process.parent_thread = heir;
             if heir.is_some() && register.process(*child).is_some_and(|child| child.death_signal) {
                 told.push(*child);
             }
@@ -95,7 +95,7 @@ impl Tracer {
     }
 
     /// Returns another thread of process `pid` that is not exiting.
-    fn heir_of(&self, pid: u32, tid: i32) -> Option<i32> {
+    fn surviving_thread(&self, pid: u32, tid: i32) -> Option<i32> {
         let threads = {
             let register = self.mount.guests.lock();
             register.process(pid).map(|process| process.threads.clone())
@@ -109,29 +109,29 @@ impl Tracer {
         let tells = self
             .threads
             .get(&tid)
-            .map(|thread| (thread.ending, thread.tells_of_end));
+            .map(|thread| (thread.ending, thread.wants_exit_stop));
         match tells {
             None | Some((true, _)) => true,
             // The thread may be in an exit stop that has not been collected yet.
-            Some((_, true)) if ptrace::is_at_its_end(tid) => true,
+            Some((_, true)) if ptrace::is_at_exit_stop(tid) => true,
             _ => ends(tid),
         }
     }
 
     /// Changes the parent thread of the children of `before`: to `None` when the process has exited, or to
     /// the surviving thread after `execve`.
-    pub(super) fn maker_is(&mut self, before: i32, now: Option<i32>) {
+    pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {
-            if process.maker == Some(before) {
-                process.maker = now;
+            if process.parent_thread == Some(before) {
+                process.parent_thread = now;
                 has.push(*child);
             }
         }
         let register = self.mount.guests.lock();
         has.retain(|child| register.process(*child).is_some_and(|child| child.death_signal));
         drop(register);
-        has.into_iter().for_each(|child| self.mind(child));
+        has.into_iter().for_each(|child| self.request_exit_stop(child));
     }
 }
 
@@ -140,12 +140,12 @@ impl Tracer {
 fn ends(tid: i32) -> bool {
     afield_link::machine::read_proc(format!("/proc/{tid}/stat"))
         .ok()
-        .and_then(|stat| fate(&stat))
+        .and_then(|stat| parse_flags_and_pending(&stat))
         .is_none_or(|(flags, pending)| flags & EXITING != 0 || pending & 1 << (libc::SIGKILL - 1) != 0)
 }
 
 /// Parses a thread's flags and thread-directed pending signals from `/proc/TID/stat`.
-fn fate(stat: &str) -> Option<(u64, u64)> {
+fn parse_flags_and_pending(stat: &str) -> Option<(u64, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(6);
     let flags = fields.next()?.parse().ok()?;
@@ -160,8 +160,8 @@ mod tests {
     fn what_the_kernel_says_is_found_behind_any_name() {
         let stat =
             "7 (a) b) S 1 7 7 0 -1 4194564 99 0 0 0 1 2 3 4 20 0 1 0 77 8 9 10 11 12 13 14 15 256 0 0 0";
-        assert_eq!(fate(stat), Some((4_194_564, 256)));
-        assert_eq!(fate("7 (a"), None);
+        assert_eq!(parse_flags_and_pending(stat), Some((4_194_564, 256)));
+        assert_eq!(parse_flags_and_pending("7 (a"), None);
         assert!(!ends(std::process::id() as i32) && ends(-1));
     }
 }

@@ -6,19 +6,19 @@
 
 use std::collections::VecDeque;
 
-use afield_guests::descriptors::{Shown, have_descriptors_come, look_up, shown};
+use afield_guests::descriptors::{DescriptorKind, descriptor_kind, has_queued_descriptors, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::ptrace::{self, Registers};
 use afield_guests::sys::seccomp::descriptor_of;
 use afield_guests::sys::signals::State;
 use tracing::debug;
 
-use super::limits::is_free;
-use super::{Resume, Tracer, Within, resume};
+use super::limits::has_no_guest_filters;
+use super::{PendingOperation, Resume, Tracer, resume};
 
 /// The remainder of a partial write or `MSG_WAITALL` receive.
 #[derive(Debug)]
-pub(super) struct Rest {
+pub(super) struct PartialWrite {
     /// The thread's registers at the end of the original call.
     registers: Registers,
     /// Number of bytes transferred so far.
@@ -48,7 +48,7 @@ impl Tracer {
         let Some(mut rest) = rest_of((tid, leader.unwrap_or(tid)), registers) else {
             return;
         };
-        if rest.is_written() && !is_free(tid, process.own_filters()) {
+        if rest.is_plain_write() && !has_no_guest_filters(tid, process.afield_filter_count()) {
             // The guest's own seccomp filters may forbid `sendto`.
             rest.message = None;
         }
@@ -62,13 +62,13 @@ impl Tracer {
     /// Resumes a thread, first injecting any pending `open` retry or write remainder.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
-            && thread.within.is_none()
+            && thread.operation.is_none()
             && let Some(opening) = thread.opening.take()
         {
             return self.open_again(tid, opening);
         }
         let rest = match (how, self.threads.get_mut(&tid)) {
-            (Resume::Run(0), Some(thread)) if thread.within.is_none() => thread.rest.take(),
+            (Resume::Run(0), Some(thread)) if thread.operation.is_none() => thread.rest.take(),
             _ => None,
         };
         match rest {
@@ -78,11 +78,11 @@ impl Tracer {
     }
 
     /// Injects a call that transfers the next buffer of a partial write.
-    fn write_rest(&mut self, tid: i32, mut rest: Box<Rest>) {
+    fn write_rest(&mut self, tid: i32, mut rest: Box<PartialWrite>) {
         let Some(&(address, length)) = rest.pieces.front() else {
             return self.finish_rest(tid, &rest);
         };
-        if self.stays(tid) {
+        if self.must_stay_stopped(tid) {
             // Let the thread reach a safe point, where it can receive descriptors. The remainder is recorded
             // again there.
             return self.finish_rest(tid, &rest);
@@ -105,19 +105,19 @@ impl Tracer {
         }
         rest.begun = false;
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.within = Some(Within::Rest(rest));
+            thread.operation = Some(PendingOperation::PartialWrite(rest));
         }
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
     }
 
     /// Handles the entry or exit stop of a call injected to complete a partial write.
-    pub(super) fn rest_written(&mut self, tid: i32, mut rest: Box<Rest>) {
+    pub(super) fn rest_written(&mut self, tid: i32, mut rest: Box<PartialWrite>) {
         if !rest.begun {
             rest.begun = true;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::Rest(rest));
+                thread.operation = Some(PendingOperation::PartialWrite(rest));
             }
-            return self.go_on(tid, Resume::ToCallEnd);
+            return self.resume_or_park(tid, Resume::ToCallEnd);
         }
         let result = ptrace::registers(tid).map_or(-1, |registers| registers.rax as i64);
         let interrupted = || State::of(tid).is_ok_and(|state| state.interrupting(state.pending) != 0);
@@ -130,14 +130,15 @@ impl Tracer {
                 }
             }
             // The descriptor is not a socket; fall back to `write`.
-            _ if result == -i64::from(libc::ENOTSOCK) && rest.message.is_some() && rest.is_written() => {
+            _ if result == -i64::from(libc::ENOTSOCK) && rest.message.is_some() && rest.is_plain_write() => {
                 rest.message = None;
             }
             // The thread was stopped again; retry.
-            _ if ptrace::is_made_again(result) && !interrupted() => {}
+            _ if ptrace::is_restart_code(result) && !interrupted() => {}
             // Save the error for the next call.
             _ => {
-                if let Some(Shown::Handle(handle)) = shown(tid, rest.registers.rdi as u32) {
+                if let Some(DescriptorKind::Handle(handle)) = descriptor_kind(tid, rest.registers.rdi as u32)
+                {
                     let streams = &self.mount.files.handles.streams;
                     streams.keep_failure(handle, -result as i32);
                 }
@@ -154,26 +155,26 @@ impl Tracer {
             return;
         };
         thread.rest = None;
-        if let Some(Within::Rest(rest)) = &thread.within {
+        if let Some(PendingOperation::PartialWrite(rest)) = &thread.operation {
             let registers = rest.result();
-            thread.within = None;
+            thread.operation = None;
             if let Err(error) = ptrace::set_registers(tid, &registers) {
                 debug!("registers of {tid}: {error}");
             }
         }
     }
 
-    fn finish_rest(&mut self, tid: i32, rest: &Rest) {
+    fn finish_rest(&mut self, tid: i32, rest: &PartialWrite) {
         if let Err(error) = ptrace::set_registers(tid, &rest.result()) {
             debug!("registers of {tid}: {error}");
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 }
 
-impl Rest {
+impl PartialWrite {
     /// Returns whether the original call was `write` or `writev` rather than a socket call.
-    fn is_written(&self) -> bool {
+    fn is_plain_write(&self) -> bool {
         [libc::SYS_write, libc::SYS_writev].contains(&(self.registers.orig_rax as i64))
     }
 
@@ -195,7 +196,7 @@ impl Rest {
 }
 
 /// Computes the remainder of a thread's finished call, if it was a blocking transfer that returned short.
-fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<Rest> {
+fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<PartialWrite> {
     let done = u64::try_from(registers.rax as i64)
         .ok()
         .filter(|&done| done > 0)?;
@@ -230,12 +231,12 @@ fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<Rest> {
         .iter()
         .fold(0_u64, |total, (_, length)| total.saturating_add(*length));
     let waits = message.is_none_or(|(_, flags)| flags & libc::MSG_DONTWAIT as u64 == 0);
-    let is_stream = !matches!(shown(tid, descriptor)?, Shown::File);
+    let is_stream = !matches!(descriptor_kind(tid, descriptor)?, DescriptorKind::File);
     if done >= total || !waits || !is_stream || look_up(tid, descriptor)?.flags & libc::O_NONBLOCK as u64 != 0
     {
         return None;
     }
-    let mut rest = Rest {
+    let mut rest = PartialWrite {
         registers: *registers,
         done,
         pieces,
@@ -256,9 +257,9 @@ fn wants_all((leader, descriptor): (i32, u32), flags: u64) -> bool {
         Some(kind == rustix::net::SocketType::STREAM)
     };
     how == libc::MSG_WAITALL as u64
-        && matches!(shown(leader, descriptor), Some(Shown::Private))
+        && matches!(descriptor_kind(leader, descriptor), Some(DescriptorKind::Private))
         && is_stream() == Some(true)
-        && !have_descriptors_come(leader, descriptor)
+        && !has_queued_descriptors(leader, descriptor)
 }
 
 fn vector(tid: i32, address: u64, count: u64) -> Option<VecDeque<(u64, u64)>> {
@@ -285,8 +286,8 @@ mod tests {
 
     #[test]
     fn what_is_written_is_not_written_again() {
-        let mut rest = Rest {
-            registers: ptrace::no_registers(),
+        let mut rest = PartialWrite {
+            registers: ptrace::zeroed_registers(),
             done: 0,
             pieces: VecDeque::from([(1000, 10), (2000, 0), (3000, 5)]),
             message: None,

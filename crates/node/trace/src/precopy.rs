@@ -10,7 +10,7 @@ use super::Tracer;
 
 /// The state other than memory that a pre-copy target process needs to become the guest.
 #[derive(Debug)]
-pub struct Renewal {
+pub struct PrecopyState {
     /// Descriptor number of the socket on which the guest's descriptors are queued.
     pub channel: u32,
     /// Number of queued descriptors, which are numbered from 0.
@@ -38,12 +38,12 @@ impl Tracer {
     }
 
     /// Updates a pre-copy target process to the guest's final state, except for page contents and threads.
-    pub fn renew(
+    pub fn finish_precopy(
         &mut self,
         pid: u32,
         mut restore: Restore,
         image: Image,
-        renewal: &Renewal,
+        renewal: &PrecopyState,
     ) -> Result<Restore, String> {
         let leader = self.mount.guests.leader_of(pid).ok_or("it was killed")?;
         let renew = || {
@@ -73,7 +73,7 @@ impl Tracer {
 
 /// Makes the target process receive its descriptors. The kernel assigns the lowest free numbers, which are
 /// the intended ones.
-fn receive(restore: &mut Restore, leader: i32, renewal: &Renewal) -> Result<(), String> {
+fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
     /// Scratch offsets of the `struct iovec`, the data byte and the control buffer, which follow the `struct
     /// msghdr`.
     const PLACES: [u64; 3] = [56, 72, 80];

@@ -11,37 +11,37 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use afield_abi::syscalls::{TAKE_DESCRIPTORS, ends_when_stopped};
+use afield_abi::syscalls::{TAKE_DESCRIPTORS, is_interrupted_by_stop};
 use afield_guests::sys::ptrace::{self, Registers};
 use afield_guests::sys::signals::State;
 use afield_guests::sys::{memory, process};
 use tracing::{debug, warn};
 
-use super::limits::is_free;
-use super::{Process, Resume, Thread, Tracer, Within, fork, resume};
-use crate::injected::OnForced;
-use crate::migration::Journey;
+use super::limits::has_no_guest_filters;
+use super::{PendingOperation, Process, Resume, Thread, Tracer, fork, resume};
+use crate::injected::OnInjected;
+use crate::migration::MigrationState;
 use crate::signalfd::RED_ZONE_BYTES;
 
 /// Polling interval while quiescing guests. No event reports that a thread has blocked in a forwarded call.
-pub(super) const STILL_LOOK: Duration = Duration::from_millis(2);
+pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Callback that runs on the memory thread once guests are quiesced. The argument is false if the requesting
 /// thread has exited.
-pub type OnStill = Box<dyn FnOnce(bool) + Send>;
+pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A quiesce request whose guests have not all stopped yet.
-pub(super) struct Stilling {
+pub(super) struct QuiesceRequest {
     /// The guest thread whose blocked call triggered the request.
     sender: Option<i32>,
     /// Earliest time at which the request may complete.
     from: Option<Instant>,
-    then: OnStill,
+    then: OnQuiesced,
 }
 
 /// A system call to inject into a guest thread.
 #[derive(Debug)]
-pub struct ForcedCall {
+pub struct InjectedCall {
     number: u64,
     arguments: [u64; 6],
     /// Data to place in guest memory and pass by address as the fourth argument.
@@ -51,7 +51,7 @@ pub struct ForcedCall {
 /// Size of an injected call's memory argument, which is a `struct epoll_event`.
 const DATA_BYTES: usize = 12;
 
-impl ForcedCall {
+impl InjectedCall {
     /// Creates a `TAKE_DESCRIPTORS` call, which blocks while descriptors are installed.
     pub fn take() -> Self {
         Self {
@@ -86,16 +86,16 @@ impl ForcedCall {
 
 /// State of a thread that is executing injected calls.
 #[derive(Debug)]
-pub(super) struct Forced {
+pub(super) struct Injection {
     /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
     /// Address of a `syscall` instruction in the guest.
     instruction: u64,
     /// Address of scratch space below the stack, and its original contents.
-    place: u64,
-    below: Option<[u8; DATA_BYTES]>,
-    calls: VecDeque<ForcedCall>,
+    scratch: u64,
+    saved_scratch: Option<[u8; DATA_BYTES]>,
+    calls: VecDeque<InjectedCall>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
 }
@@ -119,15 +119,15 @@ const TIMED: [i64; 12] = [
 impl Tracer {
     /// Quiesces guests, except for the blocked thread `sender`. `later` delays the check, for guests that are
     /// already quiesced but not yet at a safe point.
-    pub(super) fn keep_still(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnStill) {
+    pub(super) fn quiesce(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnQuiesced) {
         for &pid in pids {
-            if self.processes.contains_key(&pid) && self.still.insert(pid) {
+            if self.processes.contains_key(&pid) && self.quiesced.insert(pid) {
                 self.stop(pid, sender);
                 self.resume_parked(Some(pid));
             }
         }
-        let from = later.then(|| Instant::now() + STILL_LOOK);
-        self.stilling = Some(Stilling { sender, from, then });
+        let from = later.then(|| Instant::now() + QUIESCE_POLL_INTERVAL);
+        self.quiesce_request = Some(QuiesceRequest { sender, from, then });
     }
 
     /// Stops all of a guest's threads, except `but`, before they return to user mode.
@@ -136,7 +136,7 @@ impl Tracer {
         let stopped: Vec<i32> = threads
             .filter(|(tid, thread)| thread.pid == pid && Some(**tid) != but && thread.can_be_stopped())
             .map(|(tid, thread)| {
-                thread.disturbed = true;
+                thread.has_hidden_stop = true;
                 *tid
             })
             .collect();
@@ -146,24 +146,24 @@ impl Tracer {
     }
 
     /// Returns whether a guest is being quiesced or awaits the return of a relayed connection.
-    pub(super) fn is_to_be_still(&self, pid: u32) -> bool {
-        self.still.contains(&pid)
+    pub(super) fn is_quiescing(&self, pid: u32) -> bool {
+        self.quiesced.contains(&pid)
     }
 
     /// Returns whether a thread must stay stopped once it reaches a safe point.
-    pub(super) fn stays(&self, tid: i32) -> bool {
+    pub(super) fn must_stay_stopped(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
             let is_wanted = thread.attached.is_some()
                 || thread.dying
                 || matches!(thread.cpu_request, crate::cpu::CpuRequest::Pending(_))
-                || self.is_to_be_still(thread.pid);
-            is_wanted && !self.has_borrowed(thread.pid)
+                || self.is_quiescing(thread.pid);
+            is_wanted && !self.is_vfork_child(thread.pid)
         })
     }
 
     /// Runs the pending quiesce callback if all affected threads are stopped or blocked.
-    pub(super) fn check_still(&mut self) {
-        let Some(stilling) = &self.stilling else {
+    pub(super) fn check_quiesced(&mut self) {
+        let Some(stilling) = &self.quiesce_request else {
             return;
         };
         if stilling.from.is_some_and(|from| Instant::now() < from) {
@@ -182,10 +182,11 @@ impl Tracer {
                 || has_ended(tid)
         };
         let mut threads = self.threads.iter();
-        if there && !threads.all(|(&tid, thread)| !self.still.contains(&thread.pid) || waits(tid, thread)) {
+        if there && !threads.all(|(&tid, thread)| !self.quiesced.contains(&thread.pid) || waits(tid, thread))
+        {
             return;
         }
-        if let Some(stilling) = self.stilling.take() {
+        if let Some(stilling) = self.quiesce_request.take() {
             let then = stilling.then;
             self.mount.with_memory(Box::new(move |_| then(there)));
         }
@@ -193,9 +194,12 @@ impl Tracer {
 
     /// Returns whether a guest is a `vfork` child that will soon release its parent by `execve` or exit.
     /// False if it is to migrate with a copy of the memory.
-    pub(super) fn has_borrowed(&self, pid: u32) -> bool {
+    pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
-        if register.process(pid).is_some_and(|process| process.takes_copy) {
+        if register
+            .process(pid)
+            .is_some_and(|process| process.moves_for_exec)
+        {
             return false;
         }
         drop(register);
@@ -204,9 +208,9 @@ impl Tracer {
     }
 
     /// Requests a stop, invisible to the guest, before a thread's next return to user mode.
-    pub(super) fn disturb(&mut self, tid: i32) {
+    pub(super) fn request_hidden_stop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.disturbed = true;
+            thread.has_hidden_stop = true;
         }
         self.interrupt(tid);
     }
@@ -219,29 +223,29 @@ impl Tracer {
 
     /// Returns whether a quiesce request is pending. The tracer must then poll, since forwarded calls raise
     /// no event.
-    pub(super) fn awaits_stillness(&self) -> bool {
-        self.stilling.is_some()
+    pub(super) fn awaits_quiescence(&self) -> bool {
+        self.quiesce_request.is_some()
     }
 
     /// Resumes all quiesced guests.
-    pub(super) fn end_stillness(&mut self) {
-        self.stilling = None;
-        self.still.clear();
+    pub(super) fn end_quiesce(&mut self) {
+        self.quiesce_request = None;
+        self.quiesced.clear();
         self.resume_parked(None);
     }
 
     /// Injects calls into one thread of each of the given quiesced guests.
-    pub(super) fn force(&mut self, calls: Vec<(u32, Vec<ForcedCall>)>, then: OnForced) {
-        let chosen: Vec<(i32, Vec<ForcedCall>)> = calls
+    pub(super) fn inject_calls(&mut self, calls: Vec<(u32, Vec<InjectedCall>)>, then: OnInjected) {
+        let chosen: Vec<(i32, Vec<InjectedCall>)> = calls
             .into_iter()
             .filter_map(|(pid, calls)| Some((self.choose(pid)?, calls)))
             .collect();
         let tids: Vec<i32> = chosen.iter().map(|(tid, _)| *tid).collect();
         self.handle.expect(&tids, then);
         for (tid, calls) in chosen {
-            if let Err(error) = self.begin_forced(tid, calls) {
+            if let Err(error) = self.begin_injection(tid, calls) {
                 debug!("a call of {tid}: {error}");
-                self.handle.lost(tid);
+                self.handle.stop_expecting(tid);
             }
         }
     }
@@ -251,22 +255,22 @@ impl Tracer {
         let process = self
             .processes
             .get(&pid)
-            .filter(|process| process.journey == Journey::None);
-        let own = process.map(Process::own_filters)?;
+            .filter(|process| process.migration == MigrationState::None);
+        let own = process.map(Process::afield_filter_count)?;
         let in_call = |tid: i32| ptrace::registers(tid).is_ok_and(|registers| registers.orig_rax as i64 >= 0);
         let free = self
             .threads
             .iter()
-            .filter(|(_, thread)| thread.pid == pid && thread.is_calm())
+            .filter(|(_, thread)| thread.pid == pid && thread.is_at_safe_point())
             .map(|(tid, _)| *tid)
-            .filter(|&tid| is_free(tid, own));
+            .filter(|&tid| has_no_guest_filters(tid, own));
         // Prefer threads stopped in a system call, which cannot be inside a restartable sequence.
         let mut free: Vec<_> = free.collect();
         free.sort_by_key(|&tid| !in_call(tid));
         free.first().copied()
     }
 
-    fn begin_forced(&mut self, tid: i32, calls: Vec<ForcedCall>) -> io::Result<()> {
+    fn begin_injection(&mut self, tid: i32, calls: Vec<InjectedCall>) -> io::Result<()> {
         let mut registers = ptrace::registers(tid)?;
         if (registers.orig_rax as i64) < 0 {
             leave_sequence(tid, &mut registers)?;
@@ -280,14 +284,14 @@ impl Tracer {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.parked = None;
         }
-        self.make_forced(
+        self.inject_next(
             tid,
-            Box::new(Forced {
+            Box::new(Injection {
                 registers,
                 blocked,
                 instruction,
-                place,
-                below,
+                scratch: place,
+                saved_scratch: below,
                 calls: calls.into(),
                 begun: false,
             }),
@@ -296,15 +300,15 @@ impl Tracer {
     }
 
     /// Injects a thread's next call, or restores the thread if none is left.
-    fn make_forced(&mut self, tid: i32, mut forced: Box<Forced>) {
+    fn inject_next(&mut self, tid: i32, mut forced: Box<Injection>) {
         let Some(call) = forced.calls.pop_front() else {
-            return self.end_forced(tid, &forced);
+            return self.end_injection(tid, &forced);
         };
         let [rdi, rsi, rdx, mut r10, r8, r9] = call.arguments;
         let made = match &call.data {
             Some(data) => {
-                r10 = forced.place;
-                memory::write(tid, forced.place, data)
+                r10 = forced.scratch;
+                memory::write(tid, forced.scratch, data)
             }
             None => Ok(()),
         };
@@ -322,32 +326,32 @@ impl Tracer {
         };
         if let Err(error) = made.and_then(|()| ptrace::set_registers(tid, &registers)) {
             debug!("a call of {tid}: {error}");
-            return self.end_forced(tid, &forced);
+            return self.end_injection(tid, &forced);
         }
         forced.begun = false;
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.within = Some(Within::Forced(forced));
+            thread.operation = Some(PendingOperation::Injected(forced));
         }
         // Resume even if the guest is otherwise paused.
         resume(tid, Resume::ToCallEnd);
     }
 
     /// Handles the entry or exit stop of a call injected into a quiesced thread.
-    pub(super) fn forced(&mut self, tid: i32, mut forced: Box<Forced>) {
+    pub(super) fn injected_call_stop(&mut self, tid: i32, mut forced: Box<Injection>) {
         if !forced.begun {
             forced.begun = true;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::Forced(forced));
+                thread.operation = Some(PendingOperation::Injected(forced));
             }
             return resume(tid, Resume::ToCallEnd);
         }
         let result = ptrace::registers(tid).map_or(-1, |registers| registers.rax as i64);
-        if ptrace::is_made_again(result) {
+        if ptrace::is_restart_code(result) {
             // The thread was interrupted during the call. The kernel restarts the call when the thread leaves
             // a stop.
             forced.begun = false;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::Forced(forced));
+                thread.operation = Some(PendingOperation::Injected(forced));
             }
             self.interrupt(tid);
             return resume(tid, Resume::ToCallEnd);
@@ -355,20 +359,20 @@ impl Tracer {
         if result < 0 {
             warn!("a call injected into {tid}: errno {}", -result);
         }
-        self.make_forced(tid, forced);
+        self.inject_next(tid, forced);
     }
 
-    fn end_forced(&mut self, tid: i32, forced: &Forced) {
+    fn end_injection(&mut self, tid: i32, forced: &Injection) {
         let below = forced
-            .below
-            .map_or(Ok(()), |below| memory::write(tid, forced.place, &below));
+            .saved_scratch
+            .map_or(Ok(()), |below| memory::write(tid, forced.scratch, &below));
         let restored = below
             .and_then(|()| ptrace::set_blocked(tid, forced.blocked))
             .and_then(|()| ptrace::set_registers(tid, &forced.registers));
         if let Err(error) = restored {
             debug!("registers of {tid}: {error}");
         }
-        self.handle.lost(tid);
+        self.handle.stop_expecting(tid);
         // The kernel checks whether to restart the original call when the thread leaves a stop.
         self.interrupt(tid);
         resume(tid, Resume::Run(0));
@@ -376,11 +380,11 @@ impl Tracer {
 
     /// Hides a tracer-requested stop from a thread, by restarting its interrupted call or completing its
     /// partial write.
-    pub(super) fn calm(&mut self, tid: i32) {
+    pub(super) fn hide_stop(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
         };
-        if !std::mem::take(&mut thread.disturbed) {
+        if !std::mem::take(&mut thread.has_hidden_stop) {
             return;
         }
         let calmed = ptrace::registers(tid).and_then(|registers| {
@@ -389,7 +393,7 @@ impl Tracer {
                 return Ok(());
             }
             let interrupted = registers.rax as i64 == -i64::from(libc::EINTR);
-            if interrupted && (ends_when_stopped(call) || TIMED.contains(&call)) {
+            if interrupted && (is_interrupted_by_stop(call) || TIMED.contains(&call)) {
                 return ptrace::set_registers(tid, &ptrace::before_call(&registers));
             }
             self.note_rest(tid, &registers);
@@ -404,32 +408,32 @@ impl Tracer {
 impl Thread {
     /// Returns whether the thread can be interrupted: it is neither parked nor in an injected call.
     pub(super) fn can_be_stopped(&self) -> bool {
-        !self.makes_call() && self.parked.is_none()
+        !self.is_in_injected_call() && self.parked.is_none()
     }
 
     /// Returns whether the thread is in an injected call, which must finish before its own registers are
     /// restored.
-    pub(super) fn makes_call(&self) -> bool {
+    pub(super) fn is_in_injected_call(&self) -> bool {
         matches!(
-            self.within,
+            self.operation,
             Some(
-                Within::Installing(_)
-                    | Within::HandingOver(_)
-                    | Within::Limiting(_)
-                    | Within::Taking(_)
-                    | Within::Forced(_)
+                PendingOperation::Installing(_)
+                    | PendingOperation::HandingOver(_)
+                    | PendingOperation::InstallingFilter(_)
+                    | PendingOperation::Extracting(_)
+                    | PendingOperation::Injected(_)
             )
         )
     }
 
-    pub(super) fn is_calm(&self) -> bool {
-        self.calm
+    pub(super) fn is_at_safe_point(&self) -> bool {
+        self.at_safe_point
             && matches!(self.parked, Some(Resume::Run(0)))
-            && self.within.is_none()
+            && self.operation.is_none()
             && self.fork.is_none()
-            && self.first.is_none()
-            && self.installs.is_none()
-            && self.takes.is_none()
+            && self.child_fixup.is_none()
+            && self.pending_filter.is_none()
+            && self.pending_descriptors.is_none()
     }
 }
 
@@ -464,7 +468,7 @@ const VDSO_BYTES_MAX: u64 = 64 << 10;
 /// Redirects a thread stopped inside a restartable sequence (rseq) to the abort handler, since it was
 /// preempted. The kernel would miss this because the injected call moves the instruction pointer.
 pub(super) fn leave_sequence(tid: i32, registers: &mut Registers) -> io::Result<()> {
-    let Some(area) = ptrace::sequence_area(tid) else {
+    let Some(area) = ptrace::rseq_area(tid) else {
         return Ok(());
     };
     let mut place = [0; 8];

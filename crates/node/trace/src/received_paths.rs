@@ -11,7 +11,7 @@ use afield_guests::sys::ptrace::{self, Registers};
 use afield_guests::sys::seccomp::Answer;
 use tracing::debug;
 
-use super::{Answered, Resume, Tracer, Watch, Within};
+use super::{CallAnswer, PendingOperation, Resume, Tracer, Watch};
 use crate::signalfd::RED_ZONE_BYTES;
 
 /// The setup that the tracer must still do for descriptors that a thread has received.
@@ -34,7 +34,7 @@ impl Received {
 
 /// State of a thread that extracts `O_PATH` descriptors from carrier sockets after a receive.
 #[derive(Debug)]
-pub(super) struct Taking {
+pub(super) struct Extraction {
     /// The registers with which the thread resumes.
     registers: Registers,
     blocked: u64,
@@ -53,9 +53,9 @@ enum Step {
 
 /// Address of scratch space below a thread's stack, for a `struct msghdr` and its buffers.
 #[derive(Debug, Clone, Copy)]
-struct Room(u64);
+struct Scratch(u64);
 
-impl Room {
+impl Scratch {
     const VECTOR: u64 = 56;
     const BYTE: u64 = 72;
     const CONTROL: u64 = 80;
@@ -99,13 +99,13 @@ impl Room {
 impl Tracer {
     /// Answers a receive call, and arranges for the thread to extract its `O_PATH` descriptors and install
     /// the `lseek` filter.
-    pub(super) fn answer_received(&mut self, received: Received, answer: &Answered) {
+    pub(super) fn answer_received(&mut self, received: Received, answer: &CallAnswer) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);
         }
         if let Some(thread) = self.threads.get_mut(&answer.tid) {
             if !received.sockets.is_empty() {
-                thread.takes = Some(received);
+                thread.pending_descriptors = Some(received);
             }
             self.interrupt(answer.tid);
         }
@@ -120,7 +120,11 @@ impl Tracer {
     /// Starts extracting `O_PATH` descriptors in a thread stopped after a receive. Returns false if there are
     /// none or injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
-        let Some(mut received) = self.threads.get_mut(&tid).and_then(|thread| thread.takes.take()) else {
+        let Some(mut received) = self
+            .threads
+            .get_mut(&tid)
+            .and_then(|thread| thread.pending_descriptors.take())
+        else {
             return false;
         };
         let Some(socket) = received.sockets.pop() else {
@@ -128,7 +132,7 @@ impl Tracer {
         };
         let begun = ptrace::registers(tid).and_then(|registers| {
             let blocked = ptrace::blocked(tid)?;
-            let taking = Taking {
+            let taking = Extraction {
                 registers,
                 blocked,
                 received,
@@ -137,7 +141,7 @@ impl Tracer {
             };
             // No signal handler may run before the descriptors are in place.
             ptrace::set_blocked(tid, u64::MAX)?;
-            self.make_taking_step(tid, taking)
+            self.inject_extraction_step(tid, taking)
                 .inspect_err(|_| drop(ptrace::set_blocked(tid, blocked)))
         });
         if let Err(error) = &begun {
@@ -147,8 +151,8 @@ impl Tracer {
     }
 
     /// Injects the system call for the current step of a descriptor extraction.
-    fn make_taking_step(&mut self, tid: i32, taking: Taking) -> io::Result<()> {
-        let room = Room::of(&taking.registers);
+    fn inject_extraction_step(&mut self, tid: i32, taking: Extraction) -> io::Result<()> {
+        let room = Scratch::of(&taking.registers);
         let cloexec = if taking.received.cloexec {
             libc::O_CLOEXEC
         } else {
@@ -173,29 +177,29 @@ impl Tracer {
         [registers.rdi, registers.rsi, registers.rdx] = arguments;
         ptrace::set_registers(tid, &registers)?;
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.within = Some(Within::Taking(Box::new(Taking {
+            thread.operation = Some(PendingOperation::Extracting(Box::new(Extraction {
                 begun: false,
                 ..taking
             })));
         }
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
         Ok(())
     }
 
     /// Handles the entry or exit stop of a call injected to extract a descriptor.
-    pub(super) fn taken(&mut self, tid: i32, mut taking: Box<Taking>) {
+    pub(super) fn extraction_call_stop(&mut self, tid: i32, mut taking: Box<Extraction>) {
         if !taking.begun {
             taking.begun = true;
             if let Some(thread) = self.threads.get_mut(&tid) {
-                thread.within = Some(Within::Taking(taking));
+                thread.operation = Some(PendingOperation::Extracting(taking));
             }
-            return self.go_on(tid, Resume::ToCallEnd);
+            return self.resume_or_park(tid, Resume::ToCallEnd);
         }
         let succeeded = ptrace::registers(tid).is_ok_and(|registers| registers.rax as i64 >= 0);
         let next = match taking.step {
             // If nothing was received (the descriptor table may be full), the carrier socket stays in place.
             Step::Receive { socket } => succeeded
-                .then(|| Room::of(&taking.registers).received(tid))
+                .then(|| Scratch::of(&taking.registers).received(tid))
                 .flatten()
                 .map(|spare| Step::Place { socket, spare }),
             // Close the temporary descriptor even if `dup3` failed.
@@ -209,7 +213,7 @@ impl Tracer {
         let (registers, blocked) = (taking.registers, taking.blocked);
         if let Some(step) = next {
             taking.step = step;
-            match self.make_taking_step(tid, *taking) {
+            match self.inject_extraction_step(tid, *taking) {
                 Ok(()) => return,
                 Err(error) => debug!("descriptors for {tid}: {error}"),
             }
@@ -220,7 +224,7 @@ impl Tracer {
             debug!("registers of {tid}: {error}");
         }
         if !self.install_filter(tid) {
-            self.go_on(tid, Resume::Run(0));
+            self.resume_or_park(tid, Resume::Run(0));
         }
     }
 }

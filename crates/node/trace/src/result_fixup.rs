@@ -120,7 +120,7 @@ impl Tracer {
         }
         let mut shown = vec![0; if extended { STATX_BYTES } else { STAT_BYTES }];
         memory::read(tid, place, &mut shown)?;
-        let places = &self.mount.files.places;
+        let places = &self.mount.files.mount_points;
         if let Some(device) = places
             .home_device(device_in(&shown, extended))
             .and_then(|home| self.device_for(tid, home))

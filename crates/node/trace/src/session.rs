@@ -8,14 +8,14 @@ use afield_link::wire::Usage;
 /// The session operations that the tracer uses. Calls are identified by the ids stored in the guest registry.
 pub trait Session: Debug + Send + Sync {
     /// Records a signal from home for a guest. Returns false if the guest has already received it.
-    fn hear_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
+    fn record_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
 
     /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
     fn kill(&self, pid: u32) -> bool;
 
     /// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that
     /// is `None`.
-    fn born(&self, maker: u32, pid: u32, exit_signal: Option<i32>);
+    fn record_fork(&self, maker: u32, pid: u32, exit_signal: Option<i32>);
 
     /// Reports a guest's exit to home and then to its parent.
     fn ended(&self, pid: u32, status: i32, usage: Usage);

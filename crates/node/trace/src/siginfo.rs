@@ -27,11 +27,11 @@ const SIGINFOS_MAX: usize = 1 << 16;
 /// The real siginfos of signals from home that are pending with placeholders.
 #[derive(Debug, Default)]
 pub struct SignalInfos {
-    kept: Mutex<Kept>,
+    kept: Mutex<Stored>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Stored {
     /// Each process's stored siginfos, in sending order.
     processes: HashMap<u32, VecDeque<SignalInfo>>,
     last_key: u32,
@@ -45,12 +45,12 @@ struct SignalInfo {
 }
 
 impl SignalInfos {
-    fn lock(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, Stored> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores a siginfo and returns the placeholder value to send with the signal.
-    pub(super) fn keep(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
+    pub(super) fn store(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
         let mut kept = self.lock();
         kept.last_key = kept.last_key.wrapping_add(1);
         let key = kept.last_key;
@@ -114,7 +114,7 @@ impl SignalInfos {
     }
 
     /// Returns the real siginfo for the placeholder `shown` without removing it.
-    pub(super) fn look(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
+    pub(super) fn peek(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown.first_chunk()?)?;
         let kept = self.lock();
         let mut siginfos = kept.processes.get(&pid)?.iter();
@@ -176,7 +176,7 @@ mod tests {
     fn the_first_of_equal_signals_is_the_one_that_is_seen() {
         let siginfos = SignalInfos::default();
         let values: Vec<u64> = (0..100)
-            .map(|number| siginfos.keep(7, libc::SIGUSR1, &siginfo(libc::SIGUSR1, number)))
+            .map(|number| siginfos.store(7, libc::SIGUSR1, &siginfo(libc::SIGUSR1, number)))
             .collect();
         let shown = queued_info(libc::SIGUSR1, values[0]);
         assert_eq!(siginfos.take(8, &shown), None);
@@ -192,7 +192,7 @@ mod tests {
     fn each_real_time_signal_has_its_own() {
         let siginfos = SignalInfos::default();
         let values: Vec<u64> = (0..100)
-            .map(|number| siginfos.keep(7, 40, &siginfo(40, number)))
+            .map(|number| siginfos.store(7, 40, &siginfo(40, number)))
             .collect();
         for (number, value) in values.iter().enumerate() {
             let shown = queued_info(40, *value);
@@ -200,7 +200,7 @@ mod tests {
         }
         // Signals sent by guests keep their own siginfo.
         assert_eq!(siginfos.take(7, &queued_info(40, 12)), None);
-        siginfos.keep(7, 40, &siginfo(40, 1));
+        siginfos.store(7, 40, &siginfo(40, 1));
         siginfos.forget(7);
         assert!(siginfos.lock().processes.is_empty());
     }

@@ -17,7 +17,7 @@ use afield_link::open_files::links;
 use tracing::debug;
 
 use super::siginfo::SignalInfos;
-use super::{Resume, Tracer, Within};
+use super::{PendingOperation, Resume, Tracer};
 
 /// The system calls that can read a signalfd.
 const READS: [i64; 5] = [
@@ -64,7 +64,7 @@ impl Tracer {
         };
         let process = self.processes.get_mut(&thread.pid);
         if process.is_none_or(|process| std::mem::replace(&mut process.reads_stop, true)) {
-            return self.go_on(tid, Resume::Run(0));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         let reads = READS.map(|number| number as u32);
         let installing = filter_call(tid, &registers, &reads).and_then(|installing| {
@@ -79,12 +79,12 @@ impl Tracer {
         });
         match installing {
             Ok(()) => {
-                thread.within = Some(Within::Installing(registers));
-                self.go_on(tid, Resume::ToCallEnd);
+                thread.operation = Some(PendingOperation::Installing(registers));
+                self.resume_or_park(tid, Resume::ToCallEnd);
             }
             Err(error) => {
                 debug!("a filter for the reads of {tid}: {error}");
-                self.go_on(tid, Resume::Run(0));
+                self.resume_or_park(tid, Resume::Run(0));
             }
         }
     }
@@ -120,7 +120,7 @@ impl Tracer {
     }
 
     /// Rewinds a thread so that it repeats the system call saved in `registers`.
-    pub(crate) fn make_again(&self, tid: i32, mut registers: Registers) {
+    pub(crate) fn restart_call(&self, tid: i32, mut registers: Registers) {
         registers.rax = registers.orig_rax;
         registers.rip -= 2;
         registers.orig_rax = u64::MAX;
@@ -135,10 +135,10 @@ impl Tracer {
         let of_signals = link.is_ok_and(|link| link.as_os_str() == "anon_inode:[signalfd]");
         match self.threads.get_mut(&tid) {
             Some(thread) if of_signals => {
-                thread.within = Some(Within::Read(Read { registers }));
-                self.go_on(tid, Resume::ToCallEnd);
+                thread.operation = Some(PendingOperation::Read(Read { registers }));
+                self.resume_or_park(tid, Resume::ToCallEnd);
             }
-            _ => self.go_on(tid, Resume::Run(0)),
+            _ => self.resume_or_park(tid, Resume::Run(0)),
         }
     }
 
@@ -157,7 +157,7 @@ impl Tracer {
                 memory::read(tid, address, piece)?;
                 rest = after;
             }
-            if !put_right(&self.handle.siginfos, pid, &mut bytes) {
+            if !replace_placeholders(&self.handle.siginfos, pid, &mut bytes) {
                 return Ok(());
             }
             let mut rest = &bytes[..];
@@ -224,7 +224,7 @@ fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u
 }
 
 /// Replaces placeholders in signalfd data with the real siginfos. Returns true if there were any.
-fn put_right(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
+fn replace_placeholders(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
     let mut changed = false;
     for entry in bytes.as_chunks_mut::<INFO_BYTES>().0 {
         let mut asked = [0; INFO_BYTES];
@@ -237,7 +237,7 @@ fn put_right(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
             asked[to..to + length].copy_from_slice(&entry[from..from + length]);
         }
         if let Some(truth) = siginfos.take(pid, &asked) {
-            *entry = siginfo::to_descriptor(&truth);
+            *entry = siginfo::to_signalfd(&truth);
             changed = true;
         }
     }
@@ -260,13 +260,13 @@ mod tests {
     fn marks_are_found_in_what_is_read() {
         let siginfos = SignalInfos::default();
         let truth = with(&[(0, libc::SIGCHLD), (8, libc::CLD_KILLED), (16, 4711), (24, 9)]);
-        let value = siginfos.keep(7, libc::SIGCHLD, &truth);
+        let value = siginfos.store(7, libc::SIGCHLD, &truth);
         let own = with(&[(0, 40), (8, libc::SI_QUEUE), (12, 4712), (44, 9), (48, 9)]);
         let mut mark = with(&[(0, libc::SIGCHLD), (8, libc::SI_QUEUE)]);
         mark[48..56].copy_from_slice(&value.to_ne_bytes());
         let mut bytes = [own, mark].concat();
-        assert!(put_right(&siginfos, 7, &mut bytes));
-        assert_eq!(bytes, [own, siginfo::to_descriptor(&truth)].concat());
-        assert!(!put_right(&siginfos, 7, &mut bytes));
+        assert!(replace_placeholders(&siginfos, 7, &mut bytes));
+        assert_eq!(bytes, [own, siginfo::to_signalfd(&truth)].concat());
+        assert!(!replace_placeholders(&siginfos, 7, &mut bytes));
     }
 }

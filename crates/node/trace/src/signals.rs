@@ -35,7 +35,7 @@ use afield_guests::sys::signals::{self, State, bit};
 use afield_mount::session;
 use tracing::debug;
 
-use super::{EARLY_SIGNALS_MAX, Handle, Order, Resume, Tracer, Within, siginfo};
+use super::{EARLY_SIGNALS_MAX, Handle, Order, PendingOperation, Resume, Tracer, siginfo};
 
 /// Polling interval for threads blocked at home while their process has an armed timer. No event reports a
 /// signal that becomes pending during a seccomp notification.
@@ -66,7 +66,7 @@ impl Handle {
             // The guest does not exist yet, has not started, or has exited; the tracer knows which.
             _ => {
                 let info = Box::new(*siginfo);
-                self.give(Order::EarlySignal { pid, info });
+                self.send(Order::EarlySignal { pid, info });
                 return false;
             }
         };
@@ -76,7 +76,7 @@ impl Handle {
     /// Notes a siginfo that a guest has supplied. One that names no sender would otherwise be discarded as the node's own.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
-            self.siginfos.keep(pid, info[0].into(), info);
+            self.siginfos.store(pid, info[0].into(), info);
         }
     }
 
@@ -93,12 +93,12 @@ impl Handle {
 
     fn report_pending(&self, pid: u32, siginfo: &[u8; 128]) {
         let info = Box::new(*siginfo);
-        self.give(Order::Signalled { pid, info });
+        self.send(Order::Signalled { pid, info });
     }
 
     fn queue(&self, (pid, leader): (u32, i32), siginfo: &[u8; 128]) -> bool {
         let signal = siginfo[0].into();
-        let value = self.siginfos.keep(pid, signal, siginfo);
+        let value = self.siginfos.store(pid, signal, siginfo);
         let mark = signals::queued_info(signal, value);
         let code = i32::from_ne_bytes([siginfo[8], siginfo[9], siginfo[10], siginfo[11]]);
         // The deputy's only addressable thread corresponds to the guest's main thread.
@@ -126,17 +126,17 @@ fn is_dropped(leader: i32, signal: i32) -> bool {
 }
 
 /// Timeout for reading a process's `/proc/PID/syscall`.
-const LOOK_MAX: Duration = Duration::from_millis(20);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Maximum number of helper threads that read `/proc/PID/syscall`. All but one are blocked by an `execve` and
 /// exit after it.
-const LOOKERS_MAX: usize = 5;
+const PROBE_THREADS_MAX: usize = 5;
 
 /// A process to inspect, and the channel for reporting whether it is in `sigtimedwait`.
-type Look = (i32, Sender<bool>);
+type ProbeRequest = (i32, Sender<bool>);
 
-static LOOKER: Mutex<Option<Sender<Look>>> = Mutex::new(None);
-static LOOKERS: AtomicUsize = AtomicUsize::new(0);
+static PROBE_THREAD: Mutex<Option<Sender<ProbeRequest>>> = Mutex::new(None);
+static PROBE_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns whether a process is blocked in `sigtimedwait`.
 ///
@@ -144,42 +144,42 @@ static LOOKERS: AtomicUsize = AtomicUsize::new(0);
 /// home that the calling thread must deliver. A helper thread therefore does the read. A timeout means that
 /// the process is in `execve` and not waiting for signals.
 fn awaits_signals(leader: i32) -> bool {
-    let mut looker = LOOKER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut looker = PROBE_THREAD.lock().unwrap_or_else(PoisonError::into_inner);
     if looker.is_none() {
-        *looker = start_looker();
+        *looker = start_probe_thread();
     }
     let (tell, told) = channel();
     let asked = looker
         .as_ref()
         .is_some_and(|looker| looker.send((leader, tell)).is_ok());
-    let waits = told.recv_timeout(LOOK_MAX);
+    let waits = told.recv_timeout(PROBE_TIMEOUT);
     if asked && waits.is_err() {
         *looker = None;
     }
     waits.unwrap_or(false)
 }
 
-fn start_looker() -> Option<Sender<Look>> {
-    if LOOKERS.load(Ordering::Relaxed) >= LOOKERS_MAX {
+fn start_probe_thread() -> Option<Sender<ProbeRequest>> {
+    if PROBE_THREADS.load(Ordering::Relaxed) >= PROBE_THREADS_MAX {
         return None;
     }
-    let (sender, looks) = channel::<Look>();
+    let (sender, looks) = channel::<ProbeRequest>();
     let look = move || {
         for (leader, tell) in looks {
             let waits = match call_now(leader) {
-                Call::Waits(Some(call)) => call.number as i64 == libc::SYS_rt_sigtimedwait,
+                Call::Blocked(Some(call)) => call.number as i64 == libc::SYS_rt_sigtimedwait,
                 _ => false,
             };
             // The requester may have timed out.
             let _ = tell.send(waits);
         }
-        LOOKERS.fetch_sub(1, Ordering::Relaxed);
+        PROBE_THREADS.fetch_sub(1, Ordering::Relaxed);
     };
-    LOOKERS.fetch_add(1, Ordering::Relaxed);
+    PROBE_THREADS.fetch_add(1, Ordering::Relaxed);
     match session::start("looks", look) {
         Ok(()) => Some(sender),
         Err(error) => {
-            LOOKERS.fetch_sub(1, Ordering::Relaxed);
+            PROBE_THREADS.fetch_sub(1, Ordering::Relaxed);
             debug!("thread: {error}");
             None
         }
@@ -188,9 +188,11 @@ fn start_looker() -> Option<Sender<Look>> {
 
 /// Forces a restart after the handler for calls that signals never interrupt natively. Any intercepted call
 /// fails with `-ERESTARTSYS` if a signal arrives before the supervisor has received its notification.
-fn call_again(tid: i32) {
+fn force_restart(tid: i32) {
     let changed = ptrace::registers(tid).and_then(|mut registers| {
-        if registers.rax as i64 == -ERESTARTSYS && registers.orig_rax as i64 >= 0 && !may_end(tid, &registers)
+        if registers.rax as i64 == -ERESTARTSYS
+            && registers.orig_rax as i64 >= 0
+            && !is_interruptible(tid, &registers)
         {
             registers.rax = -ERESTARTNOINTR as u64;
             ptrace::set_registers(tid, &registers)?;
@@ -204,7 +206,7 @@ fn call_again(tid: i32) {
 
 /// Returns whether a signal handler would natively interrupt a thread's current call: a blocking call, unless
 /// its socket is non-blocking.
-fn may_end(tid: i32, registers: &Registers) -> bool {
+fn is_interruptible(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
         rsi,
@@ -238,7 +240,7 @@ impl Tracer {
     /// Delivers a buffered signal and records it immediately. An order would queue behind home's reply to a
     /// later fork, and that child would miss a group signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
-        let is_new = || self.session.hear_signal(pid, siginfo);
+        let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
             self.signalled(pid, siginfo);
         }
@@ -247,7 +249,7 @@ impl Tracer {
     /// Records that a signal from home is pending for a guest, and interrupts a forwarded call if necessary.
     pub(super) fn signalled(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
-        self.lately.note(pid, siginfo, Instant::now());
+        self.recent_signals.note(pid, siginfo, Instant::now());
         self.interrupt_waiting(pid, signal);
     }
 
@@ -295,7 +297,7 @@ impl Tracer {
     }
 
     /// Interrupts a thread's forwarded call if a signal is pending for it.
-    pub(super) fn look_for_interruption(&mut self, tid: i32) {
+    pub(super) fn check_signals(&mut self, tid: i32) {
         let call = self
             .mount
             .guests
@@ -310,16 +312,17 @@ impl Tracer {
 
     /// Returns how long the tracer may sleep before it must poll; `None` means indefinitely.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
-        let frozen = self.frozen.then_some(super::hold::FROZEN_LOOK);
+        let frozen = self.frozen.then_some(super::hold::FROZEN_POLL_INTERVAL);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
-        let still = (self.awaits_stillness() || self.awaits_attached()).then_some(super::quiesce::STILL_LOOK);
+        let still = (self.awaits_quiescence() || self.awaits_attached())
+            .then_some(super::quiesce::QUIESCE_POLL_INTERVAL);
         frozen.into_iter().chain(timer).chain(still).min()
     }
 
     /// Interrupts forwarded calls whose thread has a pending timer signal.
     pub(super) fn check_timers(&mut self) {
         for tid in self.session.threads_under_timer() {
-            self.look_for_interruption(tid);
+            self.check_signals(tid);
         }
     }
 
@@ -332,33 +335,33 @@ impl Tracer {
             return;
         };
         let pid = thread.pid;
-        if self.is_nodes_own(tid, pid, signal) {
-            self.disturb(tid);
-            return self.go_on(tid, Resume::Run(0));
+        if self.is_from_node(tid, pid, signal) {
+            self.request_hidden_stop(tid);
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         if bit(signal) & signals::STOPS != 0 && self.stops_by_default(tid, signal) {
             self.hold(pid);
-            self.tell(self.mount.home.stop(pid, signal as u32));
-            return self.go_on(tid, Resume::Run(0));
+            self.log_send_error(self.mount.home.stop(pid, signal as u32));
+            return self.resume_or_park(tid, Resume::Run(0));
         }
         if signal == libc::SIGILL && self.intercept_sigill(tid, pid) {
             return;
         }
-        self.give_true_info(tid, pid);
+        self.restore_siginfo(tid, pid);
         if signal != libc::SIGCONT && State::of(tid).is_ok_and(|state| state.drops(signal)) {
             // Another guest sent an ignored signal. The thread stopped for it only because it is traced.
-            self.disturb(tid);
-            return self.go_on(tid, Resume::Run(0));
+            self.request_hidden_stop(tid);
+            return self.resume_or_park(tid, Resume::Run(0));
         }
-        call_again(tid);
+        force_restart(tid);
         if !self.dies_at_home(tid, pid, signal) {
-            self.go_on(tid, Resume::Run(signal));
+            self.resume_or_park(tid, Resume::Run(signal));
         }
     }
 
     /// Returns whether a signal came from a non-guest process on the node. A batch system or service manager
     /// that stops a node also signals its guests, which must survive to migrate away.
-    fn is_nodes_own(&self, tid: i32, pid: u32, signal: i32) -> bool {
+    fn is_from_node(&self, tid: i32, pid: u32, signal: i32) -> bool {
         if !ptrace::signal_info(tid).is_ok_and(|shown| siginfo::is_from_outside(&shown)) {
             return false;
         }
@@ -376,7 +379,7 @@ impl Tracer {
     }
 
     /// Replaces the placeholder siginfo of the signal being delivered with the real siginfo from home.
-    fn give_true_info(&mut self, tid: i32, pid: u32) {
+    fn restore_siginfo(&mut self, tid: i32, pid: u32) {
         let Ok(shown) = ptrace::signal_info(tid) else {
             return;
         };
@@ -390,9 +393,9 @@ impl Tracer {
     /// Handles the seccomp stop of `rt_sigtimedwait`, arranging an exit stop to fix up the siginfo.
     pub(super) fn signal_wait(&mut self, tid: i32, place: u64) {
         if let Some(thread) = self.threads.get_mut(&tid) {
-            thread.within = Some(Within::SignalWait(place));
+            thread.operation = Some(PendingOperation::SignalWait(place));
         }
-        self.go_on(tid, Resume::ToCallEnd);
+        self.resume_or_park(tid, Resume::ToCallEnd);
     }
 
     /// Replaces a placeholder siginfo returned by `rt_sigtimedwait` with the real siginfo.

@@ -62,7 +62,7 @@ impl Handle {
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
-            self.give(Order::GiveBackSpares { parent, pids });
+            self.send(Order::GiveBackSpares { parent, pids });
         }
     }
 }
@@ -73,7 +73,7 @@ impl Tracer {
     pub(super) fn take_spare(&mut self, parent: u32) -> Option<u32> {
         let child = self.handle.spares.take(parent)?;
         self.settling.insert(child, Instant::now());
-        self.tell(self.mount.home.forked(parent, child));
+        self.log_send_error(self.mount.home.forked(parent, child));
         Some(child)
     }
 

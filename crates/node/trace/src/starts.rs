@@ -12,7 +12,7 @@ use super::Handle;
 
 /// The recipient of a guest's start result.
 #[derive(Debug)]
-pub(super) enum Starting {
+pub(super) enum StartWaiter {
     /// Home, which is starting a job.
     Job(Answer<Result<(), SpawnError>>),
     /// The thread that restores a guest migrating to this node.
@@ -20,7 +20,7 @@ pub(super) enum Starting {
 }
 
 impl Handle {
-    fn starting(&self) -> MutexGuard<'_, HashMap<u32, Starting>> {
+    fn starting(&self) -> MutexGuard<'_, HashMap<u32, StartWaiter>> {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -28,20 +28,20 @@ impl Handle {
     pub fn started(&self, pid: u32, result: Result<(), SpawnError>) {
         let starting = self.starting().remove(&pid);
         match starting {
-            Some(Starting::Job(answer)) => {
+            Some(StartWaiter::Job(answer)) => {
                 if let Err(error) = answer.send(&result) {
                     debug!("notifying home: {error}");
                 }
             }
             // The waiter may have timed out.
-            Some(Starting::Moved(waiting)) => drop(waiting.send(result)),
+            Some(StartWaiter::Moved(waiting)) => drop(waiting.send(result)),
             None => {}
         }
     }
 
     /// Registers home as the recipient of a guest's start result.
     pub fn note_start(&self, pid: u32, answer: Answer<Result<(), SpawnError>>) {
-        let earlier = self.starting().insert(pid, Starting::Job(answer));
+        let earlier = self.starting().insert(pid, StartWaiter::Job(answer));
         // Home has reused the pid for another job. Dropping the old answer writes to the link, which this
         // thread must not do.
         if earlier.is_some() {
@@ -51,7 +51,7 @@ impl Handle {
 
     /// Registers a channel for the start result of a guest migrating to this node.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
-        self.starting().insert(pid, Starting::Moved(waiting));
+        self.starting().insert(pid, StartWaiter::Moved(waiting));
     }
 }
 

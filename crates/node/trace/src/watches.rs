@@ -18,7 +18,7 @@ use afield_guests::sys::ptrace::{self, Registers};
 use afield_mount::fs::proc::descriptor_of_link;
 use tracing::debug;
 
-use super::limits::is_free;
+use super::limits::has_no_guest_filters;
 use super::{Resume, Tracer};
 
 /// A group of system calls that can be traced on demand.
@@ -81,11 +81,11 @@ impl Tracer {
         let Some(process) = self.processes.get_mut(&thread.pid) else {
             return false;
         };
-        if *process.watches.of(watch) || !is_free(tid, process.own_filters()) {
+        if *process.watches.of(watch) || !has_no_guest_filters(tid, process.afield_filter_count()) {
             return false;
         }
         *process.watches.of(watch) = true;
-        thread.installs = Some(watch.calls());
+        thread.pending_filter = Some(watch.calls());
         true
     }
 
@@ -113,7 +113,7 @@ impl Tracer {
                 debug!("registers of {tid}: {error}");
             }
         }
-        self.go_on(tid, Resume::Run(0));
+        self.resume_or_park(tid, Resume::Run(0));
     }
 
     fn is_seekable(&self, tid: i32, registers: &Registers) -> bool {

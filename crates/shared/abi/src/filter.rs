@@ -8,7 +8,7 @@
 //! 32-bit jump. Every leaf ends in a `RET`, so fragments can be concatenated without fixups.
 
 use crate::arch::x86_64::{AUDIT_ARCH, X32_BIT, nr};
-use crate::syscalls::{Class, Door, NUMBERS, Row, Test, row};
+use crate::syscalls::{Class, Interception, NUMBERS, Row, Test, row};
 
 pub use libc::sock_filter as SockFilter;
 
@@ -79,12 +79,12 @@ impl FilterOptions {
     /// The class of a call under these options.
     pub fn class_of(&self, number: u32, arguments: &[u64; 6]) -> Class {
         if number == nr::LSEEK && self.is_seekable(arguments[0] as u32) {
-            return Class::Event(Door::Notify);
+            return Class::Event(Interception::Notify);
         }
         match row(number) {
-            Some(row) if row.owners && self.correct_owners => Class::Event(Door::Notify),
-            Some(_) if self.notify_ipc && IPC_CALLS.contains(&number) => Class::Event(Door::Notify),
-            Some(_) if self.limit_files && FILE_WRITES.contains(&number) => Class::Event(Door::Trace),
+            Some(row) if row.owners && self.correct_owners => Class::Event(Interception::Notify),
+            Some(_) if self.notify_ipc && IPC_CALLS.contains(&number) => Class::Event(Interception::Notify),
+            Some(_) if self.limit_files && FILE_WRITES.contains(&number) => Class::Event(Interception::Trace),
             Some(row) => row.class(arguments),
             None => Class::Never(libc::ENOSYS),
         }
@@ -131,8 +131,8 @@ impl Action {
     fn of(class: Class) -> Self {
         match class {
             Class::Node | Class::File => Self::Allow,
-            Class::Home | Class::Both | Class::Never(_) | Class::Event(Door::Notify) => Self::Notify,
-            Class::Event(Door::Trace) => Self::Trace,
+            Class::Home | Class::Both | Class::Never(_) | Class::Event(Interception::Notify) => Self::Notify,
+            Class::Event(Interception::Trace) => Self::Trace,
         }
     }
 
@@ -158,7 +158,7 @@ enum Leaf {
 }
 
 impl Leaf {
-    fn joins(self, other: Self) -> bool {
+    fn merges_with(self, other: Self) -> bool {
         matches!((self, other), (Self::Return(one), Self::Return(two)) if one == two)
     }
 }
@@ -173,7 +173,7 @@ pub fn build(options: &FilterOptions) -> Vec<SockFilter> {
     let mut segments: Vec<(u32, Leaf)> = Vec::new();
     for number in 0..=NUMBERS as u32 {
         let leaf = options.leaf(number);
-        if !segments.last().is_some_and(|(_, last)| last.joins(leaf)) {
+        if !segments.last().is_some_and(|(_, last)| last.merges_with(leaf)) {
             segments.push((number, leaf));
         }
     }
@@ -217,7 +217,7 @@ pub fn bytes(program: &[SockFilter]) -> Vec<u8> {
 
 fn search(segments: &[(u32, Leaf)], options: &FilterOptions) -> Vec<SockFilter> {
     if let [(_, leaf)] = segments {
-        return end(*leaf, options);
+        return emit_leaf(*leaf, options);
     }
     let (low, high) = segments.split_at(segments.len() / 2);
     let middle = high[0].0;
@@ -235,7 +235,7 @@ fn search(segments: &[(u32, Leaf)], options: &FilterOptions) -> Vec<SockFilter> 
     program
 }
 
-fn end(leaf: Leaf, options: &FilterOptions) -> Vec<SockFilter> {
+fn emit_leaf(leaf: Leaf, options: &FilterOptions) -> Vec<SockFilter> {
     let mut program = Vec::new();
     match leaf {
         Leaf::Return(action) => program.push(action.instruction()),
@@ -308,7 +308,7 @@ mod tests {
     struct Run {
         value: u32,
         steps: usize,
-        looked: bool,
+        loaded_arguments: bool,
     }
 
     fn run(program: &[SockFilter], data: &Data) -> Run {
@@ -331,7 +331,7 @@ mod tests {
                     return Run {
                         value: k,
                         steps,
-                        looked,
+                        loaded_arguments: looked,
                     };
                 }
                 JUMP_EQUAL => accumulator == k,
@@ -346,7 +346,7 @@ mod tests {
     fn expected(class: Class) -> u32 {
         match class {
             Class::Node | Class::File => libc::SECCOMP_RET_ALLOW,
-            Class::Event(Door::Trace) => libc::SECCOMP_RET_TRACE,
+            Class::Event(Interception::Trace) => libc::SECCOMP_RET_TRACE,
             _ => libc::SECCOMP_RET_USER_NOTIF,
         }
     }
@@ -468,7 +468,11 @@ mod tests {
                 arguments: [0; 6],
             };
             let run = run(&program, &data);
-            assert!(!run.looked, "{} is not in the kernel's bitmap", row.name);
+            assert!(
+                !run.loaded_arguments,
+                "{} is not in the kernel's bitmap",
+                row.name
+            );
             assert!(run.steps <= 16, "{} takes {} instructions", row.name, run.steps);
         }
     }

@@ -55,7 +55,7 @@ fn head(info: &[u8; INFO_BYTES]) -> ([u8; INFO_BYTES], &'static [Field]) {
 }
 
 /// Converts a `signalfd_siginfo` to a `siginfo_t`.
-pub fn from_descriptor(shown: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
+pub fn from_signalfd(shown: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
     let (mut info, fields) = head(shown);
     for &(to, from, bytes) in fields {
         info[to..to + bytes].copy_from_slice(&shown[from..from + bytes]);
@@ -64,7 +64,7 @@ pub fn from_descriptor(shown: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
 }
 
 /// Converts a `siginfo_t` to a `signalfd_siginfo`.
-pub fn to_descriptor(info: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
+pub fn to_signalfd(info: &[u8; INFO_BYTES]) -> [u8; INFO_BYTES] {
     let (mut shown, fields) = head(info);
     for &(from, to, bytes) in fields {
         shown[to..to + bytes].copy_from_slice(&info[from..from + bytes]);
@@ -90,8 +90,8 @@ mod tests {
         let head: Vec<_> = [0, 4, 8].into_iter().zip(head).collect();
         let info = with(&[&head, info].concat());
         let shown = with(&[&head, shown].concat());
-        assert_eq!(to_descriptor(&info), shown);
-        assert_eq!(from_descriptor(&shown), info);
+        assert_eq!(to_signalfd(&info), shown);
+        assert_eq!(from_signalfd(&shown), info);
     }
 
     #[test]

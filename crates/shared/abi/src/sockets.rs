@@ -5,7 +5,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 /// `struct iovec`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct Piece {
+pub struct IoVec {
     /// Start address.
     pub base: u64,
     /// Length in bytes.
@@ -22,10 +22,10 @@ pub struct Message {
     pub name_length: i32,
     /// Padding; ignored.
     pub name_padding: u32,
-    /// Pointer to the iovec array ([`Piece`]).
-    pub pieces: u64,
+    /// Pointer to the iovec array ([`IoVec`]).
+    pub iovecs: u64,
     /// Number of iovecs.
-    pub piece_count: u64,
+    pub iovec_count: u64,
     /// Address of the ancillary data.
     pub control: u64,
     /// Length of the ancillary data in bytes.
@@ -51,7 +51,7 @@ pub struct CountedMessage {
 /// `struct cmsghdr`: the header of a control message. Control messages are 8-byte aligned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct ControlHead {
+pub struct ControlHeader {
     /// Length in bytes, including this header.
     pub length: u64,
     /// Protocol level (`SOL_*`).
@@ -60,8 +60,8 @@ pub struct ControlHead {
     pub kind: i32,
 }
 
-/// Size of a [`ControlHead`] in bytes.
-pub const CONTROL_HEAD_BYTES: usize = size_of::<ControlHead>();
+/// Size of a [`ControlHeader`] in bytes.
+pub const CONTROL_HEAD_BYTES: usize = size_of::<ControlHeader>();
 
 /// Maximum number of descriptors in one control message (`SCM_MAX_FD`).
 pub const DESCRIPTORS_MAX: usize = 253;
@@ -104,7 +104,7 @@ pub fn controls(bytes: &[u8]) -> Result<Vec<Control>, i32> {
     let mut start = 0usize;
     while let Some((head, _)) = bytes
         .get(start..)
-        .and_then(|rest| ControlHead::read_from_prefix(rest).ok())
+        .and_then(|rest| ControlHeader::read_from_prefix(rest).ok())
     {
         let length = usize::try_from(head.length).map_err(|_| libc::EINVAL)?;
         if length < CONTROL_HEAD_BYTES || length > bytes.len() - start {
@@ -175,8 +175,8 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
 
 /// Returns true if a socket reports `errno` only once, to the next call that has not yet transferred any
 /// data.
-pub fn is_told_once(errno: i32) -> bool {
-    const TOLD_ONCE: [i32; 6] = [
+pub fn is_reported_once(errno: i32) -> bool {
+    const REPORTED_ONCE: [i32; 6] = [
         libc::ECONNRESET,
         libc::ECONNREFUSED,
         libc::ETIMEDOUT,
@@ -184,7 +184,7 @@ pub fn is_told_once(errno: i32) -> bool {
         libc::ENETUNREACH,
         libc::ENETDOWN,
     ];
-    TOLD_ONCE.contains(&errno)
+    REPORTED_ONCE.contains(&errno)
 }
 
 #[cfg(test)]
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     fn piece(length: u64, level: i32, kind: i32, data: &[u8]) -> Vec<u8> {
-        let mut bytes = ControlHead { length, level, kind }.as_bytes().to_vec();
+        let mut bytes = ControlHeader { length, level, kind }.as_bytes().to_vec();
         bytes.extend_from_slice(data);
         bytes.resize(bytes.len().next_multiple_of(8), 0);
         bytes
@@ -224,6 +224,6 @@ mod tests {
         assert_eq!(size_of::<Message>(), size_of::<libc::msghdr>());
         assert_eq!(size_of::<CountedMessage>(), size_of::<libc::mmsghdr>());
         assert_eq!(CONTROL_HEAD_BYTES, size_of::<libc::cmsghdr>());
-        assert_eq!(size_of::<Piece>(), size_of::<libc::iovec>());
+        assert_eq!(size_of::<IoVec>(), size_of::<libc::iovec>());
     }
 }

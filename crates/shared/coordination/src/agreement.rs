@@ -6,7 +6,7 @@
 //! which prevents deadlock. The highest fencing token wins, and the other servers are raised to it before the
 //! client proceeds, so later holders get higher tokens.
 //!
-//! Feed input with [`heard`](Agreement::heard) and [`ended`](Agreement::ended), then call
+//! Feed input with [`handle_message`](Agreement::handle_message) and [`handle_disconnect`](Agreement::handle_disconnect), then call
 //! [`poll`](Agreement::poll) until it returns `None`.
 
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use crate::protocol::{Line, LineWriter};
 
 /// Parameters of the lock request sent to each server.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Terms {
+pub struct LockRequest {
     /// The lock's name.
     pub name: String,
     /// Whether to take a shared lock instead of an exclusive one.
@@ -27,7 +27,7 @@ pub struct Terms {
     /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
     /// Number of additional fencing tokens to reserve. The granted token is the last of the range.
-    pub more_numbers: u64,
+    pub extra_tokens: u64,
 }
 
 /// An output of the majority lock's state machine.
@@ -53,7 +53,7 @@ enum Vote {
     /// The request has been sent and awaits a reply.
     Asked,
     /// The server granted the lock with this fencing token.
-    Given(u64),
+    Granted(u64),
     /// The server has been asked to raise its fencing token to the highest one.
     Raising,
     /// The server granted the lock and will issue only higher fencing tokens to later holders.
@@ -65,21 +65,21 @@ enum Vote {
 /// The state of one majority lock request, until the lock is released or lost.
 #[derive(Debug)]
 pub struct Agreement {
-    terms: Terms,
+    terms: LockRequest,
     votes: Vec<Vote>,
     /// The final fencing token, set once all reachable servers have granted the lock.
     token: Option<u64>,
     is_granted: bool,
     is_over: bool,
     /// The most recent error, for the failure message.
-    trouble: String,
+    last_error: String,
     actions: VecDeque<Action>,
 }
 
 impl Agreement {
     /// Starts a lock request. `authorities` has `Ok` for each reachable server and an error message for the
     /// others. All participants must use the same servers in the same order.
-    pub fn new(now: Time, terms: Terms, authorities: &[Result<(), String>]) -> Self {
+    pub fn new(now: Time, terms: LockRequest, authorities: &[Result<(), String>]) -> Self {
         let trouble = authorities.iter().find_map(|reached| reached.clone().err());
         let vote = |reached: &Result<(), String>| if reached.is_ok() { Vote::Open } else { Vote::Gone };
         let mut agreement = Self {
@@ -88,7 +88,7 @@ impl Agreement {
             token: None,
             is_granted: false,
             is_over: false,
-            trouble: trouble.unwrap_or_default(),
+            last_error: trouble.unwrap_or_default(),
             actions: VecDeque::new(),
         };
         agreement.proceed(now);
@@ -96,31 +96,31 @@ impl Agreement {
     }
 
     /// Handles a message from the lock server with index `authority`.
-    pub fn heard(&mut self, now: Time, authority: usize, line: Line<'_>, body: &[u8]) {
+    pub fn handle_message(&mut self, now: Time, authority: usize, line: Line<'_>, body: &[u8]) {
         let Some(vote) = self.votes.get_mut(authority) else {
             return;
         };
         match (*vote, line.verb()) {
             (Vote::Asked, "granted") => match line.number("token") {
-                Ok(Some(token)) => *vote = Vote::Given(token),
-                _ => return self.ended(now, authority, "it returned no fencing number"),
+                Ok(Some(token)) => *vote = Vote::Granted(token),
+                _ => return self.handle_disconnect(now, authority, "it returned no fencing number"),
             },
             (Vote::Asked, "timeout") => return self.end(Action::TimedOut),
             (Vote::Raising, "ok") => *vote = Vote::Agreed,
             (_, "wanted") => return self.actions.push_back(Action::Wanted),
-            (_, "lost") => return self.ended(now, authority, "this machine was cut off"),
-            (_, "error") => return self.ended(now, authority, &String::from_utf8_lossy(body)),
+            (_, "lost") => return self.handle_disconnect(now, authority, "this machine was cut off"),
+            (_, "error") => return self.handle_disconnect(now, authority, &String::from_utf8_lossy(body)),
             _ => return,
         }
         self.proceed(now);
     }
 
     /// Records that a lock server has exited, become unreachable or revoked the lock.
-    pub fn ended(&mut self, now: Time, authority: usize, why: &str) {
+    pub fn handle_disconnect(&mut self, now: Time, authority: usize, why: &str) {
         if let Some(vote) = self.votes.get_mut(authority)
             && std::mem::replace(vote, Vote::Gone) != Vote::Gone
         {
-            why.clone_into(&mut self.trouble);
+            why.clone_into(&mut self.last_error);
             self.proceed(now);
         }
     }
@@ -146,7 +146,7 @@ impl Agreement {
         let agreed = self.count(|vote| *vote == Vote::Agreed);
         if left < majority || self.is_granted && agreed < majority {
             let count = if self.is_granted { agreed } else { left };
-            let why = match self.trouble.as_str() {
+            let why = match self.last_error.as_str() {
                 "" => String::new(),
                 trouble => format!(": {trouble}"),
             };
@@ -167,14 +167,14 @@ impl Agreement {
             return self.actions.push_back(Action::Send(next, line.finish()));
         }
         let given = |vote: &Vote| match vote {
-            Vote::Given(token) => Some(*token),
+            Vote::Granted(token) => Some(*token),
             _ => None,
         };
         let token = match self.token {
             Some(token) => token,
             None => *self
                 .token
-                .insert(self.votes.iter().filter_map(given).max().unwrap_or(0) + self.terms.more_numbers),
+                .insert(self.votes.iter().filter_map(given).max().unwrap_or(0) + self.terms.extra_tokens),
         };
         for (authority, vote) in self.votes.iter_mut().enumerate() {
             match given(vote) {

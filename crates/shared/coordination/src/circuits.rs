@@ -1,16 +1,16 @@
 //! Circuits: direct message exchange between two clients of a mailbox, bypassing its hub.
 //!
 //! If only two clients use a mailbox, the hub can *lend* their connections to their nodes. The *front* client
-//! sends or calls, and the *back* client receives or serves. Each gets an [`End`] on its node, and the two
+//! sends or calls, and the *back* client receives or serves. Each gets an [`Endpoint`] on its node, and the two
 //! endpoints exchange [`Packet`]s. When another client uses the mailbox, or either client does something that
-//! an endpoint does not support, both endpoints are [returned](End::give_back) and [`settle`] computes the
+//! an endpoint does not support, both endpoints are [returned](Endpoint::close) and [`settle`] computes the
 //! messages left for the hub. The hub then continues as if it had relayed everything.
 //!
 //! An endpoint retains its client's packets until the peer has completed them, so losing one endpoint loses
 //! no messages. A receiver completes a message by reading it, a server completes a call by answering it, and
 //! a caller completes a reply by reading it.
 //!
-//! A client that polls its connection sleeps until it is woken. Wake it when [`End::take_news`] says so, and
+//! A client that polls its connection sleeps until it is woken. Wake it when [`Endpoint::take_wakeup`] says so, and
 //! also when the endpoint is returned, because the hub does not know what readiness the endpoint reported.
 
 use std::collections::VecDeque;
@@ -24,8 +24,8 @@ pub const BYTES_MAX: usize = 2 << 20;
 
 /// Number of packets or bytes after which an endpoint sends an acknowledgement even if it has no data to
 /// send.
-const UNSAID_MAX: u64 = 32;
-const UNSAID_BYTES_MAX: usize = BYTES_MAX / 4;
+const UNACKED_MAX: u64 = 32;
+const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
 /// The role of a client on a direct mailbox circuit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,11 +57,11 @@ pub struct Full;
 
 /// The error returned when a peer's packet violates the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Nonsense;
+pub struct InvalidPacket;
 
 /// The final state of a circuit endpoint, returned to the hub.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Returned {
+pub struct EndpointState {
     /// Number of packets that the client has written.
     pub written: u64,
     /// The written packets that the peer has not acknowledged.
@@ -74,7 +74,7 @@ pub struct Returned {
 
 /// One endpoint of a circuit, which connects two mailbox clients directly.
 #[derive(Debug)]
-pub struct End {
+pub struct Endpoint {
     role: Role,
     written: u64,
     kept: VecDeque<Vec<u8>>,
@@ -82,13 +82,13 @@ pub struct End {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of packets acknowledged to the peer. `unsaid_bytes` counts the bytes read since then.
-    said: u64,
-    unsaid_bytes: usize,
-    has_news: bool,
+    /// Number of packets acknowledged to the peer. `unacked_bytes` counts the bytes read since then.
+    acknowledged: u64,
+    unacked_bytes: usize,
+    needs_wakeup: bool,
 }
 
-impl End {
+impl Endpoint {
     /// Creates the endpoint for a client with no messages in flight.
     pub fn new(role: Role) -> Self {
         Self {
@@ -99,9 +99,9 @@ impl End {
             read: 0,
             unread: VecDeque::new(),
             unread_bytes: 0,
-            said: 0,
-            unsaid_bytes: 0,
-            has_news: false,
+            acknowledged: 0,
+            unacked_bytes: 0,
+            needs_wakeup: false,
         }
     }
 
@@ -121,8 +121,8 @@ impl End {
         self.kept_bytes += body.len();
         self.kept.push_back(body.clone());
         // A server that has answered may read the next call.
-        self.has_news |= self.role == Role::Server && self.has_next();
-        Ok(Some(self.say(self.written, body)))
+        self.needs_wakeup |= self.role == Role::Server && self.has_next();
+        Ok(Some(self.make_packet(self.written, body)))
     }
 
     /// Returns whether the client can read a message now.
@@ -132,8 +132,8 @@ impl End {
 
     /// Returns whether a message has become readable since the last call. If so, a client polling the
     /// connection must be woken.
-    pub fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news) && self.has_next()
+    pub fn take_wakeup(&mut self) -> bool {
+        std::mem::take(&mut self.needs_wakeup) && self.has_next()
     }
 
     /// Returns the next readable message, if any, without consuming it.
@@ -146,16 +146,16 @@ impl End {
     pub fn read(&mut self) -> Option<Vec<u8>> {
         let body = self.has_next().then(|| self.unread.pop_front())??;
         self.unread_bytes -= body.len();
-        self.unsaid_bytes += body.len();
+        self.unacked_bytes += body.len();
         self.read += 1;
         Some(body)
     }
 
     /// Returns a standalone acknowledgement packet if one is due.
     pub fn acknowledge(&mut self) -> Option<Packet> {
-        let is_due = self.done() - self.said >= UNSAID_MAX
-            || self.done() > self.said && self.unsaid_bytes >= UNSAID_BYTES_MAX;
-        is_due.then(|| self.say(0, Vec::new()))
+        let is_due = self.done() - self.acknowledged >= UNACKED_MAX
+            || self.done() > self.acknowledged && self.unacked_bytes >= UNACKED_BYTES_MAX;
+        is_due.then(|| self.make_packet(0, Vec::new()))
     }
 
     /// Handles a packet from the peer endpoint.
@@ -163,10 +163,10 @@ impl End {
     /// # Errors
     /// Fails if the packet is out of sequence, overflows the buffer, or acknowledges packets that were never
     /// sent.
-    pub fn hear(&mut self, packet: Packet) -> Result<(), Nonsense> {
+    pub fn handle_packet(&mut self, packet: Packet) -> Result<(), InvalidPacket> {
         let before = self.written - self.kept.len() as u64;
         if packet.done > self.written || packet.done < before {
-            return Err(Nonsense);
+            return Err(InvalidPacket);
         }
         for body in self.kept.drain(..(packet.done - before) as usize) {
             self.kept_bytes -= body.len();
@@ -177,16 +177,16 @@ impl End {
         let is_next = packet.number == self.read + self.unread.len() as u64 + 1;
         let has_room = self.unread.len() < PACKETS_MAX && self.unread_bytes + packet.body.len() <= BYTES_MAX;
         if self.role == Role::Sender || !is_next || !has_room {
-            return Err(Nonsense);
+            return Err(InvalidPacket);
         }
         self.unread_bytes += packet.body.len();
         self.unread.push_back(packet.body);
-        self.has_news |= self.has_next();
+        self.needs_wakeup |= self.has_next();
         Ok(())
     }
 
     /// Returns all unacknowledged packets, for retransmission to a peer endpoint that has just started.
-    pub fn repeat(&self) -> impl Iterator<Item = Packet> {
+    pub fn retransmit(&self) -> impl Iterator<Item = Packet> {
         let first = self.written - self.kept.len() as u64 + 1;
         let done = self.done();
         (first..).zip(&self.kept).map(move |(number, body)| Packet {
@@ -197,8 +197,8 @@ impl End {
     }
 
     /// Shuts the endpoint down and returns the state from which the hub continues.
-    pub fn give_back(&mut self) -> Returned {
-        Returned {
+    pub fn close(&mut self) -> EndpointState {
+        EndpointState {
             written: self.written,
             kept: self.kept.drain(..).collect(),
             read: self.read,
@@ -213,12 +213,12 @@ impl End {
         }
     }
 
-    fn say(&mut self, number: u64, body: Vec<u8>) -> Packet {
-        self.said = self.done();
-        self.unsaid_bytes = 0;
+    fn make_packet(&mut self, number: u64, body: Vec<u8>) -> Packet {
+        self.acknowledged = self.done();
+        self.unacked_bytes = 0;
         Packet {
             number,
-            done: self.said,
+            done: self.acknowledged,
             body,
         }
     }
@@ -226,11 +226,11 @@ impl End {
 
 /// The outstanding messages that the hub takes over from a closed circuit.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Settled {
+pub struct Outstanding {
     /// The messages or calls that the receiving client has not completed.
     pub written: Vec<Vec<u8>>,
     /// Whether the first entry of `written` is a call that the server may have read but has not answered.
-    pub in_hand: bool,
+    pub call_in_progress: bool,
     /// The replies that the caller has not read.
     pub answers: Vec<Vec<u8>>,
 }
@@ -239,7 +239,7 @@ pub struct Settled {
 ///
 /// An endpoint is `None` if its node is gone. `back` is also `None` if its node is unreachable and other
 /// clients should not wait for it. A missing `back` is assumed to have completed only what it acknowledged.
-pub fn settle(is_call: bool, front: Option<&Returned>, back: Option<&Returned>) -> Settled {
+pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
         (Some(back), _) => back.read,
@@ -247,25 +247,25 @@ pub fn settle(is_call: bool, front: Option<&Returned>, back: Option<&Returned>) 
         (None, None) => 0,
     };
     let answered = front.map_or(u64::MAX, |front| front.read);
-    let mut written = left(front, back, done);
+    let mut written = outstanding(front, back, done);
     if is_call && front.is_none() && back.is_some_and(|back| back.read > done) {
         // Insert a placeholder for the call that the server is about to answer. Its body was lost with the
         // caller and is not needed, but without it the hub would match the reply to the next call.
         written.insert(0, Vec::new());
     }
-    Settled {
+    Outstanding {
         // A call that the server may have read must not be delivered to another server.
-        in_hand: is_call && !written.is_empty() && back.is_none_or(|back| back.read > done),
+        call_in_progress: is_call && !written.is_empty() && back.is_none_or(|back| back.read > done),
         written,
         answers: match is_call {
-            true => left(back, front, answered),
+            true => outstanding(back, front, answered),
             false => Vec::new(),
         },
     }
 }
 
 /// Returns the packets that `writer` wrote after the first `done`, from whichever endpoint still has them.
-fn left(writer: Option<&Returned>, reader: Option<&Returned>, done: u64) -> Vec<Vec<u8>> {
+fn outstanding(writer: Option<&EndpointState>, reader: Option<&EndpointState>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (
             writer.written.saturating_sub(writer.kept.len() as u64),

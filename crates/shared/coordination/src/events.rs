@@ -13,7 +13,7 @@ pub const EVENTS_MAX: usize = 16_384;
 pub const TEXT_BYTES_MAX: usize = 512;
 
 /// Maximum amount by which one message can advance the logical clock, so that a client cannot overflow it.
-const AHEAD_MAX: u64 = 1 << 40;
+const CLOCK_JUMP_MAX: u64 = 1 << 40;
 
 /// A Lamport clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Clock {
 
     /// Merges the timestamp of an incoming message, so that later events are ordered after it.
     pub fn observe(&mut self, time: u64) {
-        self.0 = self.0.max(time.min(self.0 + AHEAD_MAX));
+        self.0 = self.0.max(time.min(self.0 + CLOCK_JUMP_MAX));
     }
 }
 

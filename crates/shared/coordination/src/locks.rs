@@ -8,7 +8,7 @@
 //! them until its lease expires.
 //!
 //! Feed input with [`request`](LockTable::request), [`release`](LockTable::release),
-//! [`leave`](LockTable::leave), [`cut_off`](LockTable::cut_off) and [`reached`](LockTable::reached), and call
+//! [`disconnect`](LockTable::disconnect), [`mark_unreachable`](LockTable::mark_unreachable) and [`mark_reachable`](LockTable::mark_reachable), and call
 //! [`advance`](LockTable::advance) at the time returned by [`deadline`](LockTable::deadline). Then call
 //! [`poll`](LockTable::poll) until it returns `None`.
 
@@ -76,7 +76,7 @@ pub struct Entry {
     /// The time of the grant, or of the request if it is still waiting.
     pub since: Time,
     /// Whether the client is unreachable.
-    pub is_cut_off: bool,
+    pub is_unreachable: bool,
 }
 
 /// The state of a waiting or granted lock request.
@@ -87,7 +87,7 @@ struct Claim {
     /// The time at which the wait times out, or an unreachable holder's lease expires.
     deadline: Option<Time>,
     token: Option<u64>,
-    is_cut_off: bool,
+    is_unreachable: bool,
     /// Whether the holder has been notified of a waiter.
     is_notified: bool,
 }
@@ -169,11 +169,11 @@ impl LockTable {
     }
 
     /// Returns whether the table can accept another request.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.claims.len() < REQUESTS_MAX
     }
 
-    /// Queues a lock request and grants it if possible. The table must have [capacity](Self::has_room).
+    /// Queues a lock request and grants it if possible. The table must have [capacity](Self::has_capacity).
     pub fn request(&mut self, now: Time, request: Request) {
         let (ticket, name) = (request.ticket, Arc::clone(&request.name));
         self.by_connection.insert((request.connection, ticket));
@@ -183,7 +183,7 @@ impl LockTable {
             since: now,
             deadline: None,
             token: None,
-            is_cut_off: false,
+            is_unreachable: false,
             is_notified: false,
             request,
         };
@@ -213,14 +213,14 @@ impl LockTable {
     }
 
     /// Returns the connection's oldest request for the lock `name`, if any.
-    pub fn of(&self, connection: Connection, name: &str) -> Option<Ticket> {
+    pub fn find_request(&self, connection: Connection, name: &str) -> Option<Ticket> {
         self.tickets(connection)
             .into_iter()
             .find(|ticket| &*self.claims[ticket].request.name == name)
     }
 
     /// Releases all locks and waiting requests of a closed connection.
-    pub fn leave(&mut self, now: Time, connection: Connection) {
+    pub fn disconnect(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             self.remove(now, ticket);
         }
@@ -228,12 +228,12 @@ impl LockTable {
 
     /// Marks a client as unreachable: its leases start to run, and it is granted no further locks until it
     /// returns.
-    pub fn cut_off(&mut self, now: Time, connection: Connection) {
+    pub fn mark_unreachable(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {
                 continue;
             };
-            if std::mem::replace(&mut claim.is_cut_off, true) {
+            if std::mem::replace(&mut claim.is_unreachable, true) {
                 continue;
             }
             if claim.token.is_some() {
@@ -244,12 +244,12 @@ impl LockTable {
     }
 
     /// Marks a client as reachable again and stops its lease timers.
-    pub fn reached(&mut self, now: Time, connection: Connection) {
+    pub fn mark_reachable(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {
                 continue;
             };
-            claim.is_cut_off = false;
+            claim.is_unreachable = false;
             let name = Arc::clone(&claim.request.name);
             if claim.token.is_some() {
                 self.set_deadline(ticket, None);
@@ -313,7 +313,7 @@ impl LockTable {
                     mode: claim.request.mode,
                     token: claim.token,
                     since: claim.since,
-                    is_cut_off: claim.is_cut_off,
+                    is_unreachable: claim.is_unreachable,
                 }
             })
         };
@@ -362,7 +362,11 @@ impl LockTable {
         let Some(lock) = self.locks.get(name) else {
             return;
         };
-        if lock.waiting.iter().all(|ticket| self.claims[ticket].is_cut_off) {
+        if lock
+            .waiting
+            .iter()
+            .all(|ticket| self.claims[ticket].is_unreachable)
+        {
             return;
         }
         for ticket in &lock.holders {
@@ -385,7 +389,7 @@ impl LockTable {
             let next = lock
                 .waiting
                 .iter()
-                .position(|ticket| !self.claims[ticket].is_cut_off);
+                .position(|ticket| !self.claims[ticket].is_unreachable);
             let Some((index, ticket)) = next.map(|index| (index, lock.waiting[index])) else {
                 return;
             };

@@ -10,8 +10,8 @@
 //! receiver is gone.
 //!
 //! Feed input with [`send`](Mailboxes::send), [`receive`](Mailboxes::receive),
-//! [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw), [`leave`](Mailboxes::leave),
-//! [`cut_off`](Mailboxes::cut_off) and [`reached`](Mailboxes::reached), and call
+//! [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw), [`disconnect`](Mailboxes::disconnect),
+//! [`mark_unreachable`](Mailboxes::mark_unreachable) and [`mark_reachable`](Mailboxes::mark_reachable), and call
 //! [`advance`](Mailboxes::advance) at the time returned by [`deadline`](Mailboxes::deadline). Then call
 //! [`poll`](Mailboxes::poll) until it returns `None`.
 
@@ -26,10 +26,10 @@ use crate::{Connection, Ticket, Time};
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of messages stored in one mailbox.
-pub const KEPT_MAX: usize = 4096;
+pub const STORED_MAX: usize = 4096;
 
 /// Maximum bytes stored in one mailbox. An empty mailbox always accepts one message.
-pub const KEPT_BYTES_MAX: usize = 16 << 20;
+pub const STORED_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum total size of the messages in all mailboxes.
 pub const ALL_BYTES_MAX: usize = 256 << 20;
@@ -84,7 +84,7 @@ pub enum Outcome {
     /// The send failed because the mailbox is full.
     Full,
     /// The direct send failed because no receiver was waiting.
-    NobodyReceives,
+    NoReceiver,
     /// No reply or acknowledgement arrived before the sender's deadline.
     Unanswered,
     /// The call failed because its receiver exited or is unreachable.
@@ -108,7 +108,7 @@ pub enum Outcome {
 
 /// A summary of one mailbox, for listings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct MailboxInfo {
     /// The mailbox's name.
     pub name: Arc<str>,
     /// Number of stored messages.
@@ -120,10 +120,10 @@ pub struct Listed {
 }
 
 #[derive(Debug)]
-struct Letter {
+struct QueuedMessage {
     message: Message,
     /// Whether the mailbox has stored the message, which counts against its limits while queued.
-    is_kept: bool,
+    is_stored: bool,
     is_repeated: bool,
     /// Whether the sender has disconnected or stopped waiting.
     is_orphan: bool,
@@ -133,7 +133,7 @@ struct Letter {
     deadline: Option<Time>,
 }
 
-impl Letter {
+impl QueuedMessage {
     /// Addresses `outcome` to the message's sender. Returns `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
@@ -155,7 +155,7 @@ struct Receiver {
 #[derive(Debug, Default)]
 struct Mailbox {
     /// The undelivered messages, in arrival order.
-    letters: BTreeSet<Ticket>,
+    messages: BTreeSet<Ticket>,
     /// The subset of `letters` that waits for free space in the mailbox.
     blocked: BTreeSet<Ticket>,
     receivers: VecDeque<Ticket>,
@@ -167,11 +167,11 @@ struct Mailbox {
 #[derive(Debug, Default)]
 pub struct Mailboxes {
     boxes: HashMap<Arc<str>, Mailbox>,
-    letters: HashMap<Ticket, Letter>,
+    messages: HashMap<Ticket, QueuedMessage>,
     receivers: HashMap<Ticket, Receiver>,
     by_connection: BTreeSet<(Connection, Ticket)>,
     /// The delivered but unacknowledged messages, by receiver.
-    in_hand: BTreeSet<(Connection, Ticket)>,
+    unacknowledged: BTreeSet<(Connection, Ticket)>,
     /// Unreachable connections and the times at which their leases expire.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
@@ -187,11 +187,11 @@ enum Due {
 
 impl Mailboxes {
     /// Returns whether the global limits allow another request with a message of `bytes` bytes.
-    pub fn has_room(&self, bytes: usize) -> bool {
-        self.letters.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
+    pub fn has_capacity(&self, bytes: usize) -> bool {
+        self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
 
-    /// Submits a message. There must be [capacity](Self::has_room), and tickets must be increasing.
+    /// Submits a message. There must be [capacity](Self::has_capacity), and tickets must be increasing.
     pub fn send(&mut self, now: Time, message: Message) {
         let (ticket, mailbox) = (message.ticket, Arc::clone(&message.mailbox));
         let until = match message.acknowledgement {
@@ -201,19 +201,19 @@ impl Mailboxes {
         self.all_bytes += message.body.len();
         self.by_connection.insert((message.connection, ticket));
         let the_box = self.boxes.entry(Arc::clone(&mailbox)).or_default();
-        the_box.letters.insert(ticket);
+        the_box.messages.insert(ticket);
         if message.keep {
             the_box.blocked.insert(ticket);
         }
-        let letter = Letter {
+        let letter = QueuedMessage {
             message,
-            is_kept: false,
+            is_stored: false,
             is_repeated: false,
             is_orphan: false,
             receiver: None,
             deadline: until,
         };
-        self.letters.insert(ticket, letter);
+        self.messages.insert(ticket, letter);
         if let Some(until) = until {
             self.deadlines.insert((until, Due::Request(ticket)));
         }
@@ -223,7 +223,7 @@ impl Mailboxes {
         }
     }
 
-    /// Submits a receive request. There must be [capacity](Self::has_room).
+    /// Submits a receive request. There must be [capacity](Self::has_capacity).
     pub fn receive(
         &mut self,
         now: Time,
@@ -253,8 +253,8 @@ impl Mailboxes {
     /// Completes the delivery of a message, passing `answer` to the sender if it was a call. Returns `false`
     /// if `receiver` does not hold the message.
     pub fn acknowledge(&mut self, receiver: Connection, message: Ticket, answer: Arc<Vec<u8>>) -> bool {
-        let is_its = |letter: &Letter| letter.receiver == Some(receiver);
-        if !self.letters.get(&message).is_some_and(is_its) {
+        let is_its = |letter: &QueuedMessage| letter.receiver == Some(receiver);
+        if !self.messages.get(&message).is_some_and(is_its) {
             return false;
         }
         if let Some(letter) = self.remove_letter(message) {
@@ -263,7 +263,7 @@ impl Mailboxes {
                 false => Outcome::Sent,
             };
             // A sender that only waited for the message to be stored has already been notified.
-            if letter.message.acknowledgement >= Acknowledgement::Received || !letter.is_kept {
+            if letter.message.acknowledgement >= Acknowledgement::Received || !letter.is_stored {
                 self.outcomes.extend(letter.outcome(outcome));
             }
         }
@@ -280,8 +280,8 @@ impl Mailboxes {
     }
 
     /// Cancels a closed connection's requests and requeues its unacknowledged messages.
-    pub fn leave(&mut self, connection: Connection) {
-        self.give_back(connection);
+    pub fn disconnect(&mut self, connection: Connection) {
+        self.requeue(connection);
         for ticket in self.tickets(connection) {
             self.abandon(ticket);
         }
@@ -292,7 +292,7 @@ impl Mailboxes {
 
     /// Marks a client as unreachable. It receives no messages, and its unacknowledged ones are requeued after
     /// `LEASE`.
-    pub fn cut_off(&mut self, now: Time, connection: Connection) {
+    pub fn mark_unreachable(&mut self, now: Time, connection: Connection) {
         if let Entry::Vacant(entry) = self.cut_off.entry(connection) {
             let end = *entry.insert(now + LEASE);
             self.deadlines.insert((end, Due::Lease(connection)));
@@ -300,7 +300,7 @@ impl Mailboxes {
     }
 
     /// Marks a client as reachable again and resumes delivery to it.
-    pub fn reached(&mut self, connection: Connection) {
+    pub fn mark_reachable(&mut self, connection: Connection) {
         let Some(end) = self.cut_off.remove(&connection) else {
             return;
         };
@@ -326,17 +326,17 @@ impl Mailboxes {
             let ticket = match due {
                 Due::Request(ticket) => ticket,
                 Due::Lease(connection) => {
-                    self.give_back(connection);
+                    self.requeue(connection);
                     continue;
                 }
             };
             if let Some(receiver) = self.receivers.get(&ticket) {
                 self.outcomes
                     .push_back((ticket, receiver.connection, Outcome::Nothing));
-            } else if let Some(letter) = self.letters.get(&ticket) {
-                let outcome = match (letter.is_kept, letter.receiver, letter.message.keep) {
+            } else if let Some(letter) = self.messages.get(&ticket) {
+                let outcome = match (letter.is_stored, letter.receiver, letter.message.keep) {
                     (false, None, true) => Outcome::Full,
-                    (false, None, false) => Outcome::NobodyReceives,
+                    (false, None, false) => Outcome::NoReceiver,
                     _ => Outcome::Unanswered,
                 };
                 self.outcomes.extend(letter.outcome(outcome));
@@ -354,20 +354,20 @@ impl Mailboxes {
     pub fn is_awaited(&self, mailbox: &str) -> bool {
         self.boxes
             .get(mailbox)
-            .is_some_and(|the_box| the_box.letters.is_empty() && the_box.receivers.len() == 1)
+            .is_some_and(|the_box| the_box.messages.is_empty() && the_box.receivers.len() == 1)
     }
 
     /// Returns the number of queued or unacknowledged messages.
     pub fn message_count(&self) -> usize {
-        self.letters.len()
+        self.messages.len()
     }
 
     /// Lists all mailboxes, sorted by name.
-    pub fn entries(&self) -> Vec<Listed> {
+    pub fn entries(&self) -> Vec<MailboxInfo> {
         let mut entries: Vec<_> = self
             .boxes
             .iter()
-            .map(|(name, the_box)| Listed {
+            .map(|(name, the_box)| MailboxInfo {
                 name: Arc::clone(name),
                 kept: the_box.kept,
                 kept_bytes: the_box.kept_bytes,
@@ -386,34 +386,34 @@ impl Mailboxes {
     /// Stores blocked messages as space allows, and delivers messages to waiting receivers.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
-            self.keep(mailbox);
+            self.store_blocked(mailbox);
             if !self.deliver(mailbox) {
                 break;
             }
         }
-        let is_empty = |the_box: &Mailbox| the_box.letters.is_empty() && the_box.receivers.is_empty();
+        let is_empty = |the_box: &Mailbox| the_box.messages.is_empty() && the_box.receivers.is_empty();
         if self.boxes.get(mailbox).is_some_and(is_empty) {
             self.boxes.remove(mailbox);
         }
     }
 
-    fn keep(&mut self, mailbox: &Arc<str>) {
+    fn store_blocked(&mut self, mailbox: &Arc<str>) {
         let Some(the_box) = self.boxes.get_mut(mailbox) else {
             return;
         };
         while let Some(&ticket) = the_box.blocked.first() {
-            let Some(letter) = self.letters.get_mut(&ticket) else {
+            let Some(letter) = self.messages.get_mut(&ticket) else {
                 return;
             };
             let bytes = letter.message.body.len();
-            let has_room = the_box.kept < KEPT_MAX && the_box.kept_bytes + bytes <= KEPT_BYTES_MAX;
+            let has_room = the_box.kept < STORED_MAX && the_box.kept_bytes + bytes <= STORED_BYTES_MAX;
             if !has_room && the_box.kept > 0 {
                 return;
             }
             the_box.blocked.pop_first();
             the_box.kept += 1;
             the_box.kept_bytes += bytes;
-            letter.is_kept = true;
+            letter.is_stored = true;
             if letter.message.acknowledgement <= Acknowledgement::Kept {
                 if let Some(before) = letter.deadline.take() {
                     self.deadlines.remove(&(before, Due::Request(ticket)));
@@ -432,16 +432,16 @@ impl Mailboxes {
         let Some(index) = the_box.receivers.iter().position(can_have) else {
             return false;
         };
-        let Some(&message) = the_box.letters.first() else {
+        let Some(&message) = the_box.messages.first() else {
             return false;
         };
-        let (Some(letter), Some(ticket)) = (self.letters.get_mut(&message), the_box.receivers.remove(index))
+        let (Some(letter), Some(ticket)) = (self.messages.get_mut(&message), the_box.receivers.remove(index))
         else {
             return false;
         };
-        the_box.letters.pop_first();
+        the_box.messages.pop_first();
         the_box.blocked.remove(&message);
-        if letter.is_kept {
+        if letter.is_stored {
             the_box.kept -= 1;
             the_box.kept_bytes -= letter.message.body.len();
         }
@@ -453,7 +453,7 @@ impl Mailboxes {
         }
         self.by_connection.remove(&(receiver.connection, ticket));
         letter.receiver = Some(receiver.connection);
-        self.in_hand.insert((receiver.connection, message));
+        self.unacknowledged.insert((receiver.connection, message));
         let outcome = Outcome::Received {
             message,
             from: letter.message.pid,
@@ -478,11 +478,11 @@ impl Mailboxes {
             self.settle(&receiver.mailbox);
             return;
         }
-        let Some(letter) = self.letters.get_mut(&ticket) else {
+        let Some(letter) = self.messages.get_mut(&ticket) else {
             return;
         };
         // A call without its caller is dropped, since the reply would have no recipient.
-        if !letter.is_call() && (letter.receiver.is_some() || letter.is_kept) {
+        if !letter.is_call() && (letter.receiver.is_some() || letter.is_stored) {
             letter.is_orphan = true;
             self.by_connection.remove(&(letter.message.connection, ticket));
             if let Some(before) = letter.deadline.take() {
@@ -493,8 +493,8 @@ impl Mailboxes {
         }
     }
 
-    fn remove_letter(&mut self, ticket: Ticket) -> Option<Letter> {
-        let letter = self.letters.remove(&ticket)?;
+    fn remove_letter(&mut self, ticket: Ticket) -> Option<QueuedMessage> {
+        let letter = self.messages.remove(&ticket)?;
         let bytes = letter.message.body.len();
         self.all_bytes -= bytes;
         self.by_connection.remove(&(letter.message.connection, ticket));
@@ -502,11 +502,11 @@ impl Mailboxes {
             self.deadlines.remove(&(deadline, Due::Request(ticket)));
         }
         if let Some(receiver) = letter.receiver {
-            self.in_hand.remove(&(receiver, ticket));
+            self.unacknowledged.remove(&(receiver, ticket));
         } else if let Some(the_box) = self.boxes.get_mut(&letter.message.mailbox) {
-            the_box.letters.remove(&ticket);
+            the_box.messages.remove(&ticket);
             the_box.blocked.remove(&ticket);
-            if letter.is_kept {
+            if letter.is_stored {
                 the_box.kept -= 1;
                 the_box.kept_bytes -= bytes;
             }
@@ -517,28 +517,32 @@ impl Mailboxes {
 
     /// Requeues a receiver's unacknowledged messages at their original positions, and fails its unanswered
     /// calls.
-    fn give_back(&mut self, connection: Connection) {
+    fn requeue(&mut self, connection: Connection) {
         let all = (connection, Ticket(0))..=(connection, Ticket(u64::MAX));
-        let held: Vec<_> = self.in_hand.range(all).map(|(_, ticket)| *ticket).collect();
+        let held: Vec<_> = self
+            .unacknowledged
+            .range(all)
+            .map(|(_, ticket)| *ticket)
+            .collect();
         let mut mailboxes = Vec::new();
         for ticket in held {
-            self.in_hand.remove(&(connection, ticket));
-            let Some(letter) = self.letters.get_mut(&ticket) else {
+            self.unacknowledged.remove(&(connection, ticket));
+            let Some(letter) = self.messages.get_mut(&ticket) else {
                 continue;
             };
             letter.receiver = None;
-            if letter.is_call() || letter.is_orphan && !letter.is_kept {
+            if letter.is_call() || letter.is_orphan && !letter.is_stored {
                 self.outcomes.extend(letter.outcome(Outcome::ReceiverGone));
                 // The message no longer counts against any mailbox.
-                letter.is_kept = false;
+                letter.is_stored = false;
                 self.remove_letter(ticket);
                 continue;
             }
             letter.is_repeated = true;
             let mailbox = Arc::clone(&letter.message.mailbox);
             let the_box = self.boxes.entry(Arc::clone(&mailbox)).or_default();
-            the_box.letters.insert(ticket);
-            if letter.is_kept {
+            the_box.messages.insert(ticket);
+            if letter.is_stored {
                 the_box.kept += 1;
                 the_box.kept_bytes += letter.message.body.len();
             } else if letter.message.keep {

@@ -5,7 +5,7 @@
 //! recently chosen one first.
 //!
 //! Feed input with [`publish`](Names::publish), [`find`](Names::find), [`watch`](Names::watch),
-//! [`leave`](Names::leave), [`cut_off`](Names::cut_off) and [`reached`](Names::reached). Then call
+//! [`disconnect`](Names::disconnect), [`mark_unreachable`](Names::mark_unreachable) and [`mark_reachable`](Names::mark_reachable). Then call
 //! [`poll`](Names::poll) until it returns `None`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,7 +40,7 @@ pub struct Service {
 impl Service {
     /// Returns whether the service is visible to a client of `home`. `None` denotes a client on the hub's own
     /// machine.
-    pub fn is_open_to(&self, home: Option<&str>) -> bool {
+    pub fn is_visible_to(&self, home: Option<&str>) -> bool {
         self.homes.is_empty() || home.is_none_or(|home| self.homes.iter().any(|other| other == home))
     }
 }
@@ -78,9 +78,9 @@ pub enum Missing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// A service was registered or became reachable again.
-    Came(Service),
+    Added(Service),
     /// A service ended or became unreachable.
-    Gone(Service),
+    Removed(Service),
 }
 
 #[derive(Debug)]
@@ -88,7 +88,7 @@ struct Registered {
     service: Service,
     is_cut_off: bool,
     /// Sequence number of the last lookup that listed this service first, for round-robin ordering.
-    given: u64,
+    last_lookup: u64,
 }
 
 /// The registry of services and their watchers.
@@ -97,12 +97,12 @@ pub struct Names {
     services: BTreeMap<u64, Registered>,
     watches: BTreeSet<Watch>,
     changes: VecDeque<(Connection, Ticket, Change)>,
-    given: u64,
+    last_lookup: u64,
 }
 
 impl Names {
     /// Returns whether the registry can accept another service or watch.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.services.len().max(self.watches.len()) < SERVICES_MAX
     }
 
@@ -118,10 +118,10 @@ impl Names {
 
     /// Registers a service, whose id must be new.
     pub fn publish(&mut self, service: Service) {
-        self.tell(&service, Change::Came);
+        self.notify_watchers(&service, Change::Added);
         let registered = Registered {
             is_cut_off: false,
-            given: 0,
+            last_lookup: 0,
             service,
         };
         self.services.insert(registered.service.id, registered);
@@ -132,7 +132,7 @@ impl Names {
     pub fn find(&mut self, query: &Query, home: Option<&str>) -> Result<Vec<Service>, Missing> {
         let reachable = self.services.values().filter(|registered| !registered.is_cut_off);
         let (mut found, mut others) = (Vec::new(), Vec::new());
-        for registered in reachable.filter(|one| one.service.is_open_to(home)) {
+        for registered in reachable.filter(|one| one.service.is_visible_to(home)) {
             let service = &registered.service;
             let fits = match query {
                 Query::Id(id) => service.id == *id,
@@ -147,7 +147,7 @@ impl Names {
                 Query::Key(..) => false,
             };
             if fits {
-                found.push((registered.given, service.clone()));
+                found.push((registered.last_lookup, service.clone()));
             }
         }
         found.sort_by_key(|(given, _)| *given);
@@ -159,9 +159,9 @@ impl Names {
                 false => Missing::Version(others),
             });
         };
-        self.given += 1;
+        self.last_lookup += 1;
         if let Some(registered) = self.services.get_mut(&first.id) {
-            registered.given = self.given;
+            registered.last_lookup = self.last_lookup;
         }
         Ok(found.into_iter().map(|(_, service)| service).collect())
     }
@@ -194,7 +194,7 @@ impl Names {
     }
 
     /// Removes a closed connection's watches and services, and returns the services.
-    pub fn leave(&mut self, connection: Connection) -> Vec<Service> {
+    pub fn disconnect(&mut self, connection: Connection) -> Vec<Service> {
         self.watches.retain(|watch| watch.connection != connection);
         let of_it = |registered: &&Registered| registered.service.connection == connection;
         let ids: Vec<_> = self
@@ -209,7 +209,7 @@ impl Names {
                 continue;
             };
             if !registered.is_cut_off {
-                self.tell(&registered.service, Change::Gone);
+                self.notify_watchers(&registered.service, Change::Removed);
             }
             gone.push(registered.service);
         }
@@ -217,12 +217,12 @@ impl Names {
     }
 
     /// Marks a connection's services as unreachable, which hides them from lookups.
-    pub fn cut_off(&mut self, connection: Connection) {
+    pub fn mark_unreachable(&mut self, connection: Connection) {
         self.set_cut_off(connection, true);
     }
 
     /// Marks a connection's services as reachable again.
-    pub fn reached(&mut self, connection: Connection) {
+    pub fn mark_reachable(&mut self, connection: Connection) {
         self.set_cut_off(connection, false);
     }
 
@@ -239,12 +239,18 @@ impl Names {
                 changed.push(registered.service.clone());
             }
         }
-        let change = if is_cut_off { Change::Gone } else { Change::Came };
-        changed.iter().for_each(|service| self.tell(service, change));
+        let change = if is_cut_off {
+            Change::Removed
+        } else {
+            Change::Added
+        };
+        changed
+            .iter()
+            .for_each(|service| self.notify_watchers(service, change));
     }
 
-    fn tell(&mut self, service: &Service, change: fn(Service) -> Change) {
-        let hears = |watch: &&Watch| watch.key == service.key && service.is_open_to(watch.home.as_deref());
+    fn notify_watchers(&mut self, service: &Service, change: fn(Service) -> Change) {
+        let hears = |watch: &&Watch| watch.key == service.key && service.is_visible_to(watch.home.as_deref());
         let watching = self.watches.iter().filter(hears);
         self.changes
             .extend(watching.map(|watch| (watch.connection, watch.ticket, change(service.clone()))));
@@ -313,20 +319,20 @@ mod tests {
         let mut names = Names::default();
         names.watch(&"db".into(), Connection(9), Ticket(1), None);
         let told = |names: &mut Names| match names.poll() {
-            Some((Connection(9), Ticket(1), Change::Came(service))) => service.id as i64,
-            Some((Connection(9), Ticket(1), Change::Gone(service))) => -(service.id as i64),
+            Some((Connection(9), Ticket(1), Change::Added(service))) => service.id as i64,
+            Some((Connection(9), Ticket(1), Change::Removed(service))) => -(service.id as i64),
             other => panic!("{other:?}"),
         };
         names.publish(service(1, "db", ""));
         names.publish(service(2, "web", ""));
         assert_eq!(told(&mut names), 1);
-        names.cut_off(Connection(1));
-        names.cut_off(Connection(1));
+        names.mark_unreachable(Connection(1));
+        names.mark_unreachable(Connection(1));
         assert_eq!(told(&mut names), -1);
         assert_eq!(first(&mut names, ""), Err(Missing::Service));
-        names.reached(Connection(1));
+        names.mark_reachable(Connection(1));
         assert_eq!(told(&mut names), 1);
-        assert_eq!(names.leave(Connection(1)).len(), 1);
+        assert_eq!(names.disconnect(Connection(1)).len(), 1);
         assert_eq!(told(&mut names), -1);
         assert!(names.poll().is_none());
     }

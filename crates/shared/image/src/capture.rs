@@ -17,7 +17,7 @@ use crate::origin::{self, Origin};
 use crate::procfs::{self, Status};
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
-use crate::waits::{self, Sleepers};
+use crate::waits::{self, SleepSamples};
 use crate::{checks, pages, settings};
 
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`
@@ -34,7 +34,7 @@ const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 const RESULT_BYTES: usize = 32;
 
 /// A thread being captured, with the state to restore afterwards.
-struct Frozen {
+struct FrozenThread {
     tid: i32,
     inner: u32,
     registers: Registers,
@@ -50,12 +50,13 @@ struct Frozen {
 ///
 /// # Errors
 /// [`Error::Refused`] gives the reason why the process cannot be moved.
-pub fn capture(threads: &[ThreadId], sleepers: &Sleepers) -> Result<Image, Error> {
+pub fn capture(threads: &[ThreadId], sleepers: &SleepSamples) -> Result<Image, Error> {
     let leader = threads.first().ok_or(Error::Malformed("no thread"))?.outer;
     let status = procfs::status(leader)?;
     checks::before_injection(leader, threads)?;
     let mut frozen = Vec::with_capacity(threads.len());
-    let image = freeze(threads, &status, sleepers, &mut frozen).and_then(|()| look(&frozen, &status));
+    let image =
+        freeze(threads, &status, sleepers, &mut frozen).and_then(|()| capture_frozen(&frozen, &status));
     for thread in &frozen {
         // These fail harmlessly if the thread has been killed.
         let _ = ptrace::set_registers(thread.tid, &thread.registers);
@@ -74,8 +75,8 @@ pub fn call_once(tid: i32, call: Call) -> Result<(i64, i32), Error> {
     }
     let interrupted = has_handler_waiting(tid, &procfs::status(tid)?)?;
     match registers.system_call() {
-        Some(_) => registers = waits::settled(&registers, interrupted),
-        None => leave_sequence(tid, &mut registers),
+        Some(_) => registers = waits::resume_registers(&registers, interrupted),
+        None => abort_rseq(tid, &mut registers),
     }
     let blocked = ptrace::blocked(tid).step("blocked signals")?;
     let made = Caller::prepare(tid).and_then(|caller| {
@@ -108,8 +109,8 @@ pub(crate) fn has_pending_trap(tid: i32) -> bool {
 fn freeze(
     threads: &[ThreadId],
     status: &Status,
-    sleepers: &Sleepers,
-    frozen: &mut Vec<Frozen>,
+    sleepers: &SleepSamples,
+    frozen: &mut Vec<FrozenThread>,
 ) -> Result<(), Error> {
     let leader = threads.first().map_or(0, |leader| leader.outer);
     let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
@@ -121,10 +122,10 @@ fn freeze(
         let interrupted = has_handler_waiting(tid, status)?;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
         ptrace::set_blocked(tid, ALL_BUT_TRAP).step("blocking signals")?;
-        frozen.push(Frozen {
+        frozen.push(FrozenThread {
             tid,
             inner,
-            registers: waits::settled(&registers, interrupted),
+            registers: waits::resume_registers(&registers, interrupted),
             blocked,
             slept_ns: sleepers.slept_ns(tid),
         });
@@ -147,7 +148,7 @@ fn freeze(
                 }
                 registers = ptrace::registers(tid).step("registers")?;
             }
-            leave_sequence(tid, &mut registers);
+            abort_rseq(tid, &mut registers);
             if let Some(thread) = frozen.last_mut() {
                 thread.registers = registers;
             }
@@ -157,10 +158,10 @@ fn freeze(
 }
 
 /// Redirects a thread in a restartable sequence to its abort handler, as the kernel does on preemption.
-fn leave_sequence(tid: i32, registers: &mut Registers) {
+fn abort_rseq(tid: i32, registers: &mut Registers) {
     /// Offset of the `rseq_cs` pointer in the rseq area.
     const SEQUENCE: u64 = 8;
-    let Ok(Some(area)) = ptrace::sequence_area(tid) else {
+    let Ok(Some(area)) = ptrace::rseq_area(tid) else {
         return;
     };
     let word = |address: u64| {
@@ -209,7 +210,7 @@ impl Scratch {
     }
 }
 
-fn look(frozen: &[Frozen], status: &Status) -> Result<Image, Error> {
+fn capture_frozen(frozen: &[FrozenThread], status: &Status) -> Result<Image, Error> {
     let callers: Vec<Caller> = frozen
         .iter()
         .map(|thread| Caller {
@@ -236,25 +237,26 @@ fn look(frozen: &[Frozen], status: &Status) -> Result<Image, Error> {
         (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64,
     );
     let map = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
-    let start = injector.must(&leader, "memory for calls", map)?;
+    let start = injector.call_checked(&leader, "memory for calls", map)?;
     let scratch = Scratch {
         start,
         length,
         results: start + STUB_PAGE_BYTES + RECORDS_BYTES,
     };
-    let image = ask(&mut injector, frozen, &callers, &scratch, status).and_then(|mut image| {
-        image.mappings = mappings;
-        image.files = files;
-        image.executable = executable;
-        image.vdso = vdso;
-        look_at_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
-        origin::drop_retired_vdso(&mut image);
-        image.keep_copies(leader.tid)?;
-        Ok(image)
-    });
+    let image =
+        capture_process_state(&mut injector, frozen, &callers, &scratch, status).and_then(|mut image| {
+            image.mappings = mappings;
+            image.files = files;
+            image.executable = executable;
+            image.vdso = vdso;
+            capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
+            origin::drop_retired_vdso(&mut image);
+            image.keep_copies(leader.tid)?;
+            Ok(image)
+        });
     injector.forget_stub();
     let unmap = Call::new(libc::SYS_munmap, [scratch.start, scratch.length]);
-    injector.must(&leader, "unmapping memory for calls", unmap)?;
+    injector.call_checked(&leader, "unmapping memory for calls", unmap)?;
     ignore_traps(&mut injector, &leader, status)?;
     image
 }
@@ -312,9 +314,9 @@ fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<Vec<u8>, Error> {
 }
 
 /// Collects process-wide state through injected system calls.
-fn ask(
+fn capture_process_state(
     injector: &mut Injector,
-    frozen: &[Frozen],
+    frozen: &[FrozenThread],
     callers: &[Caller],
     scratch: &Scratch,
     status: &Status,
@@ -330,7 +332,7 @@ fn ask(
     // Before Linux 6.16 ids can only be restored in ascending order.
     timers.sort_unstable_by_key(|timer| timer.id);
 
-    let mut answers = Answers::new(scratch);
+    let mut answers = CallBatch::new(scratch);
     let actions = answers.add(&asked, |&signal, place| {
         Call::new(libc::SYS_rt_sigaction, [signal.into(), 0, place, 8])
     });
@@ -394,7 +396,7 @@ fn ask(
     let dumpable = answers.results[others + 2] == 1;
 
     for timers in timers.chunks_mut(RECORDS) {
-        let mut answers = Answers::new(scratch);
+        let mut answers = CallBatch::new(scratch);
         answers.add(timers, |timer, place| {
             Call::new(libc::SYS_timer_gettime, [timer.id as u64, place])
         });
@@ -484,22 +486,22 @@ fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error
     Ok(allocated.fold(0, |keys, (key, _)| keys | 1 << key))
 }
 
-fn look_at_threads(
+fn capture_threads(
     injector: &mut Injector,
-    frozen: &[Frozen],
+    frozen: &[FrozenThread],
     callers: &[Caller],
     scratch: &Scratch,
     image: &mut Image,
 ) -> Result<(), Error> {
     for (caller, thread) in callers.iter().zip(frozen) {
-        let Frozen {
+        let FrozenThread {
             inner,
             blocked,
             slept_ns,
             ..
         } = thread;
         let tid = caller.tid;
-        let mut answers = Answers::new(scratch);
+        let mut answers = CallBatch::new(scratch);
         let all = answers.add(&[(); 3], |(), place| Call::new(libc::SYS_sigaltstack, [0, place]));
         let address = libc::PR_GET_TID_ADDRESS as u64;
         answers.calls[all + 1] = Call::new(libc::SYS_prctl, [address, scratch.result(all + 1)]);
@@ -513,7 +515,7 @@ fn look_at_threads(
 
         let state = ptrace::extended_state(tid).step("extended registers")?;
         let state = ExtendedState::parse(&state).ok_or(Error::Malformed("extended registers"))?;
-        let sequences = ptrace::sequence_area(tid).step("restartable sequences")?;
+        let sequences = ptrace::rseq_area(tid).step("restartable sequences")?;
         let now_ns = seconds * 1_000_000_000 + nanoseconds;
         checks::by_injection(injector, caller, scratch.results)?;
         let settings = settings::read(injector, caller, image.threads.is_empty())?;
@@ -542,14 +544,14 @@ fn look_at_threads(
 }
 
 /// A batch of injected calls with their return values and output buffers.
-struct Answers<'a> {
+struct CallBatch<'a> {
     scratch: &'a Scratch,
     calls: Vec<Call>,
     results: Vec<i64>,
     written: Vec<u8>,
 }
 
-impl<'a> Answers<'a> {
+impl<'a> CallBatch<'a> {
     fn new(scratch: &'a Scratch) -> Self {
         Self {
             scratch,

@@ -164,7 +164,7 @@ impl Credentials {
 
     /// Those of a stopped thread.
     pub(crate) fn read(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<Self, Error> {
-        let mut get = |option, place| injector.must(caller, STEP, prctl(option, place, 0));
+        let mut get = |option, place| injector.call_checked(caller, STEP, prctl(option, place, 0));
         get(libc::PR_GET_PDEATHSIG, scratch)?;
         let mut signal = [0; 4];
         memory::read(caller.tid, scratch, &mut signal).step(STEP)?;

@@ -7,7 +7,7 @@ use afield_abi::state::process as rows;
 use crate::error::{Error, Refusal, Step};
 use crate::image::ThreadId;
 use crate::sys::ptrace::{self, Resume};
-use crate::waits::Sleepers;
+use crate::waits::SleepSamples;
 use crate::{monitor, procfs};
 
 /// The ptrace options that this crate relies on.
@@ -19,16 +19,16 @@ pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
 
 /// A process whose threads are all ptrace-stopped by the calling thread. They resume if that thread exits.
 #[derive(Debug)]
-pub struct Held {
+pub struct StoppedProcess {
     /// The stopped threads, leader first.
     pub threads: Vec<ThreadId>,
     /// How long each thread had been sleeping when it was stopped.
-    pub sleepers: Sleepers,
+    pub sleepers: SleepSamples,
     /// A signal had stopped the process. The kernel stops it again when it is released, unless `SIGCONT` has arrived.
     pub is_group_stopped: bool,
 }
 
-impl Held {
+impl StoppedProcess {
     /// Stops all threads of a process.
     ///
     /// # Errors
@@ -36,7 +36,7 @@ impl Held {
     pub fn stop(pid: i32) -> Result<Self, Error> {
         let mut held = Self {
             threads: Vec::new(),
-            sleepers: Sleepers::sample(pid),
+            sleepers: SleepSamples::sample(pid),
             is_group_stopped: false,
         };
         let monitored = monitor::take(pid);
@@ -67,7 +67,7 @@ impl Held {
                     Ok(()) => {}
                     // A thread that has just exited gives `EPERM`; `ESRCH` comes only after it is reaped.
                     Err(_) if tid != pid && is_vanishing(tid) => continue,
-                    Err(_) => return Err(why_not(pid).into()),
+                    Err(_) => return Err(diagnose_attach_failure(pid).into()),
                 }
                 let inner = procfs::status(tid)?.inner_id;
                 self.threads.push(ThreadId { outer: tid, inner });
@@ -119,7 +119,7 @@ fn is_vanishing(tid: i32) -> bool {
 }
 
 /// Diagnoses why attaching to a process failed.
-fn why_not(pid: i32) -> Refusal {
+fn diagnose_attach_failure(pid: i32) -> Refusal {
     let tracer = procfs::status(pid).map_or(0, |status| status.tracer);
     if tracer != 0 {
         return Refusal::State(rows::TRACER.refusal(format!("process {tracer}")));

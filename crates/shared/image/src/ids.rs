@@ -9,7 +9,7 @@ use crate::sys::memory;
 /// Returns whether every non-leader thread stores its ID at its `clear_child_tid` address, as the C library
 /// does. If so, the IDs can be patched, and the process can be restored without the privilege to choose them.
 /// `pieces` is the complete output of [`crate::Pages`].
-pub fn notes_ids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
+pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
     let mut wanted: Vec<(u64, u32)> = image
         .threads
         .iter()

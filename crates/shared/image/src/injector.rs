@@ -156,7 +156,7 @@ impl Injector {
     }
 
     /// Injects one call and turns its failure into an error.
-    pub fn must(&mut self, caller: &Caller, step: &str, call: Call) -> Result<u64, Error> {
+    pub fn call_checked(&mut self, caller: &Caller, step: &str, call: Call) -> Result<u64, Error> {
         succeeded(self.call(caller, call)?).step(step)
     }
 
@@ -164,7 +164,7 @@ impl Injector {
     /// initial stop.
     pub(crate) fn clone(&mut self, caller: &Caller, step: &str, call: Call) -> Result<i32, Error> {
         self.child = None;
-        self.must(caller, step, call)?;
+        self.call_checked(caller, step, call)?;
         let child = self.child.take();
         let child = child
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))

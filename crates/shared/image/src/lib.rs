@@ -7,7 +7,7 @@
 //!
 //! * Source: [`capture()`] gives an [`Image`] of a process whose threads are all stopped, and leaves them as they were.
 //!   [`Pages`] then reads what has to travel besides.
-//! * Home: [`Held`] stops a process that nobody traces, and [`replace()`] has it execute its deputy in place.
+//! * Home: [`StoppedProcess`] stops a process that nobody traces, and [`replace()`] has it execute its deputy in place.
 //! * Target: [`Restore`] makes the process of one that has just executed a program and not begun to run it.
 
 pub mod affinity;
@@ -46,8 +46,8 @@ pub use clocks::Clocks;
 pub use compatibility::CpuMismatch;
 pub use credentials::{Credentials, Privileges};
 pub use error::{Error, Refusal};
-pub use hold::Held;
-pub use ids::notes_ids;
+pub use hold::StoppedProcess;
+pub use ids::has_patchable_tids;
 pub use image::{Disposition, Image, Memory, Signal, Thread, ThreadId, Timer, Wait};
 pub use injector::{Caller, Injector};
 pub use maps::{Content, MappedFile, Mapping, flags};
@@ -62,4 +62,4 @@ pub use settings::{NodePriorities, OwnPriorities};
 pub use sys::memory::Span;
 pub use system_v::{IpcKind, IpcObject};
 pub use tracking::Tracking;
-pub use waits::Sleepers;
+pub use waits::SleepSamples;

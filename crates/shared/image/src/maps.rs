@@ -199,18 +199,18 @@ fn unescape(path: &[u8]) -> Vec<u8> {
 pub(crate) const DELETED: &[u8] = b" (deleted)";
 
 /// A mapping's backing according to its header line.
-enum Shown {
+enum Backing {
     Anonymous(Option<String>),
     Kernel(String),
     File(MappedFile),
 }
 
-fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
+fn backing_of(head: &Head<'_>, shared: bool) -> Result<Backing, Refusal> {
     let text = String::from_utf8_lossy(head.path);
     let refuse = |what| Err(Refusal::KernelMemory { what });
     let bare = head.path.strip_suffix(DELETED).unwrap_or(head.path);
     let file = |memory| {
-        Ok(Shown::File(MappedFile {
+        Ok(Backing::File(MappedFile {
             path: unescape(bare),
             deleted: bare.len() != head.path.len(),
             device: head.device,
@@ -220,8 +220,8 @@ fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
         }))
     };
     match &*text {
-        "" | "[heap]" | "[stack]" => return Ok(Shown::Anonymous(None)),
-        "/anon_hugepage (deleted)" | "/dev/zero" if !shared => return Ok(Shown::Anonymous(None)),
+        "" | "[heap]" | "[stack]" => return Ok(Backing::Anonymous(None)),
+        "/anon_hugepage (deleted)" | "/dev/zero" if !shared => return Ok(Backing::Anonymous(None)),
         "/anon_hugepage (deleted)" | ZERO => return file(true),
         "/[aio] (deleted)" => return refuse("asynchronous I/O (io_setup)"),
         "/secretmem (deleted)" => return refuse("memfd_secret"),
@@ -231,13 +231,13 @@ fn shown_by(head: &Head<'_>, shared: bool) -> Result<Shown, Refusal> {
         _ => {}
     }
     if let Some(name) = text.strip_prefix("[anon:") {
-        return Ok(Shown::Anonymous(name.strip_suffix(']').map(str::to_owned)));
+        return Ok(Backing::Anonymous(name.strip_suffix(']').map(str::to_owned)));
     }
     if text.starts_with("[anon_shmem:") {
         return file(true);
     }
     if text.starts_with('[') {
-        return Ok(Shown::Kernel(text.into_owned()));
+        return Ok(Backing::Kernel(text.into_owned()));
     }
     if text.starts_with("anon_inode:") || text.starts_with("socket:") {
         return refuse("memory of a kernel object");
@@ -313,10 +313,10 @@ pub fn read(tid: i32) -> Result<Maps, Error> {
 impl Maps {
     fn add(&mut self, head: &Head<'_>) -> Result<(), Refusal> {
         let shared = head.permissions.ends_with('s');
-        let content = match shown_by(head, shared)? {
-            Shown::Anonymous(name) => Content::Anonymous { name },
-            Shown::Kernel(name) => Content::Kernel { name },
-            Shown::File(file) => Content::File {
+        let content = match backing_of(head, shared)? {
+            Backing::Anonymous(name) => Content::Anonymous { name },
+            Backing::Kernel(name) => Content::Kernel { name },
+            Backing::File(file) => Content::File {
                 file: self.file(file),
                 offset: head.offset,
                 shared,
@@ -394,9 +394,9 @@ pub(crate) fn vdso_of(tid: i32) -> io::Result<Option<Span>> {
 mod tests {
     use super::*;
 
-    fn shown(line: &str) -> Result<Shown, Refusal> {
+    fn shown(line: &str) -> Result<Backing, Refusal> {
         let head = parse_head(line.as_bytes()).expect("a head");
-        shown_by(&head, head.permissions.ends_with('s'))
+        backing_of(&head, head.permissions.ends_with('s'))
     }
 
     #[test]
@@ -408,7 +408,7 @@ mod tests {
         let head = parse_head(line).unwrap();
         let numbers = (head.span.start, head.offset, head.device, head.inode);
         assert_eq!(numbers, (0x7f71_a691_0000, 4096, (8, 1), 77));
-        let Ok(Shown::File(file)) = shown_by(&head, false) else {
+        let Ok(Backing::File(file)) = backing_of(&head, false) else {
             panic!("no file");
         };
         assert!(file.deleted && !file.memory);
@@ -427,11 +427,11 @@ mod tests {
 
     #[test]
     fn memory_without_files_is_known() {
-        let is_memory = |line| matches!(shown(line), Ok(Shown::File(MappedFile { memory: true, .. })));
+        let is_memory = |line| matches!(shown(line), Ok(Backing::File(MappedFile { memory: true, .. })));
         let is_refused = |line| shown(line).is_err();
         assert!(matches!(
             shown("1000-2000 rw-p 00000000 00:00 0 [anon:pool]"),
-            Ok(Shown::Anonymous(Some(name))) if name == "pool"
+            Ok(Backing::Anonymous(Some(name))) if name == "pool"
         ));
         assert!(is_memory("1000-2000 rw-s 00000000 00:01 5 /memfd:x y (deleted)"));
         assert!(is_memory("1000-2000 rw-s 0 00:01 5 /dev/zero (deleted)"));

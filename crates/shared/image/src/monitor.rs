@@ -41,7 +41,7 @@ pub struct Fault {
 }
 
 enum Request {
-    Adopt(Parked),
+    Adopt(Box<Parked>),
     Take(i32, SyncSender<Vec<Parked>>),
     Resolve { pid: i32, deliver: bool },
 }
@@ -129,7 +129,7 @@ impl Parked {
 
     /// Hands the thread to the monitor.
     pub(crate) fn give_back(self) {
-        send(Request::Adopt(self));
+        send(Request::Adopt(Box::new(self)));
     }
 }
 
@@ -194,7 +194,7 @@ impl Monitor {
                     .is_ok()
                 {
                     self.threads
-                        .insert(tid, (process_of(tid), State::Adopted(Box::new(parked))));
+                        .insert(tid, (process_of(tid), State::Adopted(parked)));
                 }
             }
             Request::Take(pid, sender) if self.threads.contains_key(&pid) => {

@@ -10,7 +10,7 @@ use crate::arch::Call;
 use crate::capture::capture;
 use crate::credentials::{Credentials, Privileges};
 use crate::error::{Error, Refusal, Step};
-use crate::hold::Held;
+use crate::hold::StoppedProcess;
 use crate::image::{Image, PAGE_BYTES, ThreadId};
 use crate::injector::{Caller, Injector};
 use crate::procfs;
@@ -51,7 +51,7 @@ pub fn check_confinement(tid: i32, filters: u32) -> Result<(), Error> {
     Ok(())
 }
 
-impl Held {
+impl StoppedProcess {
     /// Captures a native process that is to become a guest. Its main thread has passed [`check_confinement`].
     ///
     /// # Errors
@@ -93,7 +93,7 @@ impl Held {
         let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
         let map = Call::new(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
-        let scratch = injector.must(&leader, "memory for calls", map)?;
+        let scratch = injector.call_checked(&leader, "memory for calls", map)?;
         let checked = Credentials::read(&mut injector, &leader, scratch).and_then(|credentials| {
             credentials.check()?;
             let check =

@@ -23,16 +23,16 @@ const ENTRY_BYTES: u64 = 8;
 
 /// An address range to scan for pages to transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct ScanRange {
     pub span: Span,
-    pub look: Look,
+    pub selection: PageSelection,
     /// Whether all-zero pages can be skipped, because the target's memory starts out zeroed.
-    pub zeros_are_new: bool,
+    pub skip_zero_pages: bool,
 }
 
 /// Selects the pages that a scan reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum PageSelection {
     /// Every page. Used for shared memory without a file, which another process may have written.
     All,
     /// Pages that have ever been written.
@@ -54,8 +54,8 @@ pub struct Pages {
     tid: i32,
     pagemap: File,
     /// Ranges still to be scanned, in reverse order.
-    wanted: Vec<Wanted>,
-    /// Spans found but not yet read, in reverse order, each with its `zeros_are_new` flag.
+    wanted: Vec<ScanRange>,
+    /// Spans found but not yet read, in reverse order, each with its `skip_zero_pages` flag.
     found: Vec<(Span, bool)>,
     /// Memfds whose contents are still to be read.
     files: Vec<Reader>,
@@ -72,7 +72,7 @@ pub(crate) fn guards(pagemap: &File, span: Span) -> io::Result<Vec<Span>> {
         ..Filter::default()
     };
     match scan_all(pagemap, span, filter) {
-        Err(error) if is_unknown(&error) => Ok(Vec::new()),
+        Err(error) if is_unsupported(&error) => Ok(Vec::new()),
         result => result,
     }
 }
@@ -91,18 +91,18 @@ pub(crate) fn scan_all(pagemap: &File, span: Span, filter: Filter) -> io::Result
 pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<()> {
     let mut at = span.start;
     while at < span.end {
-        at = scan(pagemap, Span { start: at, ..span }, Look::Present, found)?;
+        at = scan(pagemap, Span { start: at, ..span }, PageSelection::Present, found)?;
     }
     Ok(())
 }
 
 /// Returns whether the error means that the kernel lacks `PAGEMAP_SCAN` or a page category.
-fn is_unknown(error: &io::Error) -> bool {
+fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::EINVAL))
 }
 
 /// Returns the ranges of an image whose pages must be transferred, in reverse order.
-pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
+pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
     let is_memory = |mapping: &Mapping| match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
         _ => false,
@@ -110,11 +110,15 @@ pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
     let wanted = image.mappings.iter().rev().filter_map(|mapping| {
         let all = is_memory(mapping) || mapping.flags & flags::COPIED != 0;
         let travels = (mapping.is_private() || all) && mapping.flags & flags::DROPPABLE == 0;
-        travels.then_some(Wanted {
+        travels.then_some(ScanRange {
             span: mapping.span,
-            look: if all { Look::All } else { Look::Present },
+            selection: if all {
+                PageSelection::All
+            } else {
+                PageSelection::Present
+            },
             // A private page of zeros may hide other contents of a memfd.
-            zeros_are_new: !mapping.is_private() || matches!(mapping.content, Content::Anonymous { .. }),
+            skip_zero_pages: !mapping.is_private() || matches!(mapping.content, Content::Anonymous { .. }),
         })
     });
     wanted.collect()
@@ -123,10 +127,10 @@ pub(crate) fn wanted(image: &Image) -> Vec<Wanted> {
 impl Pages {
     /// Creates a reader for all pages of a stopped process that are not backed by a file.
     pub fn new(tid: i32, image: &Image) -> io::Result<Self> {
-        Self::with(tid, wanted(image), false)
+        Self::with(tid, scan_ranges(image), false)
     }
 
-    pub(crate) fn with(tid: i32, wanted: Vec<Wanted>, is_running: bool) -> io::Result<Self> {
+    pub(crate) fn with(tid: i32, wanted: Vec<ScanRange>, is_running: bool) -> io::Result<Self> {
         Ok(Self {
             tid,
             pagemap: File::open(format!("/proc/{tid}/pagemap"))?,
@@ -163,7 +167,7 @@ impl Pages {
             let mut taken: Vec<(Span, bool)> = Vec::new();
             let mut length = 0;
             while length < room && taken.len() < PIECES_MAX {
-                if self.found.is_empty() && !self.look()? {
+                if self.found.is_empty() && !self.scan_next()? {
                     break;
                 }
                 let Some((span, zeros_are_new)) = self.found.pop() else {
@@ -186,13 +190,13 @@ impl Pages {
     }
 
     /// Scans the next part of the address space. Returns false at the end.
-    fn look(&mut self) -> io::Result<bool> {
+    fn scan_next(&mut self) -> io::Result<bool> {
         let Some(mut wanted) = self.wanted.pop() else {
             return Ok(false);
         };
         let mut found = Vec::new();
-        let end = match wanted.look {
-            Look::All => {
+        let end = match wanted.selection {
+            PageSelection::All => {
                 found.push(wanted.span);
                 wanted.span.end
             }
@@ -201,7 +205,7 @@ impl Pages {
         self.found = found
             .into_iter()
             .rev()
-            .map(|span| (span, wanted.zeros_are_new))
+            .map(|span| (span, wanted.skip_zero_pages))
             .collect();
         wanted.span.start = end;
         if wanted.span.start < wanted.span.end {
@@ -216,12 +220,12 @@ impl Pages {
         bytes.resize(length, 0);
         if memory::read_spans(self.tid, &spans, bytes).unwrap_or_default() < length {
             if self.is_running {
-                return self.read_what_is_there(&spans, bytes);
+                return self.read_mapped_pages(&spans, bytes);
             }
             // Some pages are not readable by the process itself.
             self.read_forced(&spans, bytes)?;
         }
-        let mut kept = Kept::default();
+        let mut kept = ChunkBuilder::default();
         let mut at = 0;
         for (span, zeros_are_new) in taken {
             for address in (span.start..span.end).step_by(PAGE_BYTES as usize) {
@@ -236,9 +240,9 @@ impl Pages {
     }
 
     /// Reads page by page, skipping pages that have been unmapped since the scan.
-    fn read_what_is_there(&self, spans: &[Span], bytes: &mut Vec<u8>) -> io::Result<bool> {
+    fn read_mapped_pages(&self, spans: &[Span], bytes: &mut Vec<u8>) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
-        let mut kept = Kept::default();
+        let mut kept = ChunkBuilder::default();
         bytes.clear();
         for span in spans {
             for address in (span.start..span.end).step_by(PAGE_BYTES as usize) {
@@ -272,12 +276,12 @@ fn is_zero(page: &[u8]) -> bool {
 }
 
 /// Finds written pages of private memory. Returns the address at which the scan stopped.
-fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Result<u64> {
+fn scan(pagemap: &File, span: Span, look: PageSelection, found: &mut Vec<Span>) -> io::Result<u64> {
     let (flags, all) = match look {
-        Look::All | Look::Present => (0, 0),
-        Look::Tracked => (0, pagemap::TRACKED),
+        PageSelection::All | PageSelection::Present => (0, 0),
+        PageSelection::Tracked => (0, pagemap::TRACKED),
         // The kernel skips mappings that it cannot write-protect.
-        Look::Written => (pagemap::PROTECT, pagemap::WRITTEN),
+        PageSelection::Written => (pagemap::PROTECT, pagemap::WRITTEN),
     };
     let filter = Filter {
         flags,
@@ -286,7 +290,7 @@ fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Re
         none: pagemap::FILE | pagemap::ZERO | pagemap::GUARD,
     };
     match pagemap::scan(pagemap, span, filter, found) {
-        Err(error) if is_unknown(&error) => {}
+        Err(error) if is_unsupported(&error) => {}
         result => return result,
     }
     // Retry for kernels without the guard category.
@@ -295,7 +299,7 @@ fn scan(pagemap: &File, span: Span, look: Look, found: &mut Vec<Span>) -> io::Re
         ..filter
     };
     match pagemap::scan(pagemap, span, filter, found) {
-        Err(error) if is_unknown(&error) => scan_entries(pagemap, span, found),
+        Err(error) if is_unsupported(&error) => scan_entries(pagemap, span, found),
         result => result,
     }
 }
@@ -330,12 +334,12 @@ const COUNT_BYTES: usize = 4;
 
 /// Builds a chunk by compacting the retained pages at the start of the buffer.
 #[derive(Default)]
-struct Kept {
+struct ChunkBuilder {
     spans: Vec<Span>,
     length: usize,
 }
 
-impl Kept {
+impl ChunkBuilder {
     fn add(&mut self, address: u64, page: std::ops::Range<usize>, bytes: &mut [u8]) {
         let end = address + PAGE_BYTES;
         match self.spans.last_mut() {
@@ -390,7 +394,7 @@ mod tests {
     fn pieces_are_taken_apart() {
         let page = |byte| vec![byte; PAGE_BYTES as usize];
         let mut bytes = [page(1), page(2), page(0), page(3)].concat();
-        let mut kept = Kept::default();
+        let mut kept = ChunkBuilder::default();
         for (index, address) in [(0, 0x1000), (1, 0x2000), (3, 0x9000)] {
             let start = index * PAGE_BYTES as usize;
             kept.add(address, start..start + PAGE_BYTES as usize, &mut bytes);

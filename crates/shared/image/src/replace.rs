@@ -28,7 +28,7 @@ pub struct Program {
 const RESULT_BYTES: u64 = 8;
 
 /// Polling interval while waiting for threads to exit.
-const LOOK: Duration = Duration::from_micros(100);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Has a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` are there afterwards also if they were to be
 /// closed. The process is left stopped by its exec event, with its signals blocked as the image's first thread has them; detaching lets it run.
@@ -50,22 +50,22 @@ pub fn replace(
     let leader = *callers.first().ok_or(Error::Malformed("no thread"))?;
     let mut injector = Injector::new(leader.tid)?;
     let (place, length, arguments) = place_arguments(&mut injector, &leader, program)?;
-    let result = part(&mut injector, &callers, &leader, kept).and_then(|()| {
+    let result = prepare_exec(&mut injector, &callers, &leader, kept).and_then(|()| {
         let credentials = Credentials::read(&mut injector, &leader, place + length - RESULT_BYTES)?;
         execute(&mut injector, &callers, &leader, arguments)?;
         Ok(credentials)
     });
     if result.is_err() {
-        let undone = rejoin(&mut injector, &callers, image, kept);
+        let undone = undo_prepare_exec(&mut injector, &callers, image, kept);
         let unmap = Call::new(libc::SYS_munmap, [place, length]);
-        let unmapped = injector.must(&leader, "unmapping arguments", unmap);
+        let unmapped = injector.call_checked(&leader, "unmapping arguments", unmap);
         for (caller, thread) in callers.iter().zip(&image.threads) {
             ptrace::set_registers(caller.tid, &thread.registers).step("registers")?;
             ptrace::set_blocked(caller.tid, thread.blocked).step("blocked signals")?;
         }
         undone.and(unmapped)?;
     }
-    quiet(leader.tid, image, &result?)
+    clear_signals_and_timers(leader.tid, image, &result?)
 }
 
 /// Copies a program's path, arguments and environment into the tracee. Returns the address and length of the
@@ -87,7 +87,7 @@ fn place_arguments(
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
     let call = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
-    let place = injector.must(leader, "memory for arguments", call)?;
+    let place = injector.call_checked(leader, "memory for arguments", call)?;
 
     let mut at = place + (pointers * 8) as u64;
     let (mut table, mut bytes) = (Vec::with_capacity(pointers * 8), Vec::with_capacity(text));
@@ -110,15 +110,20 @@ fn place_arguments(
 }
 
 /// Keeps descriptors open, and stops the kernel from writing to shared memory when the threads end.
-fn part(injector: &mut Injector, callers: &[Caller], leader: &Caller, kept: &[i32]) -> Result<(), Error> {
+fn prepare_exec(
+    injector: &mut Injector,
+    callers: &[Caller],
+    leader: &Caller,
+    kept: &[i32],
+) -> Result<(), Error> {
     for caller in callers {
         injector.call(caller, Call::new(libc::SYS_set_tid_address, [0]))?;
         let robust = Call::new(libc::SYS_set_robust_list, [0, ROBUST_BYTES]);
-        injector.must(caller, "robust futexes", robust)?;
+        injector.call_checked(caller, "robust futexes", robust)?;
     }
     for &descriptor in kept {
         let call = Call::new(libc::SYS_fcntl, [descriptor as u64, libc::F_SETFD as u64, 0]);
-        injector.must(leader, "keeping a descriptor", call)?;
+        injector.call_checked(leader, "keeping a descriptor", call)?;
     }
     Ok(())
 }
@@ -126,8 +131,13 @@ fn part(injector: &mut Injector, callers: &[Caller], leader: &Caller, kept: &[i3
 /// `sizeof(struct robust_list_head)`
 const ROBUST_BYTES: u64 = 24;
 
-/// Undoes what [`part`] has done to the threads.
-fn rejoin(injector: &mut Injector, callers: &[Caller], image: &Image, kept: &[i32]) -> Result<(), Error> {
+/// Undoes what [`prepare_exec`] has done to the threads.
+fn undo_prepare_exec(
+    injector: &mut Injector,
+    callers: &[Caller],
+    image: &Image,
+    kept: &[i32],
+) -> Result<(), Error> {
     for (caller, thread) in callers.iter().zip(&image.threads) {
         let (head, length) = thread.robust_list;
         injector.call(caller, Call::new(libc::SYS_set_tid_address, [thread.clear_tid]))?;
@@ -158,7 +168,7 @@ fn execute(
     let mut others: Vec<i32> = callers.iter().skip(1).map(|caller| caller.tid).collect();
     loop {
         // `execve` blocks until the tracer has reaped the other threads.
-        others.retain(|&tid| match ptrace::look(tid) {
+        others.retain(|&tid| match ptrace::try_wait(tid) {
             Ok(Some(status)) if libc::WIFSTOPPED(status) => {
                 let _ = ptrace::resume(tid, Resume::Run, 0);
                 true
@@ -166,8 +176,8 @@ fn execute(
             Ok(None) => true,
             _ => false,
         });
-        let Some(status) = ptrace::look(leader.tid).step(STEP)? else {
-            std::thread::sleep(LOOK);
+        let Some(status) = ptrace::try_wait(leader.tid).step(STEP)? else {
+            std::thread::sleep(POLL_INTERVAL);
             continue;
         };
         if !libc::WIFSTOPPED(status) {
@@ -187,7 +197,11 @@ fn execute(
 
 /// Clears the old program's interval timers and pending signals, so that the new program does not see them.
 /// Returns the signals that are not in the image.
-fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signal>, Error> {
+fn clear_signals_and_timers(
+    tid: i32,
+    image: &Image,
+    credentials: &Credentials,
+) -> Result<Vec<Signal>, Error> {
     const MASK_BYTES: u64 = 8;
     leave_exec(tid)?;
     let caller = Caller::prepare(tid)?;
@@ -201,7 +215,7 @@ fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signa
     memory::write(tid, place, &data).step("deleting timers")?;
     for which in 0..3 {
         let call = Call::new(libc::SYS_setitimer, [which, zeros, 0]);
-        injector.must(&caller, "deleting timers", call)?;
+        injector.call_checked(&caller, "deleting timers", call)?;
     }
     let leader = image.threads.first();
     let mut known: Vec<&Signal> = image.pending.iter().collect();
@@ -236,7 +250,7 @@ fn quiet(tid: i32, image: &Image, credentials: &Credentials) -> Result<Vec<Signa
             libc::SYS_rt_sigaction,
             [libc::SIGCHLD as u64, place, 0, MASK_BYTES],
         );
-        injector.must(&caller, "SIGCHLD", call)?;
+        injector.call_checked(&caller, "SIGCHLD", call)?;
     }
     ptrace::set_registers(tid, &caller.registers).step("registers")?;
     let blocked = leader.map_or(0, |thread| thread.blocked);

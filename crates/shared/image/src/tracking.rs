@@ -17,7 +17,7 @@ use crate::error::{Error, Step};
 use crate::image::{Image, ThreadId};
 use crate::injector::{Caller, Injector};
 use crate::maps::{Mapping, flags};
-use crate::pages::{self, Look, Pages, Wanted};
+use crate::pages::{self, PageSelection, Pages, ScanRange};
 use crate::reuse;
 use crate::sys::memory::Span;
 use crate::sys::pagemap::{self, Filter};
@@ -69,13 +69,13 @@ impl Tracking {
     /// during the first round; during later ones only if none of its system calls is filling memory.
     pub fn round(&mut self) -> io::Result<Pages> {
         let look = match std::mem::replace(&mut self.begun, true) {
-            true => Look::Written,
-            false => Look::Tracked,
+            true => PageSelection::Written,
+            false => PageSelection::Tracked,
         };
-        let wanted = |&span: &Span| Wanted {
+        let wanted = |&span: &Span| ScanRange {
             span,
-            look,
-            zeros_are_new: false,
+            selection: look,
+            skip_zero_pages: false,
         };
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)
     }
@@ -98,16 +98,21 @@ impl Tracking {
         let tracked: HashSet<u64> = tracked.map(|mapping| mapping.span.start).collect();
         let kept = reuse::kept(&self.former, &image.mappings);
         let mut rest = Vec::new();
-        for wanted in pages::wanted(image) {
-            let is_tracked = wanted.look == Look::Present && tracked.contains(&wanted.span.start);
-            let is_file = !wanted.zeros_are_new;
+        for wanted in pages::scan_ranges(image) {
+            let is_tracked =
+                wanted.selection == PageSelection::Present && tracked.contains(&wanted.span.start);
+            let is_file = !wanted.skip_zero_pages;
             // The list is in reverse order.
             for span in reuse::cut(wanted.span, &kept).into_iter().rev() {
                 let stays = is_tracked && (is_file || reuse::contains(&kept, span));
-                rest.push(Wanted {
+                rest.push(ScanRange {
                     span,
-                    look: if stays { Look::Written } else { wanted.look },
-                    zeros_are_new: false,
+                    selection: if stays {
+                        PageSelection::Written
+                    } else {
+                        wanted.selection
+                    },
+                    skip_zero_pages: false,
                 });
             }
         }
@@ -137,8 +142,8 @@ fn make_descriptor(caller: &Caller) -> Result<OwnedFd, Error> {
     const STEP: &str = "tracking dirty pages";
     let mut injector = Injector::new(caller.tid)?;
     let make = Call::new(libc::SYS_userfaultfd, [userfault::FLAGS]);
-    let number = injector.must(caller, STEP, make)?;
+    let number = injector.call_checked(caller, STEP, make)?;
     let taken = userfault::take_descriptor(caller.tid, number as RawFd).step(STEP);
-    injector.must(caller, STEP, Call::new(libc::SYS_close, [number]))?;
+    injector.call_checked(caller, STEP, Call::new(libc::SYS_close, [number]))?;
     taken
 }

@@ -1,6 +1,6 @@
 //! Preserves blocked system calls across a capture.
 //!
-//! The kernel restarts most calls from the registers alone. Some fail with `EINTR` on any stop; [`settled`]
+//! The kernel restarts most calls from the registers alone. Some fail with `EINTR` on any stop; [`resume_registers`]
 //! restarts those. Timed waits (result -516) resume from a restart block that user space cannot read. This
 //! module computes their remaining time, and [`crate::restore`] recreates the restart block in the new
 //! kernel.
@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::fs;
 
-use afield_abi::syscalls::ends_when_stopped;
+use afield_abi::syscalls::is_interrupted_by_stop;
 use zerocopy::IntoBytes;
 
 use crate::arch::{self, Registers};
@@ -19,13 +19,13 @@ use crate::image::Wait;
 use crate::sys::memory;
 
 /// The result that makes the kernel resume a call from its restart block (`-ERESTART_RESTARTBLOCK`).
-pub(crate) const CONTINUED: i64 = -516;
+pub(crate) const RESTART_BLOCK: i64 = -516;
 
 const NS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Scheduler samples for estimating how long each thread of a process has been asleep.
 #[derive(Debug, Default)]
-pub struct Sleepers {
+pub struct SleepSamples {
     before: HashMap<i32, Activity>,
 }
 
@@ -58,7 +58,7 @@ impl Activity {
     }
 }
 
-impl Sleepers {
+impl SleepSamples {
     /// Samples a process before it is stopped. Pass the result to [`crate::capture()`], so that timed waits
     /// are not prolonged.
     pub fn sample(pid: i32) -> Self {
@@ -87,10 +87,12 @@ impl Sleepers {
 
 /// Returns the registers with which a thread resumes as if it had not been stopped. `interrupted` means that
 /// a signal with a handler is pending, so the program expects `EINTR`.
-pub(crate) fn settled(registers: &Registers, interrupted: bool) -> Registers {
+pub(crate) fn resume_registers(registers: &Registers, interrupted: bool) -> Registers {
     match registers.system_call() {
         Some(call)
-            if !interrupted && registers.result() == -i64::from(libc::EINTR) && ends_when_stopped(call) =>
+            if !interrupted
+                && registers.result() == -i64::from(libc::EINTR)
+                && is_interrupted_by_stop(call) =>
         {
             registers.before_call()
         }
@@ -162,18 +164,18 @@ fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Opt
 
 /// Describes the timed wait that the kernel would resume for a stopped thread, if any.
 pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
-    if registers.result() != CONTINUED {
+    if registers.result() != RESTART_BLOCK {
         return None;
     }
     let call = registers.system_call()?;
     let known = registers
-        .continues_another()
+        .is_restart_syscall()
         .then(|| recorded(tid, registers))
         .flatten();
     if known.is_some() {
         return known;
     }
-    let call = match registers.continues_another() {
+    let call = match registers.is_restart_syscall() {
         true => call_by_code(tid, registers)?,
         false => call,
     };

@@ -5,7 +5,7 @@ mod support;
 use std::process::Command;
 use std::time::Duration;
 
-use afield_image::{Held, Image, capture};
+use afield_image::{Image, StoppedProcess, capture};
 use support::{Directory, Running};
 
 const PLAIN: &str = "ready
@@ -86,7 +86,7 @@ fn a_process_that_is_not_moved_goes_on_where_it_is() {
     let program = directory.build("threads.c");
     let running = Running::start(&directory, &mut Command::new(program));
     running.await_line("ready");
-    let held = Held::stop(running.pid).unwrap();
+    let held = StoppedProcess::stop(running.pid).unwrap();
     capture(&held.threads, &held.sleepers).unwrap();
     held.release();
     assert_eq!(running.finish(), THREADS);

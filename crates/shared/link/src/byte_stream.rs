@@ -48,15 +48,15 @@ pub trait ByteStream: fmt::Debug + Send + Sync {
 ///
 /// It runs in the process that owns the session, after the [preamble](crate::preamble) exchange, for the
 /// first connection and for every reconnection.
-pub type Secure = Arc<dyn Fn(TcpStream, Instant) -> io::Result<Arc<dyn ByteStream>> + Send + Sync>;
+pub type StreamWrapper = Arc<dyn Fn(TcpStream, Instant) -> io::Result<Arc<dyn ByteStream>> + Send + Sync>;
 
 /// An unencrypted TCP stream.
 #[derive(Debug)]
-pub struct Plain {
+pub struct PlainStream {
     socket: TcpStream,
 }
 
-impl Plain {
+impl PlainStream {
     /// Wraps a connected, blocking socket.
     pub fn new(socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
@@ -64,7 +64,7 @@ impl Plain {
     }
 }
 
-impl ByteStream for Plain {
+impl ByteStream for PlainStream {
     fn read(&self, buffer: &mut [u8], wait: bool) -> io::Result<usize> {
         let flags = match wait {
             true => RecvFlags::empty(),
@@ -91,9 +91,9 @@ impl ByteStream for Plain {
     }
 }
 
-/// Returns a [`Secure`] callback that uses unencrypted TCP.
-pub fn plain() -> Secure {
-    Arc::new(|socket, _| Ok(Arc::new(Plain::new(socket)?)))
+/// Returns a [`StreamWrapper`] callback that uses unencrypted TCP.
+pub fn plain() -> StreamWrapper {
+    Arc::new(|socket, _| Ok(Arc::new(PlainStream::new(socket)?)))
 }
 
 #[cfg(test)]
@@ -105,8 +105,8 @@ mod tests {
     #[test]
     fn nothing_but_a_read_that_may_waits() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let left = Plain::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap()).unwrap();
-        let right = Arc::new(Plain::new(listener.accept().unwrap().0).unwrap());
+        let left = PlainStream::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap()).unwrap();
+        let right = Arc::new(PlainStream::new(listener.accept().unwrap().0).unwrap());
         let mut buffer = [0; 16];
         let nothing = left.read(&mut buffer, false).unwrap_err();
         assert_eq!(nothing.kind(), io::ErrorKind::WouldBlock);

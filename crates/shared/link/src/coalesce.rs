@@ -2,7 +2,7 @@
 //!
 //! A held frame already has its position in the link's order: any later write flushes it first. So the delay
 //! cannot be observed through other frames from this side. If none follows, the frame is sent after [a short
-//! delay](MOMENT).
+//! delay](DELAY_MAX).
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 use crate::frame::Frame;
 
 /// Maximum time a frame is held.
-pub const MOMENT: Duration = Duration::from_millis(1);
+pub const DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// Idle time after which the flush thread stops polling and sleeps until a frame is held.
-const REST: Duration = Duration::from_millis(20);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A slot for one delayed frame, with the state of the thread that flushes it.
 #[derive(Debug, Default)]
-pub struct Hold {
+pub struct Coalescer {
     /// Whether a frame is held. Modified only under the `state` lock.
-    has_one: AtomicBool,
+    has_frame: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -31,26 +31,26 @@ struct State {
     /// The held frame and the time it was stored.
     held: Option<(Frame, Instant)>,
     /// The flush thread has been started.
-    is_watched: bool,
+    has_flusher: bool,
     /// The flush thread is sleeping without a timeout and must be woken.
     sleeps: bool,
     /// Coalescing has been shut down; no more frames are accepted.
-    over: bool,
+    stopped: bool,
 }
 
-impl Hold {
+impl Coalescer {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if a frame is held.
-    pub fn has_one(&self) -> bool {
-        self.has_one.load(Ordering::SeqCst)
+    pub fn has_frame(&self) -> bool {
+        self.has_frame.load(Ordering::SeqCst)
     }
 
     /// Sends the held frame, if any. Concurrent callers block until it has been sent.
     pub fn release(&self, send: impl FnOnce(Frame)) {
-        if self.has_one.load(Ordering::SeqCst) {
+        if self.has_frame.load(Ordering::SeqCst) {
             self.release_locked(&mut self.lock(), send);
         }
     }
@@ -60,13 +60,13 @@ impl Hold {
     fn release_locked<T>(&self, state: &mut State, send: impl FnOnce(Frame) -> T) -> Option<T> {
         let (frame, _) = state.held.take()?;
         let sent = send(frame);
-        self.has_one.store(false, Ordering::SeqCst);
+        self.has_frame.store(false, Ordering::SeqCst);
         Some(sent)
     }
 
     /// Lets `extend` append to the held frame. Returns false if no frame is held or it was left unchanged.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
-        if !self.has_one.load(Ordering::SeqCst) {
+        if !self.has_frame.load(Ordering::SeqCst) {
             return false;
         }
         match &mut self.lock().held {
@@ -79,12 +79,12 @@ impl Hold {
     /// thread is running.
     pub fn hold(&self, frame: Frame, send: impl FnOnce(Frame)) -> Result<(), Frame> {
         let mut state = self.lock();
-        if !state.is_watched || state.over {
+        if !state.has_flusher || state.stopped {
             return Err(frame);
         }
         self.release_locked(&mut state, send);
         state.held = Some((frame, Instant::now()));
-        self.has_one.store(true, Ordering::SeqCst);
+        self.has_frame.store(true, Ordering::SeqCst);
         if state.sleeps {
             self.changed.notify_one();
         }
@@ -93,32 +93,32 @@ impl Hold {
 
     /// Starts the thread that flushes held frames on time; call only once. The result of `send` is dropped
     /// outside the lock.
-    pub fn watch<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
+    pub fn start_flusher<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
         let hold = Arc::clone(self);
         std::thread::Builder::new()
             .name("held".to_owned())
             .stack_size(256 << 10)
-            .spawn(move || hold.let_go(send))?;
-        self.lock().is_watched = true;
+            .spawn(move || hold.run_flusher(send))?;
+        self.lock().has_flusher = true;
         Ok(())
     }
 
     /// Stops the flush thread and disables coalescing.
     pub fn end(&self) {
-        self.lock().over = true;
+        self.lock().stopped = true;
         self.changed.notify_one();
     }
 
-    fn let_go<T>(&self, send: impl Fn(Frame) -> T) {
+    fn run_flusher<T>(&self, send: impl Fn(Frame) -> T) {
         let mut state = self.lock();
         let mut last = Instant::now();
-        while !state.over {
+        while !state.stopped {
             let left = match &state.held {
                 Some((_, since)) => {
                     last = *since;
-                    MOMENT.saturating_sub(since.elapsed())
+                    DELAY_MAX.saturating_sub(since.elapsed())
                 }
-                None if last.elapsed() < REST => MOMENT,
+                None if last.elapsed() < IDLE_TIMEOUT => DELAY_MAX,
                 None => {
                     state.sleeps = true;
                     state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -157,10 +157,10 @@ mod tests {
         }
     }
 
-    /// Returns a `Hold` that accepts frames but has no flush thread.
-    fn hold() -> Hold {
-        let hold = Hold::default();
-        hold.lock().is_watched = true;
+    /// Returns a `Coalescer` that accepts frames but has no flush thread.
+    fn hold() -> Coalescer {
+        let hold = Coalescer::default();
+        hold.lock().has_flusher = true;
         hold
     }
 
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn nothing_is_held_that_nobody_would_let_go() {
-        let refused = Hold::default().hold(frame(b"a"), |_| ());
+        let refused = Coalescer::default().hold(frame(b"a"), |_| ());
         assert_eq!(refused.unwrap_err().payload, b"a");
         let hold = hold();
         hold.end();
@@ -194,9 +194,9 @@ mod tests {
 
     #[test]
     fn it_goes_by_itself_and_the_thread_ends() {
-        let hold = Arc::new(Hold::default());
+        let hold = Arc::new(Coalescer::default());
         let (said, heard) = channel();
-        hold.watch(move |frame| said.send(frame.payload)).unwrap();
+        hold.start_flusher(move |frame| said.send(frame.payload)).unwrap();
         for payload in [b"a", b"b"] {
             hold.hold(frame(payload), |_| ()).unwrap();
             assert_eq!(heard.recv().unwrap(), payload);

@@ -1,7 +1,7 @@
 //! File content descriptions that home appends to an open reply, for nodes that cache contents across
 //! sessions.
 //!
-//! A file is split into chunks of [`PIECE_BYTES`], the last of which may be shorter, each identified by its
+//! A file is split into chunks of [`CHUNK_BYTES`], the last of which may be shorter, each identified by its
 //! BLAKE3 hash. A node need not request a chunk that it has cached, and discards a cached chunk whose data
 //! does not match its hash. A description is valid until home sends an [`invalidation`](crate::invalidation)
 //! for the contents.
@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | size | file size in bytes |
-//! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`WHOLE_BYTES_MAX`] |
+//! | 8 | form | data after the path. 0: none; 1: one hash per chunk; 2: the contents, at most [`INLINE_BYTES_MAX`] |
 //! | 9..11 | path | length of the path that follows, where the node may have its own copy of the file; 0: no such path |
 
 use zerocopy::little_endian::{U16, U64};
@@ -18,13 +18,13 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use crate::wire::WireError;
 
 /// Size of a file chunk in bytes.
-pub const PIECE_BYTES: usize = 64 << 10;
+pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum size of a file whose contents home describes. Its hashes are still a small part of one reply.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of file contents sent inline with an open reply.
-pub const WHOLE_BYTES_MAX: usize = 32 << 10;
+pub const INLINE_BYTES_MAX: usize = 32 << 10;
 
 const PATH_BYTES_MAX: usize = 4096;
 
@@ -37,19 +37,19 @@ pub fn hash(piece: &[u8]) -> Hash {
 }
 
 /// Returns the number of chunks in a file of `size` bytes.
-pub fn piece_count(size: u64) -> u64 {
-    size.div_ceil(PIECE_BYTES as u64)
+pub fn chunk_count(size: u64) -> u64 {
+    size.div_ceil(CHUNK_BYTES as u64)
 }
 
 /// The form in which a file's contents are described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told<'a> {
+pub enum ContentInfo<'a> {
     /// No information, or none that is new to the node.
     Nothing,
     /// The hash of each chunk.
     Hashes(&'a [Hash]),
     /// The complete file contents.
-    Whole(&'a [u8]),
+    Inline(&'a [u8]),
 }
 
 /// Home's description of a file's contents.
@@ -60,7 +60,7 @@ pub struct Contents<'a> {
     /// Path at which the node may have its own copy of the file; empty if there is no such path.
     pub path: &'a [u8],
     /// The chunk hashes or inline data, if any.
-    pub told: Told<'a>,
+    pub info: ContentInfo<'a>,
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -73,10 +73,10 @@ struct Head {
 
 /// Appends a content description to a reply.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
-    let (form, told) = match contents.told {
-        Told::Nothing => (0, &[][..]),
-        Told::Hashes(hashes) => (1, hashes.as_flattened()),
-        Told::Whole(data) => (2, data),
+    let (form, told) = match contents.info {
+        ContentInfo::Nothing => (0, &[][..]),
+        ContentInfo::Hashes(hashes) => (1, hashes.as_flattened()),
+        ContentInfo::Inline(data) => (2, data),
     };
     // Omit an overlong path: it cannot exist on the node.
     let path = match contents.path.len() <= PATH_BYTES_MAX {
@@ -109,18 +109,22 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
         return Err(malformed());
     }
     let told = match head.form {
-        0 if rest.is_empty() => Told::Nothing,
+        0 if rest.is_empty() => ContentInfo::Nothing,
         1 => {
             let hashes = <[Hash]>::ref_from_bytes(rest).map_err(|_| malformed())?;
-            if hashes.len() as u64 != piece_count(size) {
+            if hashes.len() as u64 != chunk_count(size) {
                 return Err(malformed());
             }
-            Told::Hashes(hashes)
+            ContentInfo::Hashes(hashes)
         }
-        2 if rest.len() as u64 == size && rest.len() <= WHOLE_BYTES_MAX => Told::Whole(rest),
+        2 if rest.len() as u64 == size && rest.len() <= INLINE_BYTES_MAX => ContentInfo::Inline(rest),
         _ => return Err(malformed()),
     };
-    Ok(Contents { size, path, told })
+    Ok(Contents {
+        size,
+        path,
+        info: told,
+    })
 }
 
 #[cfg(test)]
@@ -132,24 +136,24 @@ mod tests {
         let hashes = [hash(b"a"), hash(b"b")];
         for contents in [
             Contents {
-                size: PIECE_BYTES as u64 + 1,
+                size: CHUNK_BYTES as u64 + 1,
                 path: b"/usr/lib/x",
-                told: Told::Hashes(&hashes),
+                info: ContentInfo::Hashes(&hashes),
             },
             Contents {
                 size: 3,
                 path: b"",
-                told: Told::Whole(b"abc"),
+                info: ContentInfo::Inline(b"abc"),
             },
             Contents {
                 size: 0,
                 path: b"",
-                told: Told::Hashes(&[]),
+                info: ContentInfo::Hashes(&[]),
             },
             Contents {
                 size: FILE_BYTES_MAX,
                 path: b"/x",
-                told: Told::Nothing,
+                info: ContentInfo::Nothing,
             },
         ] {
             let mut reply = Vec::new();
@@ -171,41 +175,49 @@ mod tests {
             append(&mut reply, &contents);
             decode(&reply).is_err()
         };
-        let told = Told::Nothing;
+        let told = ContentInfo::Nothing;
         for path in [&b"x"[..], b"/x\0"] {
-            assert!(said(Contents { size: 1, path, told }));
+            assert!(said(Contents {
+                size: 1,
+                path,
+                info: told
+            }));
         }
         let path = b"";
         assert!(said(Contents {
             size: FILE_BYTES_MAX + 1,
             path,
-            told
+            info: told
         }));
         // The hash count differs from the chunk count.
         let hashes = [hash(b"")];
-        for size in [0, PIECE_BYTES as u64 + 1] {
-            let told = Told::Hashes(&hashes);
-            assert!(said(Contents { size, path, told }));
+        for size in [0, CHUNK_BYTES as u64 + 1] {
+            let told = ContentInfo::Hashes(&hashes);
+            assert!(said(Contents {
+                size,
+                path,
+                info: told
+            }));
         }
-        let long = vec![7; WHOLE_BYTES_MAX + 1];
+        let long = vec![7; INLINE_BYTES_MAX + 1];
         let size = long.len() as u64;
         assert!(said(Contents {
             size,
             path,
-            told: Told::Whole(&long)
+            info: ContentInfo::Inline(&long)
         }));
         assert!(said(Contents {
             size: 2,
             path,
-            told: Told::Whole(b"abc")
+            info: ContentInfo::Inline(b"abc")
         }));
     }
 
     #[test]
     fn pieces_cover_a_file() {
-        let piece = PIECE_BYTES as u64;
+        let piece = CHUNK_BYTES as u64;
         assert_eq!(
-            [0, 1, piece, piece + 1, FILE_BYTES_MAX].map(piece_count),
+            [0, 1, piece, piece + 1, FILE_BYTES_MAX].map(chunk_count),
             [0, 1, 1, 2, 4096]
         );
     }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use afield_abi::arch::native::cpu::Features;
 use afield_rpc::endpoint::Connection;
-use afield_rpc::stages::Served;
+use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 12)]
+#[interface(name = "afield.node", version = 13)]
 pub trait Node {
     /// Starts a guest. Replies once `execve` has succeeded or the start has failed, before any request from
     /// the program.
@@ -91,7 +91,7 @@ pub trait Node {
     /// Returns the resource usage of each of this home's guests.
     #[at_least_once(timeout = "5s")]
     #[later]
-    fn uses(&self) -> Vec<GuestUse>;
+    fn uses(&self) -> Vec<GuestUsage>;
     /// The guests among `pids`, and all that share memory with them, directly or through others.
     #[at_least_once(timeout = "5s")]
     #[later]
@@ -189,7 +189,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 9)]
+#[interface(name = "afield.home", version = 10)]
 pub trait Home {
     /// Forks the deputy of `pid` because its guest is forking. Returns the child's pid or an errno.
     ///
@@ -259,7 +259,7 @@ pub trait Home {
     /// Makes a round trip and does nothing else.
     #[at_least_once(timeout = "5s")]
     fn ping(&self);
-    /// Reports changes to the guest's descriptor table since the last report. [`DESCRIPTORS_TOLD`] bounds
+    /// Reports changes to the guest's descriptor table since the last report. [`DESCRIPTORS_REPORTED_MAX`] bounds
     /// both the count of changes and the descriptor numbers.
     #[maybe]
     fn descriptors(&self, pid: u32, changes: Vec<DescriptorChange>);
@@ -271,7 +271,7 @@ pub trait Home {
     #[maybe]
     fn reap(&self, parent: u32, pid: u32);
     /// Reports files that guests opened using prefetched replies, by the file service's inode ids. At most
-    /// [`OPENED_TOLD`] per call.
+    /// [`OPENED_REPORTED_MAX`] per call.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
     /// Confirms the delegation of a mailbox connection: all of the guest's writes that still go through home
@@ -314,19 +314,19 @@ pub struct MailSocket {
     /// The process that connected to the mailbox.
     pub pid: u32,
     /// The mailbox endpoint, as `NAME/ROLE`.
-    pub place: String,
+    pub endpoint: String,
     /// Lower bound on the number of messages written or read on the connection.
     pub messages: u64,
 }
 
 /// Maximum number of files in one `opened` report to home.
-pub const OPENED_TOLD: usize = 4096;
+pub const OPENED_REPORTED_MAX: usize = 4096;
 
 /// Exclusive upper bound on the guest descriptor numbers reported to home.
-pub const DESCRIPTORS_TOLD: u32 = 4096;
+pub const DESCRIPTORS_REPORTED_MAX: u32 = 4096;
 
 /// Pseudo descriptor number that stands for the guest's executable.
-pub const PROGRAM: u32 = DESCRIPTORS_TOLD;
+pub const PROGRAM: u32 = DESCRIPTORS_REPORTED_MAX;
 
 /// A change to a guest's descriptor table, reported so that home can display it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
@@ -334,12 +334,12 @@ pub struct DescriptorChange {
     /// The descriptor number.
     pub number: u32,
     /// The object that the descriptor now refers to.
-    pub now: Held,
+    pub target: DescriptorTarget,
 }
 
 /// The object that a guest's descriptor refers to.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
-pub enum Held {
+pub enum DescriptorTarget {
     /// The descriptor is closed or has no counterpart at home.
     Nothing,
     /// A file in home's tree, identified by the file service's inode id.
@@ -366,7 +366,7 @@ pub struct Statistics {
     /// Number of calls waiting for a reply from home.
     pub calls: u32,
     /// The node's per-stage timing of the statistics call, if requested.
-    pub served: Served,
+    pub served: ServerTimings,
 }
 
 /// A node's load, as it applies to the requesting home.
@@ -391,7 +391,7 @@ pub struct Load {
     /// Maximum fraction of a CPU that one program can get; below 1 if a CPU quota limits the node to that.
     pub part: f64,
     /// Whether the node accepts new programs.
-    pub openness: Openness,
+    pub openness: Availability,
 }
 
 impl Load {
@@ -403,7 +403,7 @@ impl Load {
 
 /// A guest's resource usage so far.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
-pub struct GuestUse {
+pub struct GuestUsage {
     /// The guest's pid.
     pub pid: u32,
     /// CPU time of all the guest's threads, in nanoseconds.
@@ -414,7 +414,7 @@ pub struct GuestUse {
 
 /// Whether a node accepts new programs.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
-pub enum Openness {
+pub enum Availability {
     /// The node accepts new programs.
     Open,
     /// The node's owner is using it; other nodes should be preferred.

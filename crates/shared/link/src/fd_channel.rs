@@ -15,14 +15,14 @@ use rustix::net::{
 
 /// Identifies the object that a passed descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Given {
+pub enum DescriptorId {
     /// A connection, identified by its object's number.
     Connection(u64),
     /// An open file, identified by its number in the file service.
     File(u64),
 }
 
-impl Given {
+impl DescriptorId {
     const BYTES: usize = 9;
 
     fn encode(self) -> [u8; Self::BYTES] {
@@ -76,7 +76,7 @@ impl FdChannel {
     ///
     /// # Errors
     /// Any error from `sendmsg`; `EAGAIN` if the channel is full.
-    pub fn give(&self, what: Given, object: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn send(&self, what: DescriptorId, object: BorrowedFd<'_>) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         let objects = [object];
@@ -94,10 +94,10 @@ impl FdChannel {
     ///
     /// # Errors
     /// Any error from `recvmsg`; `InvalidData` if the message is malformed.
-    pub fn take(&self) -> io::Result<Option<(Given, Option<OwnedFd>)>> {
+    pub fn receive(&self) -> io::Result<Option<(DescriptorId, Option<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-        let mut bytes = [0; Given::BYTES];
+        let mut bytes = [0; DescriptorId::BYTES];
         let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
         let received =
             match rustix::net::recvmsg(&self.0, &mut [IoSliceMut::new(&mut bytes)], &mut ancillary, flags) {
@@ -111,7 +111,7 @@ impl FdChannel {
             RecvAncillaryMessage::ScmRights(mut objects) => objects.next(),
             _ => None,
         });
-        let what = Given::decode(bytes).ok_or(io::ErrorKind::InvalidData)?;
+        let what = DescriptorId::decode(bytes).ok_or(io::ErrorKind::InvalidData)?;
         Ok(Some((what, object)))
     }
 }
@@ -156,19 +156,19 @@ mod tests {
     #[test]
     fn objects_come_with_their_numbers() {
         let (home, node) = FdChannel::pair().unwrap();
-        assert!(node.take().unwrap().is_none());
+        assert!(node.receive().unwrap().is_none());
         let (reader, writer) = rustix::pipe::pipe().unwrap();
-        home.give(Given::Connection(7), writer.as_fd()).unwrap();
-        home.give(Given::File(u64::MAX), reader.as_fd()).unwrap();
+        home.send(DescriptorId::Connection(7), writer.as_fd()).unwrap();
+        home.send(DescriptorId::File(u64::MAX), reader.as_fd()).unwrap();
         drop(reader);
-        let (handle, there) = node.take().unwrap().unwrap();
+        let (handle, there) = node.receive().unwrap().unwrap();
         rustix::io::write(there.unwrap(), b"x").unwrap();
-        assert_eq!(handle, Given::Connection(7));
-        let (handle, there) = node.take().unwrap().unwrap();
+        assert_eq!(handle, DescriptorId::Connection(7));
+        let (handle, there) = node.receive().unwrap().unwrap();
         assert_eq!(rustix::io::read(there.unwrap(), &mut [0; 2]).unwrap(), 1);
-        assert_eq!(handle, Given::File(u64::MAX));
+        assert_eq!(handle, DescriptorId::File(u64::MAX));
         drop(node);
-        assert!(home.give(Given::Connection(7), writer.as_fd()).is_err());
+        assert!(home.send(DescriptorId::Connection(7), writer.as_fd()).is_err());
     }
 
     #[test]
@@ -195,19 +195,19 @@ mod tests {
         let (home, node) = FdChannel::pair().unwrap();
         let any = std::io::stdin();
         let given = (0..10_000)
-            .take_while(|&handle| home.give(Given::File(handle), any.as_fd()).is_ok())
+            .take_while(|&handle| home.send(DescriptorId::File(handle), any.as_fd()).is_ok())
             .count();
         assert!(given > 0 && given < 10_000);
         for _ in 0..given {
-            assert!(node.take().unwrap().is_some());
+            assert!(node.receive().unwrap().is_some());
         }
         rustix::io::write(&home, b"short").unwrap();
-        assert!(node.take().is_err());
-        rustix::io::write(&home, &Given::File(7).encode()).unwrap();
-        assert!(matches!(node.take(), Ok(Some((Given::File(7), None)))));
-        rustix::io::write(&home, &[2; Given::BYTES]).unwrap();
-        assert!(node.take().is_err());
+        assert!(node.receive().is_err());
+        rustix::io::write(&home, &DescriptorId::File(7).encode()).unwrap();
+        assert!(matches!(node.receive(), Ok(Some((DescriptorId::File(7), None)))));
+        rustix::io::write(&home, &[2; DescriptorId::BYTES]).unwrap();
+        assert!(node.receive().is_err());
         drop(home);
-        assert!(node.take().is_err());
+        assert!(node.receive().is_err());
     }
 }

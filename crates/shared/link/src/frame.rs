@@ -58,14 +58,14 @@ pub enum Kind {
     /// Home to node: files that have changed; see [`invalidation`](crate::invalidation).
     Invalidate = 11,
     /// Home to node: replies to anticipated requests; see [`prefetch`](crate::prefetch).
-    Early = 12,
+    Prefetch = 12,
     /// Home to node: stream data and state updates; see [`streams`](crate::streams).
     Streams = 13,
     /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,
-    /// Node to home: a [`wire::PassedMessage`](crate::wire::PassedMessage) for each mailbox message that a
+    /// Node to home: a [`wire::DirectMessage`](crate::wire::DirectMessage) for each mailbox message that a
     /// guest read without going through home. Precedes any later request from that guest.
-    Passed = 15,
+    DirectMessages = 15,
 }
 
 impl Kind {
@@ -82,10 +82,10 @@ impl Kind {
             9 => Self::Handle,
             10 => Self::HandleReply,
             11 => Self::Invalidate,
-            12 => Self::Early,
+            12 => Self::Prefetch,
             13 => Self::Streams,
             14 => Self::Memory,
-            15 => Self::Passed,
+            15 => Self::DirectMessages,
             _ => return None,
         })
     }

@@ -3,7 +3,7 @@
 //! handles any later frame.
 //!
 //! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
-//! adds a length (2 bytes) and a name; [`Now`] adds attributes in FUSE format. Inode ids are those that home
+//! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format. Inode ids are those that home
 //! uses in this session's FUSE replies.
 
 use afield_abi::fuse::Attributes;
@@ -39,46 +39,46 @@ pub enum Change<'a> {
     /// directory.
     Attributes {
         /// The inode id.
-        node: u64,
+        inode: u64,
     },
     /// Invalidates a file's contents or a directory's whole listing, along with the attributes.
     Contents {
         /// The inode id.
-        node: u64,
+        inode: u64,
     },
 }
 
 /// Fresh attributes for a file that the same payload invalidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Now {
+pub struct FreshAttributes {
     /// The file's inode id.
-    pub node: u64,
+    pub inode: u64,
     /// The attributes after the change.
     pub attributes: Attributes,
 }
 
 /// A decoded invalidation payload.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct News<'a> {
+pub struct Invalidations<'a> {
     /// The invalidations, in wire order.
     pub changes: Vec<Change<'a>>,
     /// Fresh attributes for some of the invalidated files.
-    pub now: Vec<Now>,
+    pub fresh_attributes: Vec<FreshAttributes>,
     /// Cached information about home's processes and machine (parent pids, limits, host name) is stale.
-    pub facts: bool,
+    pub process_info_stale: bool,
 }
 
-/// Wire tag of a [`Now`] entry.
-const NOW: u8 = 4;
+/// Wire tag of a [`FreshAttributes`] entry.
+const TAG_FRESH_ATTRIBUTES: u8 = 4;
 
-/// Wire tag of the entry that sets [`News::facts`].
-const FACTS: u8 = 5;
+/// Wire tag of the entry that sets [`Invalidations::process_info_stale`].
+const TAG_PROCESS_INFO: u8 = 5;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
     tag: u8,
-    node: U64,
+    inode: U64,
 }
 
 /// Appends an invalidation to a payload.
@@ -89,15 +89,15 @@ pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError
     let (tag, node, name) = match change {
         Change::Everything => (0, 0, None),
         Change::Name { directory, name } => (1, directory, Some(name)),
-        Change::Attributes { node } => (2, node, None),
-        Change::Contents { node } => (3, node, None),
+        Change::Attributes { inode: node } => (2, node, None),
+        Change::Contents { inode: node } => (3, node, None),
     };
     let length = size_of::<Head>() + name.map_or(0, |name| size_of::<U16>() + name.len());
     if payload.len() + length > BYTES_MAX || name.is_some_and(|name| name.len() > NAME_BYTES_MAX) {
         return Err(WireError::Malformed("list of changes"));
     }
     let node = U64::new(node);
-    payload.extend_from_slice(Head { tag, node }.as_bytes());
+    payload.extend_from_slice(Head { tag, inode: node }.as_bytes());
     if let Some(name) = name {
         payload.extend_from_slice(U16::new(name.len() as u16).as_bytes());
         payload.extend_from_slice(name);
@@ -109,12 +109,18 @@ pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError
 ///
 /// # Errors
 /// The payload would be too long; it is left unchanged.
-pub fn append_now(payload: &mut Vec<u8>, now: &Now) -> Result<(), WireError> {
+pub fn append_fresh_attributes(payload: &mut Vec<u8>, now: &FreshAttributes) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() + size_of::<Attributes>() > BYTES_MAX {
         return Err(WireError::Malformed("list of changes"));
     }
-    let node = U64::new(now.node);
-    payload.extend_from_slice(Head { tag: NOW, node }.as_bytes());
+    let node = U64::new(now.inode);
+    payload.extend_from_slice(
+        Head {
+            tag: TAG_FRESH_ATTRIBUTES,
+            inode: node,
+        }
+        .as_bytes(),
+    );
     payload.extend_from_slice(now.attributes.as_bytes());
     Ok(())
 }
@@ -123,12 +129,18 @@ pub fn append_now(payload: &mut Vec<u8>, now: &Now) -> Result<(), WireError> {
 ///
 /// # Errors
 /// The payload would be too long; it is left unchanged.
-pub fn append_facts(payload: &mut Vec<u8>) -> Result<(), WireError> {
+pub fn append_process_info_stale(payload: &mut Vec<u8>) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() > BYTES_MAX {
         return Err(WireError::Malformed("list of changes"));
     }
     let node = U64::new(0);
-    payload.extend_from_slice(Head { tag: FACTS, node }.as_bytes());
+    payload.extend_from_slice(
+        Head {
+            tag: TAG_PROCESS_INFO,
+            inode: node,
+        }
+        .as_bytes(),
+    );
     Ok(())
 }
 
@@ -136,17 +148,17 @@ pub fn append_facts(payload: &mut Vec<u8>) -> Result<(), WireError> {
 ///
 /// # Errors
 /// The payload is malformed or too long.
-pub fn decode(payload: &[u8]) -> Result<News<'_>, WireError> {
+pub fn decode(payload: &[u8]) -> Result<Invalidations<'_>, WireError> {
     let malformed = || WireError::Malformed("list of changes");
     if payload.len() > BYTES_MAX {
         return Err(malformed());
     }
-    let mut news = News::default();
+    let mut news = Invalidations::default();
     let mut rest = payload;
     while !rest.is_empty() {
         let (head, after) = Head::read_from_prefix(rest).map_err(|_| malformed())?;
         rest = after;
-        let node = head.node.get();
+        let node = head.inode.get();
         news.changes.push(match head.tag {
             0 => Change::Everything,
             1 => {
@@ -164,16 +176,19 @@ pub fn decode(payload: &[u8]) -> Result<News<'_>, WireError> {
                 let directory = node;
                 Change::Name { directory, name }
             }
-            2 => Change::Attributes { node },
-            3 => Change::Contents { node },
-            NOW => {
+            2 => Change::Attributes { inode: node },
+            3 => Change::Contents { inode: node },
+            TAG_FRESH_ATTRIBUTES => {
                 let (attributes, after) = Attributes::read_from_prefix(rest).map_err(|_| malformed())?;
                 rest = after;
-                news.now.push(Now { node, attributes });
+                news.fresh_attributes.push(FreshAttributes {
+                    inode: node,
+                    attributes,
+                });
                 continue;
             }
-            FACTS => {
-                news.facts = true;
+            TAG_PROCESS_INFO => {
+                news.process_info_stale = true;
                 continue;
             }
             _ => return Err(malformed()),
@@ -193,27 +208,30 @@ mod tests {
                 directory: 1,
                 name: b"n",
             },
-            Change::Attributes { node: u64::MAX },
-            Change::Contents { node: 7 },
+            Change::Attributes { inode: u64::MAX },
+            Change::Contents { inode: 7 },
             Change::Everything,
         ];
         let mut payload = Vec::new();
         for change in changes {
             append(&mut payload, change).unwrap();
         }
-        let now = Now {
-            node: 7,
+        let now = FreshAttributes {
+            inode: 7,
             attributes: Attributes {
                 size: 5,
                 ..Attributes::default()
             },
         };
-        append_now(&mut payload, &now).unwrap();
-        assert!(!decode(&payload).unwrap().facts);
-        append_facts(&mut payload).unwrap();
+        append_fresh_attributes(&mut payload, &now).unwrap();
+        assert!(!decode(&payload).unwrap().process_info_stale);
+        append_process_info_stale(&mut payload).unwrap();
         let news = decode(&payload).unwrap();
-        assert!(news.facts);
-        assert_eq!((&news.changes[..], &news.now[..]), (&changes[..], &[now][..]));
+        assert!(news.process_info_stale);
+        assert_eq!(
+            (&news.changes[..], &news.fresh_attributes[..]),
+            (&changes[..], &[now][..])
+        );
         for length in 0..payload.len() {
             // A truncated payload is rejected or decodes to a shorter list.
             let _ = decode(&payload[..length]);
@@ -243,13 +261,13 @@ mod tests {
     #[test]
     fn a_payload_is_bounded() {
         let mut payload = Vec::new();
-        while append(&mut payload, Change::Attributes { node: 1 }).is_ok() {}
+        while append(&mut payload, Change::Attributes { inode: 1 }).is_ok() {}
         assert!(payload.len() <= BYTES_MAX && payload.len() > BYTES_MAX - 9);
-        let now = Now {
-            node: 1,
+        let now = FreshAttributes {
+            inode: 1,
             attributes: Attributes::default(),
         };
-        assert!(append_now(&mut payload, &now).is_err());
+        assert!(append_fresh_attributes(&mut payload, &now).is_err());
         assert!(
             append(
                 &mut Vec::new(),

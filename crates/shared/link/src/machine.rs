@@ -24,7 +24,7 @@ pub struct CpuTimes {
     /// Total busy time of the CPUs.
     pub busy: Duration,
     /// The part of `busy` spent in the kernel or at normal or higher priority.
-    pub urgent: Duration,
+    pub busy_without_nice: Duration,
 }
 
 impl CpuTimes {
@@ -60,7 +60,7 @@ impl CpuTimes {
         (lines > 0).then(|| Self {
             at: Instant::now(),
             busy: span(busy),
-            urgent: span(urgent),
+            busy_without_nice: span(urgent),
         })
     }
 }
@@ -92,7 +92,7 @@ impl Cpus {
     }
 
     /// Returns the maximum fraction of a CPU that one program can get.
-    pub fn part(self) -> f64 {
+    pub fn fraction_max(self) -> f64 {
         self.allowed.min(1.0)
     }
 
@@ -173,7 +173,10 @@ mod tests {
         let mut ours = CpuSet::new();
         ours.set(0);
         let times = CpuTimes::parse(text, &ours).unwrap();
-        assert_eq!((times.busy.as_millis(), times.urgent.as_millis()), (6300, 4300));
+        assert_eq!(
+            (times.busy.as_millis(), times.busy_without_nice.as_millis()),
+            (6300, 4300)
+        );
         assert!(CpuTimes::parse("cpu0 1 2\n", &ours).is_none());
         assert!(CpuTimes::parse("", &ours).is_none());
     }
@@ -182,10 +185,17 @@ mod tests {
     fn others_count_where_all_is_shared() {
         let (all, allowed) = (8.0, 8.0);
         let whole = Cpus { all, allowed };
-        assert_eq!((whole.whole(), whole.part(), whole.taken_by(3.0)), (8, 1.0, 3.0));
+        assert_eq!(
+            (whole.whole(), whole.fraction_max(), whole.taken_by(3.0)),
+            (8, 1.0, 3.0)
+        );
         let container = Cpus { all, allowed: 0.5 };
         assert_eq!(
-            (container.whole(), container.part(), container.taken_by(8.0)),
+            (
+                container.whole(),
+                container.fraction_max(),
+                container.taken_by(8.0)
+            ),
             (1, 0.5, 0.0)
         );
     }

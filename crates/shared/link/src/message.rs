@@ -23,11 +23,11 @@ pub const PATH_BYTES_MAX: usize = 4096;
 pub const OBJECTS_MAX: usize = 1024;
 
 const NONE: u32 = u32::MAX;
-const WHAT: WireError = WireError::Malformed("message");
+const MALFORMED: WireError = WireError::Malformed("message");
 
 /// A descriptor passed with outgoing messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passed {
+pub enum PassedDescriptor {
     /// A home object, identified by its handle.
     Handle(u64),
     /// A file in home's tree, which is reopened with the given flags and offset.
@@ -40,17 +40,17 @@ pub enum Passed {
         offset: i64,
     },
     /// A node-local object, which the node holds under this id for the receiving guest. At home a placeholder
-    /// represents it; see [`stand_in_name`].
+    /// represents it; see [`placeholder_name`].
     InFlight(u64),
 }
 
 /// Returns the name of the placeholder memfd that represents a node-local object in transit through home.
-pub fn stand_in_name(promise: u64) -> String {
+pub fn placeholder_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
 /// Extracts the object id from a placeholder memfd's link target in `/proc/PID/fd`.
-pub fn promise_of(link: &[u8]) -> Option<u64> {
+pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
 }
@@ -68,7 +68,7 @@ pub struct Outgoing<'a> {
 
 /// Buffer sizes for receiving one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Room {
+pub struct BufferSizes {
     /// Size of the address buffer; `None` for NULL.
     pub name: Option<usize>,
     /// Size of the ancillary data buffer.
@@ -79,20 +79,20 @@ pub struct Room {
 
 /// Parameters of a `recvmsg` or `recvmmsg` request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wanted {
+pub struct ReceiveRequest {
     /// Buffer sizes for each message.
-    pub rooms: Vec<Room>,
+    pub buffers: Vec<BufferSizes>,
     /// Handles to assign to descriptors that arrive with the messages.
     pub handles: Vec<u64>,
     /// Timeout of `recvmmsg`, in seconds and nanoseconds.
     pub timeout: Option<(i64, i64)>,
     /// The call is `recvmmsg` rather than `recvmsg`.
-    pub many: bool,
+    pub is_recvmmsg: bool,
 }
 
 /// The path and identity of a file in home's tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct FileLocation {
     /// Device number of the file system at home.
     pub device: u64,
     /// Inode number at home.
@@ -104,10 +104,10 @@ pub struct Place {
 /// A descriptor received with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// One of [`Wanted::handles`], or the node-local object's id if `promise` is set.
+    /// One of [`ReceiveRequest::handles`], or the node-local object's id if `promise` is set.
     pub handle: u64,
     /// The descriptor is a placeholder for a node-local object.
-    pub promise: bool,
+    pub is_placeholder: bool,
     /// Open-file flags.
     pub flags: u32,
     /// The file is seekable.
@@ -119,7 +119,7 @@ pub struct Object {
     /// The file is a terminal, subject to job control.
     pub terminal: bool,
     /// The location of a directory or `O_PATH` descriptor, if it has a path.
-    pub place: Option<Place>,
+    pub location: Option<FileLocation>,
 }
 
 /// A message that was received.
@@ -156,7 +156,7 @@ struct Lengths {
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct WantedHead {
+struct ReceiveRequestHeader {
     messages: U32,
     handles: U32,
     /// Bit flags. 1: a timeout is set; 2: the call is `recvmmsg`.
@@ -203,7 +203,7 @@ struct IncomingHead {
 }
 
 /// Encodes outgoing messages and the descriptors passed with them.
-pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8> {
+pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[PassedDescriptor]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let head = SendHead {
         messages: U32::new(messages.len() as u32),
@@ -212,9 +212,9 @@ pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8>
     bytes.extend_from_slice(head.as_bytes());
     for object in objects {
         let (kind, number, offset, flags, path) = match object {
-            Passed::Handle(handle) => (0, *handle, 0, 0, &[][..]),
-            Passed::File { path, flags, offset } => (1, 0, *offset, *flags, &path[..]),
-            Passed::InFlight(promise) => (2, *promise, 0, 0, &[][..]),
+            PassedDescriptor::Handle(handle) => (0, *handle, 0, 0, &[][..]),
+            PassedDescriptor::File { path, flags, offset } => (1, 0, *offset, *flags, &path[..]),
+            PassedDescriptor::InFlight(promise) => (2, *promise, 0, 0, &[][..]),
         };
         let head = PassedHead {
             kind: U32::new(kind),
@@ -241,7 +241,7 @@ pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[Passed]) -> Vec<u8>
 }
 
 /// Decodes outgoing messages. Enforces this module's limits and rejects trailing bytes.
-pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<Passed>), WireError> {
+pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<PassedDescriptor>), WireError> {
     let (head, mut rest) = wire::split::<SendHead>(bytes, "message")?;
     let count = bounded(head.objects.get(), OBJECTS_MAX)?;
     let mut objects = Vec::with_capacity(count);
@@ -249,14 +249,14 @@ pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<Passed>),
         let (head, after) = wire::split::<PassedHead>(rest, "message")?;
         let (path, after) = take(after, bounded(head.path.get(), PATH_BYTES_MAX)?)?;
         objects.push(match (head.kind.get(), path) {
-            (0, []) => Passed::Handle(head.number.get()),
-            (1, _) => Passed::File {
+            (0, []) => PassedDescriptor::Handle(head.number.get()),
+            (1, _) => PassedDescriptor::File {
                 path: path.to_vec(),
                 flags: head.flags.get(),
                 offset: head.offset.get(),
             },
-            (2, []) => Passed::InFlight(head.number.get()),
-            _ => return Err(WHAT),
+            (2, []) => PassedDescriptor::InFlight(head.number.get()),
+            _ => return Err(MALFORMED),
         });
         rest = after;
     }
@@ -279,17 +279,17 @@ pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<Passed>),
     if rest.is_empty() {
         Ok((messages, objects))
     } else {
-        Err(WHAT)
+        Err(MALFORMED)
     }
 }
 
 /// Encodes a receive request.
-pub fn encode_wanted(wanted: &Wanted) -> Vec<u8> {
+pub fn encode_receive_request(wanted: &ReceiveRequest) -> Vec<u8> {
     let (seconds, nanoseconds) = wanted.timeout.unwrap_or_default();
-    let head = WantedHead {
-        messages: U32::new(wanted.rooms.len() as u32),
+    let head = ReceiveRequestHeader {
+        messages: U32::new(wanted.buffers.len() as u32),
         handles: U32::new(wanted.handles.len() as u32),
-        flags: U32::new(u32::from(wanted.timeout.is_some()) | u32::from(wanted.many) << 1),
+        flags: U32::new(u32::from(wanted.timeout.is_some()) | u32::from(wanted.is_recvmmsg) << 1),
         seconds: I64::new(seconds),
         nanoseconds: I64::new(nanoseconds),
     };
@@ -297,7 +297,7 @@ pub fn encode_wanted(wanted: &Wanted) -> Vec<u8> {
     for handle in &wanted.handles {
         bytes.extend_from_slice(&handle.to_le_bytes());
     }
-    for room in &wanted.rooms {
+    for room in &wanted.buffers {
         let lengths = Lengths {
             name: U32::new(room.name.map_or(NONE, |name| name as u32)),
             control: U32::new(room.control as u32),
@@ -309,15 +309,15 @@ pub fn encode_wanted(wanted: &Wanted) -> Vec<u8> {
 }
 
 /// Decodes a receive request, enforcing this module's limits.
-pub fn decode_wanted(bytes: &[u8]) -> Result<Wanted, WireError> {
-    let (head, rest) = wire::split::<WantedHead>(bytes, "message")?;
+pub fn decode_receive_request(bytes: &[u8]) -> Result<ReceiveRequest, WireError> {
+    let (head, rest) = wire::split::<ReceiveRequestHeader>(bytes, "message")?;
     let (handles, mut rest) = decode_handles(rest, head.handles.get())?;
     let count = bounded(head.messages.get(), MESSAGES_MAX)?;
     let mut rooms = Vec::with_capacity(count);
     let mut total = 0;
     for _ in 0..count {
         let (lengths, after) = wire::split::<Lengths>(rest, "message")?;
-        let room = Room {
+        let room = BufferSizes {
             name: match lengths.name.get() {
                 NONE => None,
                 length => Some(bounded(length, NAME_BYTES_MAX)?),
@@ -327,19 +327,19 @@ pub fn decode_wanted(bytes: &[u8]) -> Result<Wanted, WireError> {
         };
         total += room.data + room.control;
         if total > DATA_BYTES_MAX + CONTROL_BYTES_MAX {
-            return Err(WHAT);
+            return Err(MALFORMED);
         }
         rooms.push(room);
         rest = after;
     }
     if !rest.is_empty() || head.flags.get() > 3 {
-        return Err(WHAT);
+        return Err(MALFORMED);
     }
-    Ok(Wanted {
-        rooms,
+    Ok(ReceiveRequest {
+        buffers: rooms,
         handles,
         timeout: (head.flags.get() & 1 != 0).then(|| (head.seconds.get(), head.nanoseconds.get())),
-        many: head.flags.get() & 2 != 0,
+        is_recvmmsg: head.flags.get() & 2 != 0,
     })
 }
 
@@ -351,14 +351,14 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
     };
     let mut bytes = head.as_bytes().to_vec();
     for object in objects {
-        let place = object.place.as_ref();
+        let place = object.location.as_ref();
         let path = place.map_or(&[][..], |place| &place.path);
         let head = ObjectHead {
             handle: U64::new(object.handle),
             flags: U32::new(object.flags),
             kind: U32::new(
                 u32::from(object.seekable)
-                    | u32::from(object.promise) << 1
+                    | u32::from(object.is_placeholder) << 1
                     | u32::from(object.terminal) << 2
                     | u32::from(place.is_some()) << 3,
             ),
@@ -394,7 +394,7 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
 /// and unknown or duplicate handles.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
-    wanted: &Wanted,
+    wanted: &ReceiveRequest,
 ) -> Result<(Vec<Incoming<'a>>, Vec<Object>), WireError> {
     let (head, mut rest) = wire::split::<SendHead>(bytes, "message")?;
     let count = bounded(head.objects.get(), wanted.handles.len())?;
@@ -402,34 +402,34 @@ pub fn decode_incoming<'a>(
     for _ in 0..count {
         let (head, after) = wire::split::<ObjectHead>(rest, "message")?;
         let (path, after) = take(after, bounded(head.path.get(), PATH_BYTES_MAX)?)?;
-        let place = (head.kind.get() & 8 != 0).then(|| Place {
+        let place = (head.kind.get() & 8 != 0).then(|| FileLocation {
             device: head.device.get(),
             inode: head.inode.get(),
             path: path.to_vec(),
         });
         let object = Object {
-            place,
+            location: place,
             handle: head.handle.get(),
             flags: head.flags.get(),
             seekable: head.kind.get() & 1 != 0,
-            promise: head.kind.get() & 2 != 0,
+            is_placeholder: head.kind.get() & 2 != 0,
             terminal: head.kind.get() & 4 != 0,
             offset: head.offset.get(),
             size: head.size.get(),
         };
-        if !object.promise && !wanted.handles.contains(&object.handle)
+        if !object.is_placeholder && !wanted.handles.contains(&object.handle)
             || objects
                 .iter()
-                .any(|other| (other.promise, other.handle) == (object.promise, object.handle))
+                .any(|other| (other.is_placeholder, other.handle) == (object.is_placeholder, object.handle))
         {
-            return Err(WHAT);
+            return Err(MALFORMED);
         }
         objects.push(object);
         rest = after;
     }
-    let count = bounded(head.messages.get(), wanted.rooms.len())?;
+    let count = bounded(head.messages.get(), wanted.buffers.len())?;
     let mut messages = Vec::with_capacity(count);
-    for room in &wanted.rooms[..count] {
+    for room in &wanted.buffers[..count] {
         let (head, after) = wire::split::<IncomingHead>(rest, "message")?;
         let (name, after) = take(
             after,
@@ -450,7 +450,7 @@ pub fn decode_incoming<'a>(
     if rest.is_empty() {
         Ok((messages, objects))
     } else {
-        Err(WHAT)
+        Err(MALFORMED)
     }
 }
 
@@ -466,11 +466,11 @@ fn decode_handles(bytes: &[u8], count: u32) -> Result<(Vec<u64>, &[u8]), WireErr
 
 fn bounded(length: u32, max: usize) -> Result<usize, WireError> {
     let length = length as usize;
-    if length <= max { Ok(length) } else { Err(WHAT) }
+    if length <= max { Ok(length) } else { Err(MALFORMED) }
 }
 
 fn take(bytes: &[u8], length: usize) -> Result<(&[u8], &[u8]), WireError> {
-    bytes.split_at_checked(length).ok_or(WHAT)
+    bytes.split_at_checked(length).ok_or(MALFORMED)
 }
 
 #[cfg(test)]
@@ -492,13 +492,13 @@ mod tests {
             },
         ];
         let objects = [
-            Passed::Handle(7),
-            Passed::File {
+            PassedDescriptor::Handle(7),
+            PassedDescriptor::File {
                 path: b"/a/b".to_vec(),
                 flags: 2,
                 offset: 11,
             },
-            Passed::InFlight(3),
+            PassedDescriptor::InFlight(3),
         ];
         let bytes = encode_outgoing(&messages, &objects);
         assert_eq!(
@@ -522,41 +522,41 @@ mod tests {
 
     #[test]
     fn stand_ins_are_recognised() {
-        let link = format!("/memfd:{} (deleted)", stand_in_name(0xabc));
-        assert_eq!(promise_of(link.as_bytes()), Some(0xabc));
-        assert_eq!(promise_of(b"/memfd:afield:12"), None);
-        assert_eq!(promise_of(b"/memfd:other"), None);
+        let link = format!("/memfd:{} (deleted)", placeholder_name(0xabc));
+        assert_eq!(placeholder_id(link.as_bytes()), Some(0xabc));
+        assert_eq!(placeholder_id(b"/memfd:afield:12"), None);
+        assert_eq!(placeholder_id(b"/memfd:other"), None);
     }
 
     #[test]
     fn what_was_not_asked_for_is_refused() {
-        let wanted = Wanted {
-            rooms: vec![
-                Room {
+        let wanted = ReceiveRequest {
+            buffers: vec![
+                BufferSizes {
                     name: Some(16),
                     control: 24,
                     data: 10,
                 },
-                Room::default(),
+                BufferSizes::default(),
             ],
             handles: vec![5, 6],
             timeout: Some((1, 2)),
-            many: true,
+            is_recvmmsg: true,
         };
-        let asked = encode_wanted(&wanted);
-        assert_eq!(decode_wanted(&asked).unwrap(), wanted);
+        let asked = encode_receive_request(&wanted);
+        assert_eq!(decode_receive_request(&asked).unwrap(), wanted);
         for cut in 0..asked.len() {
-            assert!(decode_wanted(&asked[..cut]).is_err());
+            assert!(decode_receive_request(&asked[..cut]).is_err());
         }
         let object = |handle| Object {
             handle,
             flags: 2,
-            promise: false,
+            is_placeholder: false,
             seekable: true,
             offset: 3,
             size: 5,
             terminal: handle == 1,
-            place: (handle == 6).then(|| Place {
+            location: (handle == 6).then(|| FileLocation {
                 device: 7,
                 inode: 8,
                 path: b"/a".to_vec(),

@@ -63,26 +63,26 @@ impl From<std::io::Error> for Refusal {
 }
 
 /// Maximum size of a memory chunk. Several chunks fit in a link's send queue, which keeps the link busy.
-pub const PIECE_BYTES_MAX: usize = 256 << 10;
+pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum size of a memory frame: one chunk plus the addresses of its pages.
-pub const FRAME_BYTES_MAX: usize = PIECE_BYTES_MAX + (16 << 10);
+pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 
 /// Maximum number of memory chunks in flight.
-pub const PIECES_MAX: usize = 32;
+pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
 /// Node-side state of a guest's connection to a mailbox.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
     /// The mailbox endpoint, as `NAME/ROLE`.
-    pub place: String,
+    pub endpoint: String,
     /// How many messages the guest has written and read.
     pub written: u64,
     pub read: u64,
     /// Whether the socket is blocking (`waits`), and its `SO_RCVTIMEO` (`limit`).
-    pub waits: bool,
-    pub limit: Option<Duration>,
+    pub is_blocking: bool,
+    pub receive_timeout: Option<Duration>,
 }
 
 /// A moving guest's complete state, except for its memory contents.
@@ -103,7 +103,7 @@ pub struct MovedGuest {
     pub locked: Vec<u32>,
     /// The parts of the guest's `SIGCHLD` disposition that matter to home's kernel: whether it is ignored,
     /// and its flags.
-    pub of_children: (bool, u32),
+    pub sigchld_disposition: (bool, u32),
     /// The guest may have requested a parent-death signal.
     pub death_signal: bool,
     /// The guest's mailbox connections, whose messages can bypass home.

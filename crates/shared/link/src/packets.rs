@@ -184,7 +184,7 @@ mod tests {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
     use super::*;
-    use crate::byte_stream::Plain;
+    use crate::byte_stream::PlainStream;
 
     fn pair() -> (OwnedFd, OwnedFd) {
         socketpair(
@@ -204,7 +204,7 @@ mod tests {
         let ((one, ours), (other, theirs)) = (pair(), pair());
         let second = Duration::from_secs(1);
         let carriers = [(near, ours), (far, theirs)].map(|(socket, local)| {
-            let stream: Arc<dyn ByteStream> = Arc::new(Plain::new(socket).unwrap());
+            let stream: Arc<dyn ByteStream> = Arc::new(PlainStream::new(socket).unwrap());
             std::thread::spawn(move || carry(&stream, local, 3 * second))
         });
         let mut buffer = vec![0; PACKET_BYTES_MAX];
@@ -227,7 +227,7 @@ mod tests {
         // A peer that neither sends nor hangs up.
         let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _silent = listener.accept().unwrap().0;
-        let stream: Arc<dyn ByteStream> = Arc::new(Plain::new(near).unwrap());
+        let stream: Arc<dyn ByteStream> = Arc::new(PlainStream::new(near).unwrap());
         let (_one, ours) = pair();
         let error = carry(&stream, ours, second / 10).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

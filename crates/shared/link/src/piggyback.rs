@@ -7,20 +7,20 @@ use crate::frame::Kind;
 
 /// Payloads of the frames to send before a frame. Empty payloads are skipped.
 #[derive(Debug, Default)]
-pub struct News {
+pub struct PiggybackFrames {
     /// Payload of an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
     /// Payload of a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// Payload of a [`Passed`](Kind::Passed) frame.
+    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame.
     pub passed: Vec<u8>,
 }
 
-impl News {
+impl PiggybackFrames {
     /// The frames that are not empty, in sending order.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
         [
-            (Kind::Passed, &self.passed[..]),
+            (Kind::DirectMessages, &self.passed[..]),
             (Kind::Invalidate, &self.changes[..]),
             (Kind::Streams, &self.streams[..]),
         ]
@@ -34,7 +34,7 @@ impl News {
 pub trait Piggyback: Send + Sync + fmt::Debug {
     /// Adds the payloads to send before the frame. `about` is the file whose contents the frame carries, if
     /// any: data for a file must not undo what the receiver got for it earlier.
-    fn piggyback(&self, about: Option<u64>, news: &mut News);
+    fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 
 /// Callback invoked right after a frame is sequenced. Any bytes it appends are sent in an
@@ -42,24 +42,24 @@ pub trait Piggyback: Send + Sync + fmt::Debug {
 pub type Trailer<'a> = dyn FnMut(&mut Vec<u8>) + 'a;
 
 /// Context for a reply frame that may be followed by an invalidation.
-pub struct Answer<'a> {
+pub struct ReplyContext<'a> {
     /// The file whose contents the frame carries, passed to [`Piggyback::piggyback`].
-    pub about: Option<u64>,
+    pub file: Option<u64>,
     /// Produces the invalidation that follows the frame.
     pub trailer: &'a mut Trailer<'a>,
 }
 
 /// The hooks that run before and after one frame.
-pub(crate) struct Around<'a> {
+pub(crate) struct FrameHooks<'a> {
     pub piggyback: Option<&'a dyn Piggyback>,
-    pub answer: Option<Answer<'a>>,
+    pub answer: Option<ReplyContext<'a>>,
 }
 
-impl Around<'_> {
+impl FrameHooks<'_> {
     /// Collects the frames that precede this one.
-    pub fn before(&self) -> News {
-        let mut news = News::default();
-        let about = self.answer.as_ref().and_then(|answer| answer.about);
+    pub fn before(&self) -> PiggybackFrames {
+        let mut news = PiggybackFrames::default();
+        let about = self.answer.as_ref().and_then(|answer| answer.file);
         if let Some(piggyback) = self.piggyback {
             piggyback.piggyback(about, &mut news);
         }

@@ -3,13 +3,13 @@
 //! directory entry or closing a written file is followed by an attribute request, so home sends the
 //! attributes right away.
 //!
-//! The format is a list of at most [`AFTER_MAX`] records. They describe the state just after the request, and
+//! The format is a list of at most [`RECORDS_MAX`] records. They describe the state just after the request, and
 //! are valid until home sends an [`invalidation`](crate::invalidation) or the node itself makes a change.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | node | inode id |
-//! | 8..12 | flags | [`NAMES`], [`PLAIN`], [`EMPTY`], [`BORN`], [`WRITABLE`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -20,19 +20,19 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use crate::wire::WireError;
 
 /// Maximum number of post-operation records after one reply.
-pub const AFTER_MAX: usize = 3;
+pub const RECORDS_MAX: usize = 3;
 
 /// Flag: the inode is a directory whose entries home watches, so a removed name can be cached as negative.
-pub const NAMES: u32 = 1;
+pub const ENTRIES_WATCHED: u32 = 1;
 
 /// Flag: the file has no capabilities (`security.capability`).
-pub const PLAIN: u32 = 2;
+pub const NO_CAPABILITIES: u32 = 2;
 
 /// Flag: the directory is empty, and home sends an invalidation when an entry appears.
 pub const EMPTY: u32 = 4;
 
 /// Flag: the birth time is known.
-pub const BORN: u32 = 8;
+pub const HAS_BIRTH_TIME: u32 = 8;
 
 /// Flag: the directory is writable, as the request asked, and home sends an invalidation when that changes.
 pub const WRITABLE: u32 = 16;
@@ -40,10 +40,10 @@ pub const WRITABLE: u32 = 16;
 /// Post-operation attributes of one inode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct After {
+pub struct PostOpAttributes {
     /// Home's inode id.
-    pub node: u64,
-    /// Any of [`NAMES`], [`PLAIN`], [`EMPTY`], [`BORN`] and [`WRITABLE`].
+    pub inode: u64,
+    /// Any of [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`] and [`WRITABLE`].
     pub flags: u32,
     /// Nanoseconds of `birth`, or zero.
     pub birth_nanoseconds: u32,
@@ -57,18 +57,20 @@ pub struct After {
 ///
 /// # Errors
 /// The records are malformed or too many.
-pub fn decode(bytes: &[u8]) -> Result<Vec<After>, WireError> {
+pub fn decode(bytes: &[u8]) -> Result<Vec<PostOpAttributes>, WireError> {
     const MALFORMED: WireError = WireError::Malformed("aftermath");
-    if !bytes.len().is_multiple_of(size_of::<After>()) || bytes.len() > AFTER_MAX * size_of::<After>() {
+    if !bytes.len().is_multiple_of(size_of::<PostOpAttributes>())
+        || bytes.len() > RECORDS_MAX * size_of::<PostOpAttributes>()
+    {
         return Err(MALFORMED);
     }
     let mut list = Vec::new();
-    for record in bytes.chunks_exact(size_of::<After>()) {
-        let after = After::read_from_bytes(record).map_err(|_| MALFORMED)?;
-        let is_born = after.flags & BORN != 0;
+    for record in bytes.chunks_exact(size_of::<PostOpAttributes>()) {
+        let after = PostOpAttributes::read_from_bytes(record).map_err(|_| MALFORMED)?;
+        let is_born = after.flags & HAS_BIRTH_TIME != 0;
         let has_birth = (after.birth, after.birth_nanoseconds) != (0, 0);
-        if after.node == 0
-            || after.flags & !(NAMES | PLAIN | EMPTY | BORN | WRITABLE) != 0
+        if after.inode == 0
+            || after.flags & !(ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE) != 0
             || has_birth && !is_born
         {
             return Err(MALFORMED);
@@ -84,18 +86,18 @@ mod tests {
 
     #[test]
     fn what_is_said_is_heard_and_nothing_else() {
-        let one = After {
-            node: 7,
-            flags: NAMES,
+        let one = PostOpAttributes {
+            inode: 7,
+            flags: ENTRIES_WATCHED,
             attributes: Attributes {
                 size: 5,
                 ..Attributes::default()
             },
-            ..After::default()
+            ..PostOpAttributes::default()
         };
-        let two = After {
-            node: 8,
-            flags: PLAIN,
+        let two = PostOpAttributes {
+            inode: 8,
+            flags: NO_CAPABILITIES,
             ..one
         };
         let bytes = [one.as_bytes(), two.as_bytes()].concat();
@@ -106,9 +108,9 @@ mod tests {
         }
         assert!(decode(&bytes.repeat(2)).is_err());
         for bad in [
-            After { node: 0, ..one },
-            After { flags: 32, ..one },
-            After { birth: 1, ..one },
+            PostOpAttributes { inode: 0, ..one },
+            PostOpAttributes { flags: 32, ..one },
+            PostOpAttributes { birth: 1, ..one },
         ] {
             assert!(decode(bad.as_bytes()).is_err());
         }

@@ -9,7 +9,7 @@
 //! | 8..12 | protocol | [`PROTOCOL`], little-endian |
 //! | 12..28 | session | public id of the session to resume; zero for a new one; all ones for the node's shared coordination hub |
 //!
-//! The node replies with an [`Answer`]: the same magic, its protocol version, a status byte ([`Answer::Go`]
+//! The node replies with an [`Answer`]: the same magic, its protocol version, a status byte ([`Answer::Accepted`]
 //! or a refusal), a length byte, and a message of that length. Nothing here is secret or trusted: the id is
 //! only for routing, and access to the session is authenticated later, inside the encrypted stream.
 
@@ -69,7 +69,7 @@ pub struct Preamble {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// The connection is accepted; the encrypted stream follows.
-    Go,
+    Accepted,
     /// The connection is refused permanently, for the given reason.
     Refused(String),
     /// The session does not exist or has ended.
@@ -87,14 +87,14 @@ pub enum PreambleError {
     Timeout,
     /// The peer did not send a valid afield preamble or reply.
     #[error("the other side is not afield, or is too old to resume links")]
-    Strange,
+    Unrecognized,
     /// The peer uses a different protocol version.
     #[error("the other side speaks protocol {theirs}, this one {PROTOCOL}")]
     Version {
         /// The peer's protocol version.
         theirs: u32,
         /// The peer's message, possibly empty.
-        words: String,
+        message: String,
     },
     /// The node refused the connection.
     #[error("{0}")]
@@ -136,7 +136,7 @@ impl Preamble {
     pub fn decode(bytes: &[u8; PREAMBLE_BYTES]) -> Result<Self, PreambleError> {
         let (magic, rest) = bytes.split_at(8);
         if magic != MAGIC {
-            return Err(PreambleError::Strange);
+            return Err(PreambleError::Unrecognized);
         }
         let (protocol, session) = rest.split_at(4);
         Ok(Self {
@@ -150,8 +150,8 @@ impl Answer {
     /// Encodes the reply in wire format. The message is truncated to 255 bytes.
     pub fn encode(&self) -> Vec<u8> {
         let (status, words) = match self {
-            Self::Go => (0, ""),
-            Self::Refused(words) => (1, cut(words)),
+            Self::Accepted => (0, ""),
+            Self::Refused(words) => (1, truncate(words)),
             Self::Unknown => (2, ""),
         };
         let mut bytes = Vec::with_capacity(ANSWER_HEAD_BYTES + words.len());
@@ -170,19 +170,19 @@ impl Answer {
 }
 
 /// Truncates a string to at most 255 bytes, at a character boundary.
-fn cut(words: &str) -> &str {
+fn truncate(words: &str) -> &str {
     let end = (0..=words.len().min(255)).rfind(|&end| words.is_char_boundary(end));
     &words[..end.unwrap_or(0)]
 }
 
-/// Sends the preamble for `session` and reads the node's reply; returns `Ok` for [`Answer::Go`]. Never reads
+/// Sends the preamble for `session` and reads the node's reply; returns `Ok` for [`Answer::Accepted`]. Never reads
 /// past the reply. `stream` should have a timeout.
-pub fn ask(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), PreambleError> {
+pub fn exchange(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), PreambleError> {
     stream.write_all(&Preamble::new(session).encode())?;
     let mut head = [0; ANSWER_HEAD_BYTES];
     stream.read_exact(&mut head)?;
     if head[..8] != MAGIC {
-        return Err(PreambleError::Strange);
+        return Err(PreambleError::Unrecognized);
     }
     let theirs = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
     let mut words = vec![0; usize::from(head[13])];
@@ -193,13 +193,16 @@ pub fn ask(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), P
         .filter(|letter| !letter.is_control())
         .collect();
     if theirs != PROTOCOL {
-        return Err(PreambleError::Version { theirs, words });
+        return Err(PreambleError::Version {
+            theirs,
+            message: words,
+        });
     }
     match head[12] {
         0 => Ok(()),
         1 => Err(PreambleError::Refused(words)),
         2 => Err(PreambleError::Unknown),
-        _ => Err(PreambleError::Strange),
+        _ => Err(PreambleError::Unrecognized),
     }
 }
 
@@ -235,12 +238,12 @@ mod tests {
             said: Vec::new(),
             answers: answer.iter().copied().collect(),
         };
-        (ask(&mut peer, SessionId([7; 16])), peer)
+        (exchange(&mut peer, SessionId([7; 16])), peer)
     }
 
     #[test]
     fn whom_it_is_for_and_what_is_answered() {
-        let mut bytes = Answer::Go.encode();
+        let mut bytes = Answer::Accepted.encode();
         bytes.extend_from_slice(b"rest");
         let (result, peer) = asked(&bytes);
         result.unwrap();
@@ -258,14 +261,14 @@ mod tests {
     #[test]
     fn whoever_else_answers_is_named_as_such() {
         let (result, _) = asked(b"HTTP/1.1 400 Bad Request\r\n\r\n");
-        assert!(matches!(result, Err(PreambleError::Strange)));
+        assert!(matches!(result, Err(PreambleError::Unrecognized)));
         let mut other = Answer::Refused("too old".to_owned()).encode();
         other[8] ^= 0x40;
         let (result, _) = asked(&other);
         assert!(
-            matches!(result, Err(PreambleError::Version { theirs, words }) if theirs != PROTOCOL && words == "too old")
+            matches!(result, Err(PreambleError::Version { theirs, message: words }) if theirs != PROTOCOL && words == "too old")
         );
-        let whole = Answer::Go.encode();
+        let whole = Answer::Accepted.encode();
         for cut in 0..whole.len() {
             assert!(matches!(asked(&whole[..cut]).0, Err(PreambleError::Io(_))));
         }

@@ -25,11 +25,11 @@ const NAME_BYTES_MAX: usize = 255;
 const ERRNO_MAX: u32 = 4095;
 
 /// Upper bound on chunk indices in prefetch hints. Home sends no hints for later parts of a file.
-pub const PIECE_MAX: u32 = 1 << 16;
+pub const CHUNK_MAX: u32 = 1 << 16;
 
 /// The request that a prefetched reply answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Question<'a> {
+pub enum PrefetchedRequest<'a> {
     /// Lookup of a name in a directory. The resulting entry may be negative.
     Name {
         /// The directory's inode id.
@@ -40,12 +40,12 @@ pub enum Question<'a> {
     /// A `readlink` request.
     Link {
         /// The symbolic link's inode id.
-        node: u64,
+        inode: u64,
     },
     /// A read-only open.
     Open {
         /// The inode id of the file or directory.
-        node: u64,
+        inode: u64,
         /// The file is opened for execution.
         executes: bool,
         /// A directory is opened for listing.
@@ -54,24 +54,24 @@ pub enum Question<'a> {
     /// A check for read or execute permission.
     Access {
         /// The inode id of the file or directory.
-        node: u64,
+        inode: u64,
         /// The permissions to check (`R_OK`, `X_OK`).
         mask: u32,
     },
     /// A `statx` request. Trailing zeros are omitted from the reply body.
     Status {
         /// The inode id of the file or directory.
-        node: u64,
+        inode: u64,
     },
     /// A `GETATTR` request.
     Attributes {
         /// The inode id of the file or directory.
-        node: u64,
+        inode: u64,
     },
     /// A request for an extended attribute that does not exist.
-    Extended {
+    Xattr {
         /// The inode id of the file or directory.
-        node: u64,
+        inode: u64,
         /// The name of the extended attribute.
         name: &'a [u8],
     },
@@ -83,14 +83,14 @@ pub enum Item<'a> {
     /// A prefetched reply.
     Answer {
         /// The anticipated request.
-        question: Question<'a>,
+        request: PrefetchedRequest<'a>,
         /// The reply body, or a positive errno.
         result: Result<&'a [u8], i32>,
     },
     /// A complete directory listing; the kernel may assume that no other names exist.
     Listing {
         /// The directory's inode id.
-        node: u64,
+        inode: u64,
         /// If true, cacheable entries include their inode, which counts as looked up once. If false, entries
         /// are names only.
         full: bool,
@@ -98,9 +98,9 @@ pub enum Item<'a> {
         entries: &'a [u8],
     },
     /// A range of chunks that are likely to be read, in a file for which an open reply has been sent.
-    Pieces {
+    Chunks {
         /// The file's inode id.
-        node: u64,
+        inode: u64,
         /// Index of the first chunk.
         first: u32,
         /// Index one past the last chunk.
@@ -112,7 +112,7 @@ pub enum Item<'a> {
 #[repr(C)]
 struct Head {
     tag: u8,
-    node: U64,
+    inode: U64,
     number: U32,
     errno: U32,
     name: U16,
@@ -124,7 +124,7 @@ const TAG_LINK: u8 = 1;
 const TAG_OPEN: u8 = 2;
 const TAG_ACCESS: u8 = 3;
 const TAG_EXTENDED: u8 = 4;
-const TAG_PIECES: u8 = 5;
+const TAG_CHUNKS: u8 = 5;
 const TAG_LISTING: u8 = 6;
 const TAG_STATUS: u8 = 7;
 const TAG_ATTRIBUTES: u8 = 8;
@@ -132,24 +132,35 @@ const TAG_ATTRIBUTES: u8 = 8;
 /// Appends an item to a payload. Names must not exceed Linux's length limit.
 pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
     let (tag, node, number, errno, name, body) = match *item {
-        Item::Pieces { node, first, end } => (TAG_PIECES, node, first, end, &[][..], &[][..]),
-        Item::Listing { node, full, entries } => (TAG_LISTING, node, full.into(), 0, &[][..], entries),
-        Item::Answer { question, result } => {
+        Item::Chunks {
+            inode: node,
+            first,
+            end,
+        } => (TAG_CHUNKS, node, first, end, &[][..], &[][..]),
+        Item::Listing {
+            inode: node,
+            full,
+            entries,
+        } => (TAG_LISTING, node, full.into(), 0, &[][..], entries),
+        Item::Answer {
+            request: question,
+            result,
+        } => {
             let (tag, node, number, name) = match question {
-                Question::Name { directory, name } => (TAG_NAME, directory, 0, name),
-                Question::Link { node } => (TAG_LINK, node, 0, &[][..]),
-                Question::Status { node } => (TAG_STATUS, node, 0, &[][..]),
-                Question::Attributes { node } => (TAG_ATTRIBUTES, node, 0, &[][..]),
-                Question::Open {
-                    node,
+                PrefetchedRequest::Name { directory, name } => (TAG_NAME, directory, 0, name),
+                PrefetchedRequest::Link { inode: node } => (TAG_LINK, node, 0, &[][..]),
+                PrefetchedRequest::Status { inode: node } => (TAG_STATUS, node, 0, &[][..]),
+                PrefetchedRequest::Attributes { inode: node } => (TAG_ATTRIBUTES, node, 0, &[][..]),
+                PrefetchedRequest::Open {
+                    inode: node,
                     executes,
                     directory,
                 } => {
                     let number = u32::from(executes) | u32::from(directory) << 1;
                     (TAG_OPEN, node, number, &[][..])
                 }
-                Question::Access { node, mask } => (TAG_ACCESS, node, mask, &[][..]),
-                Question::Extended { node, name } => (TAG_EXTENDED, node, 0, name),
+                PrefetchedRequest::Access { inode: node, mask } => (TAG_ACCESS, node, mask, &[][..]),
+                PrefetchedRequest::Xattr { inode: node, name } => (TAG_EXTENDED, node, 0, name),
             };
             let errno = result.err().map_or(0, i32::unsigned_abs);
             (tag, node, number, errno, name, result.unwrap_or_default())
@@ -157,7 +168,7 @@ pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
     };
     let head = Head {
         tag,
-        node: U64::new(node),
+        inode: U64::new(node),
         number: U32::new(number),
         errno: U32::new(errno),
         name: U16::new(name.len() as u16),
@@ -185,9 +196,9 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
             .split_at_checked(head.body.get() as usize)
             .ok_or_else(malformed)?;
         rest = after;
-        let (node, number, errno) = (head.node.get(), head.number.get(), head.errno.get());
+        let (node, number, errno) = (head.inode.get(), head.number.get(), head.errno.get());
         let is_named = matches!(head.tag, TAG_NAME | TAG_EXTENDED);
-        let has_number = matches!(head.tag, TAG_OPEN | TAG_ACCESS | TAG_PIECES | TAG_LISTING);
+        let has_number = matches!(head.tag, TAG_OPEN | TAG_ACCESS | TAG_CHUNKS | TAG_LISTING);
         if !has_number && number != 0 {
             return Err(malformed());
         }
@@ -196,23 +207,26 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
         }
         let question = match head.tag {
             TAG_NAME if name.contains(&b'/') || matches!(name, b"." | b"..") => return Err(malformed()),
-            TAG_NAME => Question::Name {
+            TAG_NAME => PrefetchedRequest::Name {
                 directory: node,
                 name,
             },
-            TAG_LINK => Question::Link { node },
-            TAG_STATUS => Question::Status { node },
-            TAG_ATTRIBUTES => Question::Attributes { node },
-            TAG_OPEN if number < 4 => Question::Open {
-                node,
+            TAG_LINK => PrefetchedRequest::Link { inode: node },
+            TAG_STATUS => PrefetchedRequest::Status { inode: node },
+            TAG_ATTRIBUTES => PrefetchedRequest::Attributes { inode: node },
+            TAG_OPEN if number < 4 => PrefetchedRequest::Open {
+                inode: node,
                 executes: number & 1 != 0,
                 directory: number & 2 != 0,
             },
-            TAG_ACCESS => Question::Access { node, mask: number },
-            TAG_EXTENDED => Question::Extended { node, name },
-            TAG_PIECES if number < errno && errno <= PIECE_MAX && body.is_empty() => {
-                items.push(Item::Pieces {
-                    node,
+            TAG_ACCESS => PrefetchedRequest::Access {
+                inode: node,
+                mask: number,
+            },
+            TAG_EXTENDED => PrefetchedRequest::Xattr { inode: node, name },
+            TAG_CHUNKS if number < errno && errno <= CHUNK_MAX && body.is_empty() => {
+                items.push(Item::Chunks {
+                    inode: node,
                     first: number,
                     end: errno,
                 });
@@ -220,7 +234,7 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
             }
             TAG_LISTING if number < 2 && errno == 0 => {
                 items.push(Item::Listing {
-                    node,
+                    inode: node,
                     full: number == 1,
                     entries: body,
                 });
@@ -233,7 +247,10 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
             1..=ERRNO_MAX if body.is_empty() => Err(errno as i32),
             _ => return Err(malformed()),
         };
-        items.push(Item::Answer { question, result });
+        items.push(Item::Answer {
+            request: question,
+            result,
+        });
     }
     Ok(items)
 }
@@ -242,46 +259,49 @@ pub fn decode(payload: &[u8]) -> Result<Vec<Item<'_>>, WireError> {
 mod tests {
     use super::*;
 
-    fn answer<'a>(question: Question<'a>, result: Result<&'a [u8], i32>) -> Item<'a> {
-        Item::Answer { question, result }
+    fn answer<'a>(question: PrefetchedRequest<'a>, result: Result<&'a [u8], i32>) -> Item<'a> {
+        Item::Answer {
+            request: question,
+            result,
+        }
     }
 
     #[test]
     fn what_is_said_is_heard() {
         let items = [
             answer(
-                Question::Name {
+                PrefetchedRequest::Name {
                     directory: 1,
                     name: b"usr",
                 },
                 Ok(b"entry"),
             ),
-            answer(Question::Link { node: 2 }, Ok(b"target")),
-            answer(Question::Status { node: 3 }, Ok(b"status")),
-            answer(Question::Attributes { node: 3 }, Ok(b"attributes")),
+            answer(PrefetchedRequest::Link { inode: 2 }, Ok(b"target")),
+            answer(PrefetchedRequest::Status { inode: 3 }, Ok(b"status")),
+            answer(PrefetchedRequest::Attributes { inode: 3 }, Ok(b"attributes")),
             answer(
-                Question::Open {
-                    node: 3,
+                PrefetchedRequest::Open {
+                    inode: 3,
                     executes: true,
                     directory: false,
                 },
                 Ok(b"open"),
             ),
-            answer(Question::Access { node: 4, mask: 5 }, Err(libc::EACCES)),
+            answer(PrefetchedRequest::Access { inode: 4, mask: 5 }, Err(libc::EACCES)),
             answer(
-                Question::Extended {
-                    node: u64::MAX,
+                PrefetchedRequest::Xattr {
+                    inode: u64::MAX,
                     name: b"security.x",
                 },
                 Err(libc::ENODATA),
             ),
-            Item::Pieces {
-                node: 3,
+            Item::Chunks {
+                inode: 3,
                 first: 0,
                 end: 7,
             },
             Item::Listing {
-                node: 1,
+                inode: 1,
                 full: true,
                 entries: b"entries",
             },
@@ -306,16 +326,19 @@ mod tests {
         };
         for name in [&b""[..], b"a/b", b"a\0b", b".", b"..", &[b'x'; 256]] {
             let directory = 1;
-            assert!(said(answer(Question::Name { directory, name }, Ok(b""))));
+            assert!(said(answer(PrefetchedRequest::Name { directory, name }, Ok(b""))));
         }
-        assert!(said(answer(Question::Link { node: 1 }, Err(4096))));
-        for (first, end) in [(1, 1), (2, 1), (0, PIECE_MAX + 1)] {
-            assert!(said(Item::Pieces { node: 1, first, end }));
+        assert!(said(answer(PrefetchedRequest::Link { inode: 1 }, Err(4096))));
+        for (first, end) in [(1, 1), (2, 1), (0, CHUNK_MAX + 1)] {
+            assert!(said(Item::Chunks { inode: 1, first, end }));
         }
         // An error with a body, an unexpected name, an unknown tag.
         for (at, value) in [(13, 1), (17, 1), (0, 9)] {
             let mut payload = Vec::new();
-            append(&mut payload, &answer(Question::Link { node: 1 }, Ok(b"target")));
+            append(
+                &mut payload,
+                &answer(PrefetchedRequest::Link { inode: 1 }, Ok(b"target")),
+            );
             payload[at] = value;
             assert!(decode(&payload).is_err(), "{at}");
         }

@@ -16,7 +16,7 @@ pub enum Kind {
     /// [chunks](pieces).
     Pipe = 1,
     /// An `eventfd`, in `ends[0]`. `value` is the count, and the flags may include `EFD_SEMAPHORE`.
-    Counter = 2,
+    Eventfd = 2,
     /// An empty, sealable memfd, in `ends[0]`. Its name follows.
     Memory = 3,
     /// A pair of UNIX sockets: `value` is their type (`SOCK_*`), and a [`Pair`] follows.
@@ -25,8 +25,8 @@ pub enum Kind {
     Timer = 5,
     /// A `signalfd`, in `ends[0]`. `value` is its signal mask.
     Signals = 6,
-    /// An `epoll` instance, in `ends[0]`. A list of [`Watched`] follows.
-    Watches = 7,
+    /// An `epoll` instance, in `ends[0]`. A list of [`EpollEntry`] follows.
+    Epoll = 7,
 }
 
 impl Kind {
@@ -34,12 +34,12 @@ impl Kind {
     pub fn from_wire(value: u32) -> Option<Self> {
         Some(match value {
             1 => Self::Pipe,
-            2 => Self::Counter,
+            2 => Self::Eventfd,
             3 => Self::Memory,
             4 => Self::Pair,
             5 => Self::Timer,
             6 => Self::Signals,
-            7 => Self::Watches,
+            7 => Self::Epoll,
             _ => return None,
         })
     }
@@ -48,7 +48,7 @@ impl Kind {
 /// Header of the data in a [`HandleOp::Make`](crate::wire::HandleOp::Make) request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct Making {
+pub struct ObjectSpec {
     /// The object type, a [`Kind`].
     pub kind: U32,
     /// Open-file flags of each end.
@@ -61,14 +61,14 @@ pub struct Making {
     pub value: U64,
 }
 
-/// The ends of a [`Kind::Pair`], in the order of [`Making::ends`].
+/// The ends of a [`Kind::Pair`], in the order of [`ObjectSpec::ends`].
 pub type Pair = [PairEnd; 2];
 
 /// The state of one end of a socket pair.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PairEnd {
     /// Unread data: a single chunk for a stream socket, otherwise one per message, possibly empty.
-    pub waiting: Vec<Vec<u8>>,
+    pub unread: Vec<Vec<u8>>,
     /// Directions that are shut down: [`SHUT_READING`], [`SHUT_WRITING`].
     pub shut: u8,
     /// The peer was closed with unread data, so the next call on this end must fail.
@@ -78,9 +78,9 @@ pub struct PairEnd {
     pub options: Vec<(i32, Vec<u8>)>,
 }
 
-/// An entry in the interest list of an epoll instance ([`Kind::Watches`]).
+/// An entry in the interest list of an epoll instance ([`Kind::Epoll`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watched {
+pub struct EpollEntry {
     /// The handle of the watched home object.
     pub handle: u64,
     /// The requested events (`EPOLL*`).

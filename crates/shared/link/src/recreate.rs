@@ -16,7 +16,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags};
 use rustix::time::{ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 use crate::promotion::{
-    self, CONTENTS_BYTES_MAX, Kind, Making, NAME_BYTES_MAX, Pair, SHUT_READING, SHUT_WRITING, Timer,
+    self, CONTENTS_BYTES_MAX, Kind, NAME_BYTES_MAX, ObjectSpec, Pair, SHUT_READING, SHUT_WRITING, Timer,
 };
 use crate::sys::{self, options};
 use crate::wire::{self, WireError};
@@ -28,34 +28,34 @@ const SETTABLE: OFlags = OFlags::APPEND.union(OFlags::NONBLOCK).union(OFlags::DI
 const CAPACITY_BYTES_MAX: usize = 16 << 20;
 
 /// The descriptors of a recreated object, one for each end that is open.
-pub type Made = [Option<OwnedFd>; 2];
+pub type CreatedEnds = [Option<OwnedFd>; 2];
 
 /// Creates the object described by `making` and `contents`. Returns `None` for an epoll instance, which
 /// depends on other objects.
-pub fn make(making: &Making, contents: &[u8]) -> Result<Option<Result<Made, Errno>>, WireError> {
+pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<CreatedEnds, Errno>>, WireError> {
     let wanted = making.ends.map(|end| end.get() != 0);
     Ok(Some(match Kind::from_wire(making.kind.get()) {
         Some(Kind::Pipe) => pipe(making, wanted, &promotion::pieces(contents)?),
         Some(Kind::Pair) => pair(making, wanted, &wire::decode(contents)?),
-        Some(Kind::Counter) if wanted == [true, false] => counter(making),
+        Some(Kind::Eventfd) if wanted == [true, false] => counter(making),
         Some(Kind::Memory) if wanted == [true, false] => memory(contents),
         Some(Kind::Timer) if wanted == [true, false] => timer(making, &wire::decode(contents)?),
         Some(Kind::Signals) if wanted == [true, false] => signal_descriptor(making),
-        Some(Kind::Watches) if wanted == [true, false] => return Ok(None),
+        Some(Kind::Epoll) if wanted == [true, false] => return Ok(None),
         _ => Err(Errno::INVAL),
     }))
 }
 
 /// Holds recreated kernel objects until their ends have been claimed.
 #[derive(Debug, Default)]
-pub struct OwnObjects(HashMap<u64, Made>);
+pub struct RecreatedObjects(HashMap<u64, CreatedEnds>);
 
-impl OwnObjects {
+impl RecreatedObjects {
     /// Takes one end of an object. The first call for an object creates it from the description in `making`.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {
-            let (head, contents) = wire::split::<Making>(making, "making").map_err(io::Error::other)?;
+            let (head, contents) = wire::split::<ObjectSpec>(making, "making").map_err(io::Error::other)?;
             let made = make(head, contents).map_err(io::Error::other)?;
             self.0.insert(object, made.ok_or_else(malformed)??);
         }
@@ -82,7 +82,7 @@ pub fn set_hints(file: &OwnedFd, flags: u32) {
     }
 }
 
-fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Errno> {
+fn pipe(making: &ObjectSpec, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<CreatedEnds, Errno> {
     if wanted == [false; 2] {
         return Err(Errno::INVAL);
     }
@@ -108,7 +108,7 @@ fn pipe(making: &Making, wanted: [bool; 2], pieces: &[&[u8]]) -> Result<Made, Er
 
 /// The contents of a pipe: a single chunk, or one chunk per packet in `O_DIRECT` mode.
 #[derive(Debug, Default)]
-pub struct InPipe {
+pub struct PipeContents {
     pub capacity: usize,
     pub pieces: Vec<Vec<u8>>,
 }
@@ -120,7 +120,7 @@ const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
 ///
 /// # Errors
 /// `ENOBUFS` if it holds too much, `EILSEQ` if it holds both bytes and packets.
-pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Errno> {
+pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Errno> {
     let capacity = rustix::pipe::fcntl_getpipe_size(end)?;
     let waiting = rustix::io::ioctl_fionread(end)? as usize;
     let mut pieces = Vec::new();
@@ -128,7 +128,7 @@ pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Errno> {
         return Err(Errno::NOBUFS);
     }
     if waiting == 0 {
-        return Ok(InPipe { capacity, pieces });
+        return Ok(PipeContents { capacity, pieces });
     }
     let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
     rustix::pipe::fcntl_setpipe_size(&to, capacity)?;
@@ -154,10 +154,10 @@ pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Errno> {
         left -= count;
         pieces.push(piece);
     }
-    Ok(InPipe { capacity, pieces })
+    Ok(PipeContents { capacity, pieces })
 }
 
-fn counter(making: &Making) -> Result<Made, Errno> {
+fn counter(making: &ObjectSpec) -> Result<CreatedEnds, Errno> {
     const SEMAPHORE: u32 = libc::EFD_SEMAPHORE as u32;
     let flags = making.flags[0].get();
     let mut kind = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
@@ -172,7 +172,7 @@ fn counter(making: &Making) -> Result<Made, Errno> {
 }
 
 /// Creates a timerfd with the original's expiration count and next expiry.
-fn timer(making: &Making, timer: &Timer) -> Result<Made, Errno> {
+fn timer(making: &ObjectSpec, timer: &Timer) -> Result<CreatedEnds, Errno> {
     let (clock, of_now) = match timer.clock {
         libc::CLOCK_REALTIME => (TimerfdClockId::Realtime, ClockId::Realtime),
         libc::CLOCK_MONOTONIC => (TimerfdClockId::Monotonic, ClockId::Monotonic),
@@ -212,13 +212,13 @@ fn timespec(nanoseconds: u64) -> Timespec {
     }
 }
 
-fn signal_descriptor(making: &Making) -> Result<Made, Errno> {
+fn signal_descriptor(making: &ObjectSpec) -> Result<CreatedEnds, Errno> {
     let file = sys::signal_descriptor(making.value.get()).map_err(errno)?;
     set_flags(&file, making.flags[0].get())?;
     Ok([Some(file), None])
 }
 
-fn memory(name: &[u8]) -> Result<Made, Errno> {
+fn memory(name: &[u8]) -> Result<CreatedEnds, Errno> {
     if name.len() > NAME_BYTES_MAX {
         return Err(Errno::INVAL);
     }
@@ -232,7 +232,7 @@ fn memory(name: &[u8]) -> Result<Made, Errno> {
 }
 
 /// Creates a socket pair with the given queued data and state.
-fn pair(making: &Making, wanted: [bool; 2], ends: &Pair) -> Result<Made, Errno> {
+fn pair(making: &ObjectSpec, wanted: [bool; 2], ends: &Pair) -> Result<CreatedEnds, Errno> {
     let kind = match i32::try_from(making.value.get()) {
         Ok(libc::SOCK_STREAM) => SocketType::STREAM,
         Ok(libc::SOCK_DGRAM) => SocketType::DGRAM,
@@ -247,7 +247,7 @@ fn pair(making: &Making, wanted: [bool; 2], ends: &Pair) -> Result<Made, Errno> 
     let (one, other) = rustix::net::socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
     let files = [one, other];
     for (end, like) in ends.iter().enumerate() {
-        fill(&files[1 - end], &like.waiting)?;
+        fill(&files[1 - end], &like.unread)?;
         if like.broken {
             // The other end is closed with this byte unread, which makes the kernel report an error on this
             // end.

@@ -30,7 +30,7 @@ pub enum Next<T> {
 
 /// A link's reading half, shared by threads.
 #[derive(Debug)]
-pub struct Turns {
+pub struct SharedReader {
     reader: Mutex<Reader>,
     epoll: OwnedFd,
     /// Eventfd that wakes a thread to handle data that has already arrived.
@@ -40,10 +40,10 @@ pub struct Turns {
     /// The peer has hung up. Its last bytes and the end of stream may share a single wakeup.
     closing: AtomicBool,
     /// Reading has stopped for all threads.
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
-impl Turns {
+impl SharedReader {
     /// Wraps a reader for use by several threads.
     pub fn new(reader: Reader) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -58,7 +58,7 @@ impl Turns {
             wake,
             missed: AtomicBool::new(false),
             closing: AtomicBool::new(false),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         })
     }
 
@@ -68,8 +68,8 @@ impl Turns {
         // A thread returning from other work has consumed no wakeup: new arrivals woke other threads.
         let mut told = false;
         loop {
-            while let Some(reader) = self.try_turn() {
-                if self.over.load(Ordering::SeqCst) {
+            while let Some(reader) = self.try_lock_reader() {
+                if self.stopped.load(Ordering::SeqCst) {
                     return self.stop(reader);
                 }
                 match self.read(reader, told, &mut each) {
@@ -115,12 +115,12 @@ impl Turns {
                     fence(Ordering::SeqCst);
                     if left || self.missed.swap(false, Ordering::SeqCst) {
                         // Data that is already buffered raises no epoll event.
-                        self.pass_on();
+                        self.wake_next();
                     }
                     return Next::Leave(what);
                 }
                 Next::Stop => {
-                    self.over.store(true, Ordering::SeqCst);
+                    self.stopped.store(true, Ordering::SeqCst);
                     self.stop::<T>(reader);
                     return Next::Stop;
                 }
@@ -134,12 +134,12 @@ impl Turns {
     fn stop<T>(&self, reader: MutexGuard<'_, Reader>) -> Option<T> {
         drop(reader);
         // The other threads must stop too.
-        self.pass_on();
+        self.wake_next();
         None
     }
 
     /// Tries to lock the reader. If another thread holds it, that thread will check for input again.
-    fn try_turn(&self) -> Option<MutexGuard<'_, Reader>> {
+    fn try_lock_reader(&self) -> Option<MutexGuard<'_, Reader>> {
         let now = || match self.reader.try_lock() {
             Ok(reader) => Some(reader),
             Err(TryLockError::Poisoned(reader)) => Some(reader.into_inner()),
@@ -153,7 +153,7 @@ impl Turns {
     }
 
     /// Wakes one more thread.
-    fn pass_on(&self) {
+    fn wake_next(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
@@ -191,7 +191,7 @@ mod tests {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (reader, _keep) = split(Socket::Unix(right)).unwrap();
-        let turns = Turns::new(reader).unwrap();
+        let turns = SharedReader::new(reader).unwrap();
         let (taken, takes) = std::sync::mpsc::channel();
         let together = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
@@ -223,7 +223,7 @@ mod tests {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (reader, _keep) = split(Socket::Unix(right)).unwrap();
-        let turns = Turns::new(reader).unwrap();
+        let turns = SharedReader::new(reader).unwrap();
         let expected = AtomicU64::new(0);
         let left_with = AtomicU64::new(0);
         std::thread::scope(|scope| {

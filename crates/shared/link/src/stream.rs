@@ -19,10 +19,10 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use thiserror::Error;
 
-use crate::carrier::{Carrier, CarrierError, LinkEvent, Over, Status};
-use crate::coalesce::Hold;
+use crate::carrier::{Carrier, CarrierError, CloseReason, LinkEvent, Status};
+use crate::coalesce::Coalescer;
 use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Head, Kind};
-use crate::piggyback::{Answer, Around, Piggyback};
+use crate::piggyback::{FrameHooks, Piggyback, ReplyContext};
 use crate::resume::{Class, ProtocolError};
 
 /// An error that makes a link unusable.
@@ -63,9 +63,9 @@ pub enum LinkError {
 impl From<CarrierError> for LinkError {
     fn from(error: CarrierError) -> Self {
         match error {
-            CarrierError::Over(Over::Closed) => Self::Closed,
-            CarrierError::Over(Over::Dead(why)) => Self::Dead(why),
-            CarrierError::Over(Over::Protocol(error)) => Self::Protocol(error),
+            CarrierError::Ended(CloseReason::Closed) => Self::Closed,
+            CarrierError::Ended(CloseReason::Dead(why)) => Self::Dead(why),
+            CarrierError::Ended(CloseReason::Protocol(error)) => Self::Protocol(error),
             CarrierError::Frame(error) => Self::Frame(error),
             CarrierError::Timeout => Self::Io(io::ErrorKind::WouldBlock.into()),
         }
@@ -110,7 +110,7 @@ pub fn split(socket: Socket) -> io::Result<(Reader, Writer)> {
     let writer = Writer {
         shared: Arc::new(WriterShared {
             socket,
-            turn: Mutex::new(()),
+            write_lock: Mutex::new(()),
             piggyback: OnceLock::new(),
             held: Arc::default(),
             last: AtomicU64::new(NO_ID),
@@ -294,11 +294,11 @@ impl Direct {
 struct WriterShared {
     socket: Arc<Socket>,
     /// Held while a frame is written, so that frames never interleave.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
     /// The hook that is called before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
-    held: Arc<Hold>,
+    held: Arc<Coalescer>,
     /// On a socketpair: the id of the last frame written ([`NO_ID`] if it had none), or 0 once the peer has
     /// replied to it.
     last: AtomicU64,
@@ -334,7 +334,7 @@ impl Writer {
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
-        answer: Answer<'a>,
+        answer: ReplyContext<'a>,
     ) -> Result<(), LinkError> {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
@@ -346,7 +346,7 @@ impl Writer {
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
-        answer: Answer<'a>,
+        answer: ReplyContext<'a>,
     ) -> Result<(), LinkError> {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
@@ -368,13 +368,13 @@ impl Writer {
 
     /// Returns true if a frame is being delayed for coalescing.
     pub fn holds(&self) -> bool {
-        self.shared.held.has_one()
+        self.shared.held.has_frame()
     }
 
     /// Starts the thread that flushes delayed frames on time. Until then no frame is delayed.
     pub fn start_holding(&self) -> io::Result<()> {
         let shared = Arc::downgrade(&self.shared);
-        self.shared.held.watch(move |frame| {
+        self.shared.held.start_flusher(move |frame| {
             let writer = shared.upgrade().map(|shared| Self { shared });
             if let Some(writer) = &writer {
                 writer.write_held(&frame);
@@ -395,22 +395,22 @@ impl Writer {
 
     /// Sends pending piggybacked frames on their own, without blocking. If that would block, returns false
     /// without calling the hook.
-    pub fn write_ahead(&self) -> Result<bool, LinkError> {
+    pub fn try_flush_piggyback(&self) -> Result<bool, LinkError> {
         let Some(piggyback) = self.shared.piggyback.get() else {
             return Ok(true);
         };
-        let around = Around {
+        let around = FrameHooks {
             piggyback: Some(&**piggyback),
             answer: None,
         };
         match &*self.shared.socket {
-            Socket::Carried(carrier) => carrier.write_ahead(&around).map_err(unsent),
+            Socket::Carried(carrier) => carrier.try_flush_piggyback(&around).map_err(send_error),
             Socket::Unix(pair) => {
                 // The lock holder may be blocked on the peer.
-                let Ok(_turn) = self.shared.turn.try_lock() else {
+                let Ok(_turn) = self.shared.write_lock.try_lock() else {
                     return Ok(false);
                 };
-                let has_room = has_room(pair);
+                let has_room = is_writable(pair);
                 if has_room {
                     Self::write_before(pair, &around)?;
                 }
@@ -420,7 +420,7 @@ impl Writer {
     }
 
     /// Writes the piggybacked frames. The caller holds the `turn` lock.
-    fn write_before(pair: &UnixStream, around: &Around<'_>) -> Result<(), LinkError> {
+    fn write_before(pair: &UnixStream, around: &FrameHooks<'_>) -> Result<(), LinkError> {
         for (kind, payload) in around.before().frames() {
             write_pair(pair, kind, 0, &[payload])?;
         }
@@ -433,7 +433,7 @@ impl Writer {
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
-        answer: Option<Answer<'a>>,
+        answer: Option<ReplyContext<'a>>,
     ) -> Result<(), LinkError> {
         self.shared.held.release(|frame| self.write_held(&frame));
         self.write_now(class, kind, id, parts, answer)
@@ -445,21 +445,21 @@ impl Writer {
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
-        answer: Option<Answer<'a>>,
+        answer: Option<ReplyContext<'a>>,
     ) -> Result<(), LinkError> {
-        let mut around = Around {
+        let mut around = FrameHooks {
             piggyback: self.shared.piggyback.get().map(|piggyback| &**piggyback),
             answer,
         };
         let pair = match &*self.shared.socket {
             Socket::Carried(carrier) => {
                 return carrier
-                    .write_around(class, kind, id, parts, around)
-                    .map_err(unsent);
+                    .write_with_hooks(class, kind, id, parts, around)
+                    .map_err(send_error);
             }
             Socket::Unix(pair) => pair,
         };
-        let _turn = self.turn();
+        let _turn = self.lock_writes();
         Self::write_before(pair, &around)?;
         self.shared
             .last
@@ -483,11 +483,14 @@ impl Writer {
     /// Always false between machines.
     pub fn is_quiet(&self) -> bool {
         // Check the held frame first: `last` is updated before a frame stops being held.
-        !self.shared.held.has_one() && self.shared.last.load(Ordering::SeqCst) == 0
+        !self.shared.held.has_frame() && self.shared.last.load(Ordering::SeqCst) == 0
     }
 
-    fn turn(&self) -> MutexGuard<'_, ()> {
-        self.shared.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_writes(&self) -> MutexGuard<'_, ()> {
+        self.shared
+            .write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes the link in both directions. Readers on both sides see end of stream.
@@ -507,9 +510,9 @@ impl Writer {
     }
 
     /// Starts the thread that keeps the link alive. Until then a lost connection is not replaced.
-    pub fn keep(&self) -> io::Result<()> {
+    pub fn start_maintenance(&self) -> io::Result<()> {
         match &*self.shared.socket {
-            Socket::Carried(carrier) => carrier.keep(),
+            Socket::Carried(carrier) => carrier.start_maintenance(),
             Socket::Unix(_) => Ok(()),
         }
     }
@@ -542,7 +545,7 @@ fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
 
 /// Returns true if an invalidation payload can be written to the socketpair without blocking. `POLLOUT`
 /// implies space for several.
-fn has_room(pair: &UnixStream) -> bool {
+fn is_writable(pair: &UnixStream) -> bool {
     let mut polls = [PollFd::new(pair, PollFlags::OUT)];
     let at_once = Timespec {
         tv_sec: 0,
@@ -582,9 +585,9 @@ fn write_pair(pair: &UnixStream, kind: Kind, id: u64, parts: &[&[u8]]) -> Result
     Ok(())
 }
 
-fn unsent(error: CarrierError) -> LinkError {
+fn send_error(error: CarrierError) -> LinkError {
     match error {
-        CarrierError::Over(_) => LinkError::Unsendable,
+        CarrierError::Ended(_) => LinkError::Unsendable,
         error => error.into(),
     }
 }
@@ -592,7 +595,7 @@ fn unsent(error: CarrierError) -> LinkError {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::piggyback::News;
+    use crate::piggyback::PiggybackFrames;
 
     #[test]
     fn frames_cross_a_socketpair() {
@@ -668,10 +671,10 @@ pub(crate) mod tests {
 
     /// A piggyback hook that emits its stored bytes once.
     #[derive(Debug, Default)]
-    struct Teller(Mutex<Vec<u8>>);
+    struct TestPiggyback(Mutex<Vec<u8>>);
 
-    impl Piggyback for Teller {
-        fn piggyback(&self, _about: Option<u64>, news: &mut News) {
+    impl Piggyback for TestPiggyback {
+        fn piggyback(&self, _about: Option<u64>, news: &mut PiggybackFrames) {
             news.changes.append(&mut self.0.lock().unwrap());
         }
     }
@@ -682,26 +685,26 @@ pub(crate) mod tests {
     }
 
     /// Checks the order of frames and their piggybacked invalidations.
-    pub(crate) fn news_go_around(writer: &Writer, reader: &mut Reader) {
-        let news = Arc::new(Teller::default());
+    pub(crate) fn check_piggyback_order(writer: &Writer, reader: &mut Reader) {
+        let news = Arc::new(TestPiggyback::default());
         writer.set_piggyback(Arc::clone(&news) as Arc<dyn Piggyback>);
         let say = |text: &[u8]| news.0.lock().unwrap().extend_from_slice(text);
-        writer.write_ahead().unwrap();
+        writer.try_flush_piggyback().unwrap();
         writer.write_frame(Kind::Call, 1, &[b"frame"]).unwrap();
         say(b"12");
         writer.write_frame(Kind::Call, 2, &[b"frame"]).unwrap();
         say(b"123");
         let bulk = vec![1; 3 * BULK_BYTES];
         let mut trailer = |payload: &mut Vec<u8>| payload.extend_from_slice(b"1234");
-        let answer = Answer {
-            about: None,
+        let answer = ReplyContext {
+            file: None,
             trailer: &mut trailer,
         };
         writer
             .write_data_then(7, Kind::FileReply, 3, &[&bulk], answer)
             .unwrap();
         say(b"12345");
-        writer.write_ahead().unwrap();
+        writer.try_flush_piggyback().unwrap();
         writer
             .write(data_class(8, &[&bulk]), Kind::FileReply, 4, &[&bulk], None)
             .unwrap();
@@ -723,7 +726,7 @@ pub(crate) mod tests {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (mut reader, _keep) = split(Socket::Unix(right)).unwrap();
-        news_go_around(&writer, &mut reader);
+        check_piggyback_order(&writer, &mut reader);
     }
 
     #[test]

@@ -15,13 +15,13 @@ use crate::wire::{self, HandleOp, WireError};
 pub const WINDOW_BYTES: usize = 8 << 20;
 
 /// Low-water mark: home sends any further data once the node has at most this many unread bytes of a stream.
-pub const EAGER_BYTES: usize = 256 << 10;
+pub const LOW_WATER_BYTES: usize = 256 << 10;
 
 /// Maximum size of a write that the node may send without waiting for a reply.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// Flag: the record replaces the node's cached state of the stream.
-pub const WHOLE: u32 = 1;
+pub const FULL_STATE: u32 = 1;
 /// Flag: more data has arrived at home than has been sent to the node.
 pub const MORE: u32 = 2;
 /// Flag: the node must discard its cached state of the stream and ask home.
@@ -41,7 +41,7 @@ pub struct Head {
     pub limit: U64,
     /// The events that the stream is ready for (`POLL*`).
     pub ready: U32,
-    /// [`WHOLE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`HELD`], [`HERE`], [`BEHIND`], [`OUTPUT`].
+    /// [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`], [`DIRECT`], [`WRITES_PENDING`], [`OUTPUT`].
     pub flags: U32,
     /// Length of the data that follows, which continues the data already sent to the node.
     pub length: U32,
@@ -51,16 +51,16 @@ pub struct Head {
 pub const EVENT: u32 = 8;
 
 /// Flag: home is withholding the data that has arrived; none of it is in flight to the node.
-pub const HELD: u32 = 16;
+pub const WITHHELD: u32 = 16;
 
 /// Flag: the node is on home's machine and reads the socket directly. The record's data is a count of the
-/// bytes that arrived since the last [`WHOLE`] record, plus those still unread at that point. The node reads
+/// bytes that arrived since the last [`FULL_STATE`] record, plus those still unread at that point. The node reads
 /// that many and no more.
-pub const HERE: u32 = 32;
+pub const DIRECT: u32 = 32;
 
 /// Flag: earlier writes have not all reached home's kernel, so the node must not write to the socket
 /// directly.
-pub const BEHIND: u32 = 256;
+pub const WRITES_PENDING: u32 = 256;
 
 /// Flag: the stream is an output pipe, terminal or file that the job inherited from home. The record carries
 /// only write credit and, if the node has no state for a pipe or terminal, its `fstat` result as data.
@@ -68,23 +68,23 @@ pub const BEHIND: u32 = 256;
 pub const OUTPUT: u32 = 512;
 
 /// Sentinel that a node sends instead of a consumed byte count to report that it no longer holds the socket.
-pub const NOT_HERE: u64 = u64::MAX;
+pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded stream update record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct News<'a> {
+pub struct StreamUpdate<'a> {
     /// The record header.
     pub head: Head,
     /// The data that follows the header.
     pub data: &'a [u8],
 }
 
-impl News<'_> {
-    /// Returns the number of bytes that have arrived, if the node reads the socket directly ([`HERE`]).
+impl StreamUpdate<'_> {
+    /// Returns the number of bytes that have arrived, if the node reads the socket directly ([`DIRECT`]).
     #[must_use]
-    pub fn here(&self) -> Option<u64> {
+    pub fn direct_bytes(&self) -> Option<u64> {
         let count = U64::read_from_bytes(self.data).ok()?;
-        (self.head.flags.get() & HERE != 0).then_some(count.get())
+        (self.head.flags.get() & DIRECT != 0).then_some(count.get())
     }
 }
 
@@ -92,7 +92,7 @@ impl News<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     /// The request does not wait for buffered writes: the peer may need the guest to read first.
-    Free,
+    Unordered,
     /// The request runs after the buffered writes.
     After,
     /// The request ends the output (`shutdown`); no writes follow it.
@@ -103,14 +103,14 @@ pub enum Order {
 pub fn order_of_call(number: u32, arguments: &[u64; 6]) -> Order {
     const SOL_TLS: i32 = 282;
     match number {
-        nr::GETSOCKOPT | nr::GETPEERNAME | nr::GETSOCKNAME => Order::Free,
+        nr::GETSOCKOPT | nr::GETPEERNAME | nr::GETSOCKNAME => Order::Unordered,
         // Kernel TLS must not encrypt data written before it was enabled.
         nr::SETSOCKOPT => match (arguments[1] as i32, arguments[2] as i32) {
             (SOL_TLS, _) | (libc::SOL_TCP, libc::TCP_ULP) => Order::After,
-            _ => Order::Free,
+            _ => Order::Unordered,
         },
         nr::SHUTDOWN if matches!(arguments[1] as i32, libc::SHUT_WR | libc::SHUT_RDWR) => Order::End,
-        nr::SHUTDOWN => Order::Free,
+        nr::SHUTDOWN => Order::Unordered,
         _ => Order::After,
     }
 }
@@ -121,7 +121,7 @@ pub fn order_of(op: HandleOp) -> Order {
         // Other processes may write to the stream afterwards.
         HandleOp::Share | HandleOp::Close => Order::After,
         HandleOp::Write | HandleOp::Send | HandleOp::Append => Order::After,
-        _ => Order::Free,
+        _ => Order::Unordered,
     }
 }
 
@@ -147,20 +147,20 @@ pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
 ///
 /// # Errors
 /// A record is truncated, malformed, or longer than [`WINDOW_BYTES`].
-pub fn decode(mut payload: &[u8]) -> Result<Vec<News<'_>>, WireError> {
+pub fn decode(mut payload: &[u8]) -> Result<Vec<StreamUpdate<'_>>, WireError> {
     const WHAT: WireError = WireError::Malformed("stream update");
     let mut records = Vec::new();
     while !payload.is_empty() {
         let (head, rest) = wire::split::<Head>(payload, "stream update")?;
         let length = head.length.get() as usize;
         let flags = head.flags.get();
-        let known = WHOLE | MORE | UNKNOWN | EVENT | HELD | HERE | BEHIND | OUTPUT;
-        let is_here = flags & HERE != 0;
+        let known = FULL_STATE | MORE | UNKNOWN | EVENT | WITHHELD | DIRECT | WRITES_PENDING | OUTPUT;
+        let is_here = flags & DIRECT != 0;
         if length > WINDOW_BYTES || flags & !known != 0 || is_here && length != size_of::<U64>() {
             return Err(WHAT);
         }
         let (data, rest) = rest.split_at_checked(length).ok_or(WHAT)?;
-        records.push(News { head: *head, data });
+        records.push(StreamUpdate { head: *head, data });
         payload = rest;
     }
     Ok(records)
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn records_round_trip() {
         let mut payload = Vec::new();
-        encode(&mut payload, head(1, WHOLE | MORE), b"abc");
+        encode(&mut payload, head(1, FULL_STATE | MORE), b"abc");
         encode(&mut payload, head(2, UNKNOWN), b"");
         let records = decode(&payload).unwrap();
         assert_eq!(records.len(), 2);
@@ -205,10 +205,10 @@ mod tests {
         encode(&mut payload, head(1, 1 << 10), b"");
         assert!(decode(&payload).is_err());
         let mut payload = Vec::new();
-        encode(&mut payload, head(1, HERE), b"1234567");
+        encode(&mut payload, head(1, DIRECT), b"1234567");
         assert!(decode(&payload).is_err());
         let mut payload = Vec::new();
-        encode(&mut payload, head(1, WHOLE), &vec![0; WINDOW_BYTES + 1]);
+        encode(&mut payload, head(1, FULL_STATE), &vec![0; WINDOW_BYTES + 1]);
         assert!(decode(&payload).is_err());
     }
 }

@@ -46,7 +46,7 @@ pub fn signal_descriptor(signals: u64) -> io::Result<OwnedFd> {
 }
 
 /// Lowers the calling thread's scheduling priority.
-pub fn give_way() {
+pub fn lower_priority() {
     const NICE: i32 = 10;
     // On Linux the nice value is per thread, and raising it is always permitted.
     let _ = rustix::process::setpriority_process(None, NICE);
@@ -57,13 +57,13 @@ pub const AREA_BYTES: usize = 16 << 20;
 
 /// A buffer that a system call reads from.
 #[derive(Debug, Clone, Copy)]
-pub struct Data<'a> {
+pub struct RawSlice<'a> {
     start: *const u8,
     length: usize,
     owner: PhantomData<&'a [u8]>,
 }
 
-impl<'a> From<&'a [u8]> for Data<'a> {
+impl<'a> From<&'a [u8]> for RawSlice<'a> {
     fn from(bytes: &'a [u8]) -> Self {
         Self {
             start: bytes.as_ptr(),
@@ -73,7 +73,7 @@ impl<'a> From<&'a [u8]> for Data<'a> {
     }
 }
 
-impl Data<'_> {
+impl RawSlice<'_> {
     /// Returns the buffer's address.
     pub fn start(&self) -> *const u8 {
         self.start
@@ -86,7 +86,7 @@ impl Data<'_> {
 
     /// Truncates the buffer to at most `count` bytes.
     #[must_use]
-    pub fn cut(self, count: usize) -> Self {
+    pub fn truncate(self, count: usize) -> Self {
         Self {
             length: count.min(self.length),
             ..self
@@ -107,13 +107,13 @@ impl Data<'_> {
 
 /// A buffer that a system call writes to.
 #[derive(Debug)]
-pub struct Room<'a> {
+pub struct RawSliceMut<'a> {
     start: *mut u8,
     length: usize,
     owner: PhantomData<&'a mut [u8]>,
 }
 
-impl<'a> From<&'a mut [u8]> for Room<'a> {
+impl<'a> From<&'a mut [u8]> for RawSliceMut<'a> {
     fn from(bytes: &'a mut [u8]) -> Self {
         Self {
             start: bytes.as_mut_ptr(),
@@ -123,7 +123,7 @@ impl<'a> From<&'a mut [u8]> for Room<'a> {
     }
 }
 
-impl Room<'_> {
+impl RawSliceMut<'_> {
     /// Returns the buffer's address.
     pub fn start(&self) -> *mut u8 {
         self.start
@@ -201,8 +201,8 @@ impl Area {
     }
 
     /// Returns `length` bytes at offset `place` for reading, or `None` if out of bounds.
-    pub fn data(&self, place: usize, length: usize) -> Option<Data<'_>> {
-        Some(Data {
+    pub fn slice(&self, place: usize, length: usize) -> Option<RawSlice<'_>> {
+        Some(RawSlice {
             start: self.at(place, length)?,
             length,
             owner: PhantomData,
@@ -210,8 +210,8 @@ impl Area {
     }
 
     /// Returns `length` bytes at offset `place` for writing, or `None` if out of bounds.
-    pub fn room(&self, place: usize, length: usize) -> Option<Room<'_>> {
-        Some(Room {
+    pub fn slice_mut(&self, place: usize, length: usize) -> Option<RawSliceMut<'_>> {
+        Some(RawSliceMut {
             start: self.at(place, length)?,
             length,
             owner: PhantomData,
@@ -255,10 +255,10 @@ mod tests {
     fn nothing_outside_is_given() {
         let file = Area::create().unwrap();
         let area = Area::map(file.as_fd()).unwrap();
-        assert_eq!(area.data(AREA_BYTES - 1, 1).map(|data| data.length()), Some(1));
+        assert_eq!(area.slice(AREA_BYTES - 1, 1).map(|data| data.length()), Some(1));
         for (place, length) in [(AREA_BYTES, 1), (1, AREA_BYTES), (usize::MAX, 2), (2, usize::MAX)] {
-            assert!(area.data(place, length).is_none());
-            assert!(area.room(place, length).is_none());
+            assert!(area.slice(place, length).is_none());
+            assert!(area.slice_mut(place, length).is_none());
         }
         assert!(!area.put(AREA_BYTES - 1, &[1, 2]));
         assert!(!area.get(AREA_BYTES - 1, &mut [1, 2]));

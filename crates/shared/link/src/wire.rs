@@ -119,7 +119,7 @@ pub struct Welcome {
     /// Number of CPUs that guests may use.
     pub cpus: u32,
     /// The node caches file contents and wants the descriptions defined in [`contents`](crate::contents).
-    pub keeps_contents: bool,
+    pub caches_contents: bool,
     /// Number of home's reported file systems, counted from the first, that guests can distinguish. At least
     /// 1, for the root.
     pub file_systems: u32,
@@ -171,13 +171,13 @@ pub enum Inherited {
         offset: i64,
     },
     /// A duplicate of the lower-numbered descriptor `number`.
-    Same { number: u32 },
+    Duplicate { number: u32 },
     /// A node-local kernel object that only the moving guest holds. `making` is a
     /// [`Making`](crate::promotion::Making) followed by the contents, or empty for the second end of the same
     /// `object`.
-    Own { object: u64, end: u8, making: Vec<u8> },
+    NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
-    Watches {
+    Epoll {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
@@ -520,7 +520,7 @@ pub struct HandleHeader {
     /// Offset of the data buffer in the [memory](crate::sys) that an embedded node shares with home, if
     /// `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single message,
     /// which then has no inline data.
-    pub area_place: U32,
+    pub area_offset: U32,
     /// Length of the buffer in shared memory; 0 if there is none.
     pub area_length: U32,
 }
@@ -529,9 +529,9 @@ pub struct HandleHeader {
 /// state that home's kernel needs to decide whether a background process may use its terminal.
 pub mod tty_signals {
     /// The caller blocks or ignores `SIGTTIN`.
-    pub const TO_INPUT: u32 = 1 << 30;
+    pub const SIGTTIN_MASKED: u32 = 1 << 30;
     /// The caller blocks or ignores `SIGTTOU`.
-    pub const TO_OUTPUT: u32 = 1 << 31;
+    pub const SIGTTOU_MASKED: u32 = 1 << 31;
 }
 
 /// `ERESTARTSYS`, returned negated by an operation that a signal interrupted before it did anything. The
@@ -551,13 +551,13 @@ pub struct HandleReply {
     pub notes: U32,
     /// Wrapping sequence number of the deputy's readiness check. Needed because readiness notifications and
     /// replies can overtake each other.
-    pub look: U32,
+    pub poll_sequence: U32,
 }
 
 /// Reports that a guest read a mailbox message that bypassed home.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct PassedMessage {
+pub struct DirectMessage {
     /// The circuit end (delegated mailbox connection) from which the message was read.
     pub end: U64,
     /// The message length in bytes.

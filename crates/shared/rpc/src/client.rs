@@ -30,7 +30,7 @@ struct Call {
     operation: u16,
     arguments: Vec<u8>,
     /// The server index and request number, once the call has been sent.
-    place: Option<(usize, u64)>,
+    assignment: Option<(usize, u64)>,
     deadline: Option<Time>,
     retry: Option<Time>,
     backoff: Duration,
@@ -52,7 +52,7 @@ struct Server {
     /// Outstanding requests, by sequence number.
     open: BTreeMap<u64, CallId>,
     /// When the next keepalive is due.
-    alive: Option<Time>,
+    keepalive_due: Option<Time>,
     /// After a slow response, other servers are preferred until this time.
     suspect: Option<Time>,
 }
@@ -62,7 +62,7 @@ enum State {
     /// No binding has been requested.
     Idle,
     /// A bind request is outstanding.
-    Asking {
+    BindPending {
         retry: Time,
         backoff: Duration,
         tries: u32,
@@ -84,7 +84,7 @@ pub struct Client {
     epoch: u64,
     servers: Vec<Server>,
     /// Round-robin position: the server to try first for the next call.
-    turn: usize,
+    next_server: usize,
     calls: BTreeMap<CallId, Call>,
     next_call: CallId,
     /// Deadlines and retransmission times of outstanding calls.
@@ -113,7 +113,7 @@ impl Client {
             identity,
             epoch,
             servers: Vec::new(),
-            turn: 0,
+            next_server: 0,
             calls: BTreeMap::new(),
             next_call: 1,
             timers: BTreeSet::new(),
@@ -151,7 +151,7 @@ impl Client {
             next_number: 1,
             next_notice: 1,
             open: BTreeMap::new(),
-            alive: None,
+            keepalive_due: None,
             suspect: None,
         });
     }
@@ -175,7 +175,7 @@ impl Client {
         if self.calls.len() >= self.settings.calls_max {
             return Err(CallError::TooMany);
         }
-        if let Some(why) = self.hopeless() {
+        if let Some(why) = self.permanent_error() {
             return Err(why);
         }
         let id = self.next_call;
@@ -183,7 +183,7 @@ impl Client {
         let call = Call {
             operation,
             arguments,
-            place: None,
+            assignment: None,
             deadline: row.timeout.map(|limit| now + limit),
             retry: None,
             backoff: Duration::ZERO,
@@ -206,11 +206,11 @@ impl Client {
             _ => None,
         });
         let Some((server, binding)) = bound else {
-            return Err(self.hopeless().unwrap_or(CallError::ServerLost));
+            return Err(self.permanent_error().unwrap_or(CallError::ServerLost));
         };
         let number = server.next_notice;
         server.next_notice += 1;
-        let message = Envelope::Notice {
+        let message = Envelope::Notification {
             binding,
             number,
             operation,
@@ -225,14 +225,14 @@ impl Client {
 
     /// Cancels a call. It completes with [`CallError::Cancelled`] unless it has already completed.
     pub fn cancel(&mut self, now: Time, call: CallId) {
-        self.give_up(call, CallError::Cancelled);
+        self.abort(call, CallError::Cancelled);
         self.assign_waiting(now);
     }
 
     /// Handles the loss of the connection to a server, whose outstanding requests will get no reply.
     pub fn server_lost(&mut self, now: Time, address: Address) {
         if let Some(index) = self.servers.iter().position(|server| server.address == address) {
-            self.lose(now, index);
+            self.handle_binding_lost(now, index);
         }
     }
 
@@ -246,7 +246,7 @@ impl Client {
             Envelope::Bound { epoch, name, outcome }
                 if *epoch == self.epoch && *name == self.interface.name =>
             {
-                self.bound_by(now, index, outcome);
+                self.handle_bound(now, index, outcome);
             }
             Envelope::Reply {
                 binding,
@@ -275,8 +275,8 @@ impl Client {
     pub fn next_time(&self) -> Option<Time> {
         let calls = self.timers.first().map(|(time, _)| *time);
         let servers = self.servers.iter().filter_map(|server| match server.state {
-            State::Asking { retry, .. } => Some(retry),
-            State::Bound(_) => server.alive.filter(|_| !server.open.is_empty()),
+            State::BindPending { retry, .. } => Some(retry),
+            State::Bound(_) => server.keepalive_due.filter(|_| !server.open.is_empty()),
             _ => None,
         });
         calls.into_iter().chain(servers).min()
@@ -297,7 +297,7 @@ impl Client {
     }
 
     /// Returns an error if no server can ever accept a call.
-    fn hopeless(&self) -> Option<CallError> {
+    fn permanent_error(&self) -> Option<CallError> {
         let mut why = None;
         for server in &self.servers {
             match &server.state {
@@ -322,29 +322,29 @@ impl Client {
     /// Sends a call to the next usable server, or queues it and requests a binding.
     fn assign(&mut self, now: Time, id: CallId) {
         let count = self.servers.len();
-        let order: Vec<usize> = (0..count).map(|step| (self.turn + step) % count).collect();
+        let order: Vec<usize> = (0..count).map(|step| (self.next_server + step) % count).collect();
         let ready = |trusted: bool| {
             order.iter().copied().find(|&index| {
                 matches!(self.servers[index].state, State::Bound(_))
-                    && self.has_room(index)
+                    && self.has_capacity(index)
                     && !(trusted && self.servers[index].suspect.is_some_and(|until| until > now))
             })
         };
         // Prefer binding to another server over using a slow one.
-        let others = |server: &Server| matches!(server.state, State::Idle | State::Asking { .. });
+        let others = |server: &Server| matches!(server.state, State::Idle | State::BindPending { .. });
         let usable = match ready(true) {
             None if !self.servers.iter().any(others) => ready(false),
             usable => usable,
         };
         if let Some(index) = usable {
-            self.turn = (index + 1) % count;
+            self.next_server = (index + 1) % count;
             let number = self.servers[index].next_number;
             self.servers[index].next_number += 1;
             self.servers[index].open.insert(number, id);
             self.waiting.remove(&id);
             let retry = self.retry_times();
             if let Some(call) = self.calls.get_mut(&id) {
-                call.place = Some((index, number));
+                call.assignment = Some((index, number));
                 call.tries = 0;
                 call.backoff = retry.map_or(Duration::ZERO, |(first, ..)| first);
             }
@@ -357,7 +357,7 @@ impl Client {
     /// Sends a bind request to a server, unless one is outstanding or a responsive server is bound.
     fn find_server(&mut self, now: Time, order: &[usize]) {
         let asking = |server: &Server| match server.state {
-            State::Asking { .. } => true,
+            State::BindPending { .. } => true,
             State::Bound(_) => server.suspect.is_none_or(|until| until <= now),
             _ => false,
         };
@@ -373,13 +373,13 @@ impl Client {
         let next = order.iter().copied().find(idle);
         if let Some(index) = next.or_else(|| order.iter().copied().find(silent)) {
             let (backoff, ..) = self.retry_times().unwrap_or_default();
-            self.ask(now, index, backoff, 1);
+            self.send_bind(now, index, backoff, 1);
         }
     }
 
-    fn ask(&mut self, now: Time, index: usize, backoff: Duration, tries: u32) {
+    fn send_bind(&mut self, now: Time, index: usize, backoff: Duration, tries: u32) {
         let server = &mut self.servers[index];
-        server.state = State::Asking {
+        server.state = State::BindPending {
             retry: now + backoff,
             backoff,
             tries,
@@ -398,7 +398,7 @@ impl Client {
 
     /// Returns true if the server can take another request. Its reply cache is bounded, so the oldest
     /// outstanding request must not lag too far behind.
-    fn has_room(&self, index: usize) -> bool {
+    fn has_capacity(&self, index: usize) -> bool {
         let server = &self.servers[index];
         let oldest = server
             .open
@@ -422,7 +422,9 @@ impl Client {
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
-        let Some((index, number)) = call.place else { return };
+        let Some((index, number)) = call.assignment else {
+            return;
+        };
         let server = &mut self.servers[index];
         let State::Bound(binding) = server.state else {
             return;
@@ -438,7 +440,7 @@ impl Client {
             to: server.address,
             bytes: message.encode(),
         });
-        server.alive = lease.map(|lease| now + lease / 4);
+        server.keepalive_due = lease.map(|lease| now + lease / 4);
         call.tries += 1;
         let maybe = self
             .interface
@@ -471,12 +473,12 @@ impl Client {
                 operation: row.name,
                 limit: row.timeout.unwrap_or_default(),
             };
-            self.give_up(id, why);
+            self.abort(id, why);
             return self.assign_waiting(now);
         }
         if call.retry.is_some_and(|retry| retry <= now) {
             let tries = call.tries;
-            match (call.place, self.retry_times()) {
+            match (call.assignment, self.retry_times()) {
                 (Some((index, _)), Some((_, _, per_server)))
                     if row.semantics == Semantics::AtLeastOnce
                         && tries >= per_server
@@ -493,7 +495,7 @@ impl Client {
 
     fn server_due(&mut self, now: Time, index: usize) {
         match self.servers[index].state {
-            State::Asking {
+            State::BindPending {
                 retry,
                 backoff,
                 tries,
@@ -503,17 +505,17 @@ impl Client {
                 };
                 if tries >= per_server && self.servers.len() > 1 {
                     self.servers[index].state = State::Silent(now + SILENCE);
-                    self.turn = (index + 1) % self.servers.len();
+                    self.next_server = (index + 1) % self.servers.len();
                     self.assign_waiting(now);
                 } else {
-                    self.ask(now, index, (backoff * 2).min(max), tries + 1);
+                    self.send_bind(now, index, (backoff * 2).min(max), tries + 1);
                 }
             }
             State::Bound(binding) => {
                 let server = &mut self.servers[index];
-                if server.alive.is_some_and(|time| time <= now) && !server.open.is_empty() {
-                    server.alive = self.settings.lease.map(|lease| now + lease / 4);
-                    let message = Envelope::Alive {
+                if server.keepalive_due.is_some_and(|time| time <= now) && !server.open.is_empty() {
+                    server.keepalive_due = self.settings.lease.map(|lease| now + lease / 4);
+                    let message = Envelope::Keepalive {
                         binding,
                         floor: Self::floor(server),
                     };
@@ -527,8 +529,11 @@ impl Client {
         }
     }
 
-    fn bound_by(&mut self, now: Time, index: usize, outcome: &Result<Binding, BindError>) {
-        if !matches!(self.servers[index].state, State::Asking { .. } | State::Silent(_)) {
+    fn handle_bound(&mut self, now: Time, index: usize, outcome: &Result<Binding, BindError>) {
+        if !matches!(
+            self.servers[index].state,
+            State::BindPending { .. } | State::Silent(_)
+        ) {
             return;
         }
         match outcome {
@@ -551,7 +556,7 @@ impl Client {
             }
             Err(error) => {
                 self.servers[index].state = State::Refused(error.clone());
-                match self.hopeless() {
+                match self.permanent_error() {
                     Some(why) => {
                         for id in std::mem::take(&mut self.waiting) {
                             self.finish(id, Err(why.clone()));
@@ -584,8 +589,8 @@ impl Client {
             State::Bound(ours) if ours == binding => {}
             _ => return,
         }
-        if *outcome == Err(Refusal::Stranger) {
-            return self.lose(now, index);
+        if *outcome == Err(Refusal::UnknownBinding) {
+            return self.handle_binding_lost(now, index);
         }
         let Some(&id) = server.open.get(&number) else {
             return;
@@ -602,7 +607,7 @@ impl Client {
 
     /// Handles the loss of a server's binding. Calls that are safe to repeat are retried; the rest fail,
     /// since they may have been executed.
-    fn lose(&mut self, now: Time, index: usize) {
+    fn handle_binding_lost(&mut self, now: Time, index: usize) {
         self.servers[index].state = match self.settings.transport {
             Transport::Ordered => State::Silent(Time::MAX),
             Transport::Datagram { .. } => State::Idle,
@@ -617,7 +622,7 @@ impl Client {
             let Some(call) = self.calls.get_mut(&id) else {
                 continue;
             };
-            call.place = None;
+            call.assignment = None;
             call.retry = None;
             let repeat = self.settings.transport != Transport::Ordered
                 && self
@@ -635,26 +640,26 @@ impl Client {
 
     /// Moves a call from an unresponsive server to another server.
     fn move_call(&mut self, now: Time, id: CallId) {
-        self.tell_unwanted(id);
+        self.send_cancel(id);
         let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
         call.retry = None;
-        if let Some((index, number)) = call.place.take() {
+        if let Some((index, number)) = call.assignment.take() {
             self.servers[index].open.remove(&number);
         }
         self.assign(now, id);
     }
 
     /// Fails a call locally and cancels it on the server.
-    fn give_up(&mut self, id: CallId, why: CallError) {
-        self.tell_unwanted(id);
+    fn abort(&mut self, id: CallId, why: CallError) {
+        self.send_cancel(id);
         self.finish(id, Err(why));
     }
 
     /// Sends a cancellation to the call's server.
-    fn tell_unwanted(&mut self, id: CallId) {
-        if let Some((index, number)) = self.calls.get(&id).and_then(|call| call.place)
+    fn send_cancel(&mut self, id: CallId) {
+        if let Some((index, number)) = self.calls.get(&id).and_then(|call| call.assignment)
             && let State::Bound(binding) = self.servers[index].state
         {
             self.transmits.push_back(Transmit {
@@ -675,7 +680,7 @@ impl Client {
         if let Some(retry) = call.retry {
             self.timers.remove(&(retry, id));
         }
-        if let Some((index, number)) = call.place {
+        if let Some((index, number)) = call.assignment {
             self.servers[index].open.remove(&number);
         }
         self.events.push_back(Event { call: id, result });

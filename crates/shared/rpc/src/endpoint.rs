@@ -88,8 +88,8 @@ struct Inner {
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
     /// Cancellation flags of the requests being executed.
-    unwanted: HashMap<ExecutionId, Arc<AtomicBool>>,
-    over: Option<String>,
+    cancelled: HashMap<ExecutionId, Arc<AtomicBool>>,
+    close_reason: Option<String>,
 }
 
 impl<C> fmt::Debug for Endpoint<C> {
@@ -129,7 +129,7 @@ impl<C> fmt::Debug for Remote<C> {
 ///
 /// # Errors
 /// Reports the first interface that is missing or has a different version.
-pub fn agree(needs: &[&'static Interface], offers: &[Offer]) -> Result<(), BindError> {
+pub fn check_offers(needs: &[&'static Interface], offers: &[Offer]) -> Result<(), BindError> {
     needs.iter().try_for_each(|need| need.find(offers).map(drop))
 }
 
@@ -163,8 +163,8 @@ impl<C: Connection> Endpoint<C> {
                 server,
                 imports,
                 continuations: HashMap::new(),
-                unwanted: HashMap::new(),
-                over: None,
+                cancelled: HashMap::new(),
+                close_reason: None,
             }),
         }))
     }
@@ -187,13 +187,15 @@ impl<C: Connection> Endpoint<C> {
         let message = Envelope::decode(bytes).map_err(|_| ReceiveError::Garbled)?;
         let now = self.started.elapsed();
         match message {
-            Envelope::Request { .. } | Envelope::Notice { .. } => self.requested(now, &message).map(Some),
+            Envelope::Request { .. } | Envelope::Notification { .. } => {
+                self.requested(now, &message).map(Some)
+            }
             Envelope::Cancel { .. } => {
                 let mut inner = self.lock();
                 inner.server.handle(now, PEER, &message);
                 while let Some(event) = inner.server.next_event() {
                     if let Event::Cancel(execution) = event
-                        && let Some(flag) = inner.unwanted.get(&execution)
+                        && let Some(flag) = inner.cancelled.get(&execution)
                     {
                         flag.store(true, Ordering::Release);
                     }
@@ -210,10 +212,10 @@ impl<C: Connection> Endpoint<C> {
                     inner.imports[import].1.handle(now, PEER, &message);
                     inner.ended(import)
                 };
-                hand_on(ended);
+                deliver_results(ended);
                 Ok(None)
             }
-            Envelope::Alive { .. } => Ok(None),
+            Envelope::Keepalive { .. } => Ok(None),
             Envelope::Bind { .. } | Envelope::Bound { .. } => Err(ReceiveError::Violation),
         }
     }
@@ -238,11 +240,11 @@ impl<C: Connection> Endpoint<C> {
         };
         let answer = (execution.number != 0).then(|| {
             let unwanted = Arc::new(AtomicBool::new(false));
-            inner.unwanted.insert(execution, Arc::clone(&unwanted));
+            inner.cancelled.insert(execution, Arc::clone(&unwanted));
             RawAnswer {
                 completer: Some(Arc::clone(self) as Arc<dyn Completer>),
                 execution,
-                unwanted,
+                cancelled: unwanted,
             }
         });
         Ok(Execution {
@@ -259,10 +261,10 @@ impl<C: Connection> Endpoint<C> {
         let mut ended = Vec::new();
         {
             let mut inner = self.lock();
-            if inner.over.is_some() {
+            if inner.close_reason.is_some() {
                 return;
             }
-            inner.over = Some(why.to_owned());
+            inner.close_reason = Some(why.to_owned());
             for import in 0..inner.imports.len() {
                 inner.imports[import].1.server_lost(now, PEER);
                 ended.extend(inner.ended(import));
@@ -304,14 +306,14 @@ impl Inner {
     }
 
     fn check(&self) -> Result<(), CallError> {
-        match &self.over {
+        match &self.close_reason {
             Some(why) => Err(CallError::Connection(why.clone())),
             None => Ok(()),
         }
     }
 }
 
-fn hand_on(ended: Vec<(Continuation, Result<Vec<u8>, CallError>)>) {
+fn deliver_results(ended: Vec<(Continuation, Result<Vec<u8>, CallError>)>) {
     for (then, result) in ended {
         then(result);
     }
@@ -370,7 +372,7 @@ impl<C: Connection> Caller for Remote<C> {
                 .cancel(endpoint.started.elapsed(), call);
             (inner.messages(self.import), inner.ended(self.import))
         };
-        hand_on(ended);
+        deliver_results(ended);
         for message in messages {
             // If the connection is gone, so is the execution.
             let _ = endpoint.connection.send(&message);
@@ -386,7 +388,7 @@ impl<C: Connection> Caller for Remote<C> {
             let next = inner.imports[self.import].1.next_time();
             (inner.messages(self.import), inner.ended(self.import), next)
         };
-        hand_on(ended);
+        deliver_results(ended);
         for message in messages {
             let _ = endpoint.connection.send(&message);
         }
@@ -542,7 +544,7 @@ impl<C: Connection> Completer for Endpoint<C> {
         mark(Stage::Marshalled);
         let messages: Vec<Vec<u8>> = {
             let mut inner = self.lock();
-            inner.unwanted.remove(&execution);
+            inner.cancelled.remove(&execution);
             inner.server.complete(execution, result);
             std::iter::from_fn(|| inner.server.next_transmit().map(|message| message.bytes)).collect()
         };
@@ -559,7 +561,7 @@ struct RawAnswer {
     /// The endpoint that sends the reply; `None` once it has been sent.
     completer: Option<Arc<dyn Completer>>,
     execution: ExecutionId,
-    unwanted: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for RawAnswer {
@@ -595,7 +597,7 @@ impl<T: Serialize> Answer<T> {
     }
 
     /// Returns true if the caller has cancelled the call.
-    pub fn is_unwanted(&self) -> bool {
-        self.raw.unwanted.load(Ordering::Acquire)
+    pub fn is_cancelled(&self) -> bool {
+        self.raw.cancelled.load(Ordering::Acquire)
     }
 }

@@ -47,7 +47,7 @@ pub enum Envelope<'a> {
         arguments: &'a [u8],
     },
     /// A notification: a call without a reply.
-    Notice {
+    Notification {
         /// The caller's binding.
         binding: Binding,
         /// Sequence number assigned by the client, independent of request numbers.
@@ -65,7 +65,7 @@ pub enum Envelope<'a> {
         /// The request's sequence number.
         number: u64,
         /// The marshalled result, or the reason for refusal.
-        #[serde(borrow, serialize_with = "whole")]
+        #[serde(borrow, serialize_with = "serialize_outcome")]
         outcome: Result<&'a [u8], Refusal>,
     },
     /// Cancels a request whose result the caller no longer needs.
@@ -76,7 +76,7 @@ pub enum Envelope<'a> {
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.
-    Alive {
+    Keepalive {
         /// The client's binding.
         binding: Binding,
         /// The client has finished with all requests numbered below this.
@@ -85,7 +85,10 @@ pub enum Envelope<'a> {
 }
 
 /// Serializes a result as one byte string; by default serde handles a slice byte by byte.
-fn whole<S: Serializer>(outcome: &Result<&[u8], Refusal>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_outcome<S: Serializer>(
+    outcome: &Result<&[u8], Refusal>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     outcome.map(serde_bytes::Bytes::new).serialize(serializer)
 }
 
@@ -93,7 +96,7 @@ fn whole<S: Serializer>(outcome: &Result<&[u8], Refusal>, serializer: S) -> Resu
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The binding is unknown to the server or has expired.
-    Stranger,
+    UnknownBinding,
     /// The server has no capacity for the request.
     Busy,
     /// The operation is unknown, or its arguments cannot be decoded.

@@ -17,6 +17,12 @@
 //! | `maybe` | 0 or 1 times | no retry | no retry |
 //! | `at_least_once` | 1 or more times | retransmitted, eventually to another server | retransmitted |
 //! | `at_most_once` | 0 or 1 times; once if it succeeds | retransmitted; the server caches its replies | the call fails |
+//!
+//! # Lock order
+//!
+//! An endpoint's state and a pending call's result slot are not locked together. The endpoint collects
+//! outgoing messages and completed calls under its lock, and releases it before it sends the messages or runs
+//! the continuations. A continuation may therefore use the endpoint again.
 
 #[cfg(test)]
 extern crate self as afield_rpc;
@@ -131,7 +137,7 @@ pub struct Settings {
     /// binding.
     pub calls_max: usize,
     /// Maximum size in bytes of a server's reply cache for one binding.
-    pub remembered_bytes_max: usize,
+    pub reply_cache_bytes_max: usize,
     /// Maximum number of bindings per server.
     pub bindings_max: usize,
     /// Time after which a server drops a silent client's binding. `None` if the transport reports
@@ -161,7 +167,7 @@ impl Settings {
         Self {
             transport: Transport::Ordered,
             calls_max: 1 << 16,
-            remembered_bytes_max: 0,
+            reply_cache_bytes_max: 0,
             bindings_max: 64,
             lease: None,
         }
@@ -176,7 +182,7 @@ impl Settings {
                 tries_per_server: 4,
             },
             calls_max: 1024,
-            remembered_bytes_max: 1 << 20,
+            reply_cache_bytes_max: 1 << 20,
             bindings_max: 1024,
             lease: Some(Duration::from_secs(30)),
         }

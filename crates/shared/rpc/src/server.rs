@@ -1,6 +1,6 @@
 //! A server: what it has to execute, and what it remembers.
 //!
-//! * queries: [`Server::bindings`], [`Server::remembered_bytes`], [`Server::executing`], [`Server::next_time`].
+//! * queries: [`Server::bindings`], [`Server::reply_cache_bytes`], [`Server::executing`], [`Server::next_time`].
 //! * input: [`Server::handle`], [`Server::complete`], [`Server::handle_time`].
 //! * output, to be taken after every input: [`Server::next_transmit`], [`Server::next_event`].
 
@@ -47,15 +47,15 @@ pub enum Event {
 enum Entry {
     Executing(Semantics),
     /// Still executing, but cancelled by the client.
-    Unwanted(Semantics),
+    Cancelled(Semantics),
     /// Completed; holds the encoded reply for retransmission.
-    Remembered(Vec<u8>),
+    Cached(Vec<u8>),
     /// Completed, with no cached reply.
     Done,
 }
 
 #[derive(Debug)]
-struct Bound {
+struct BindingState {
     address: Address,
     client: u64,
     interface: usize,
@@ -63,7 +63,7 @@ struct Bound {
     entries: BTreeMap<u64, Entry>,
     /// How many entries are executing.
     executing: usize,
-    remembered_bytes: usize,
+    reply_cache_bytes: usize,
     /// Duplicate detection for notifications and, on an ordered transport, for requests.
     notices: Window,
     requests: Window,
@@ -75,7 +75,7 @@ struct Bound {
 pub struct Server {
     settings: Settings,
     interfaces: Vec<&'static Interface>,
-    bindings: HashMap<Binding, Bound>,
+    bindings: HashMap<Binding, BindingState>,
     /// Maps each client to its epoch and its binding for each interface.
     clients: HashMap<u64, (u64, HashMap<usize, Binding>)>,
     /// The allowlist of clients; `None` admits all.
@@ -116,8 +116,8 @@ impl Server {
     }
 
     /// Returns the total size of the cached replies.
-    pub fn remembered_bytes(&self) -> usize {
-        self.bindings.values().map(|bound| bound.remembered_bytes).sum()
+    pub fn reply_cache_bytes(&self) -> usize {
+        self.bindings.values().map(|bound| bound.reply_cache_bytes).sum()
     }
 
     /// Returns the number of requests being executed.
@@ -144,27 +144,27 @@ impl Server {
                 operation,
                 arguments,
             } => self.request(now, from, binding, number, floor, operation, arguments),
-            Envelope::Notice {
+            Envelope::Notification {
                 binding,
                 number,
                 operation,
                 arguments,
             } => self.notice(now, from, binding, number, operation, arguments),
             Envelope::Cancel { binding, number } => {
-                if let Some(bound) = self.known(now, from, binding)
+                if let Some(bound) = self.renew_binding(now, from, binding)
                     && let Some(entry) = bound.entries.get_mut(&number)
                     && let Entry::Executing(semantics) = *entry
                 {
-                    *entry = Entry::Unwanted(semantics);
+                    *entry = Entry::Cancelled(semantics);
                     self.events
                         .push_back(Event::Cancel(ExecutionId { binding, number }));
                 }
             }
-            Envelope::Alive { binding, floor } => {
-                if let Some(bound) = self.known(now, from, binding) {
+            Envelope::Keepalive { binding, floor } => {
+                if let Some(bound) = self.renew_binding(now, from, binding) {
                     bound.raise_floor(floor);
                 } else {
-                    self.refuse(from, binding, 0, Refusal::Stranger);
+                    self.refuse(from, binding, 0, Refusal::UnknownBinding);
                 }
             }
             Envelope::Bound { .. } | Envelope::Reply { .. } => {}
@@ -181,7 +181,7 @@ impl Server {
         };
         let (wanted, semantics) = match bound.entries.get(&number) {
             Some(Entry::Executing(semantics)) => (true, *semantics),
-            Some(Entry::Unwanted(semantics)) => (false, *semantics),
+            Some(Entry::Cancelled(semantics)) => (false, *semantics),
             _ => return,
         };
         bound.executing -= 1;
@@ -204,8 +204,8 @@ impl Server {
                 bound.entries.remove(&number);
             }
             Semantics::AtMostOnce if wanted => {
-                bound.remembered_bytes += reply.len();
-                bound.entries.insert(number, Entry::Remembered(reply.clone()));
+                bound.reply_cache_bytes += reply.len();
+                bound.entries.insert(number, Entry::Cached(reply.clone()));
             }
             Semantics::AtMostOnce | Semantics::Maybe => {
                 bound.entries.insert(number, Entry::Done);
@@ -226,7 +226,7 @@ impl Server {
             .map(|(binding, _)| *binding)
             .collect();
         for binding in over {
-            self.forget(binding);
+            self.remove_binding(binding);
         }
     }
 
@@ -291,7 +291,7 @@ impl Server {
             if *known < epoch {
                 // Executions for the client's previous incarnation become orphans.
                 for binding in old {
-                    self.forget(binding);
+                    self.remove_binding(binding);
                 }
                 // Record the epoch, so that delayed messages from the previous incarnation are seen as stale.
                 self.clients.insert(client, (epoch, HashMap::new()));
@@ -327,14 +327,14 @@ impl Server {
         let lease = self.settings.lease;
         self.bindings.insert(
             binding,
-            Bound {
+            BindingState {
                 address,
                 client,
                 interface,
                 floor: 1,
                 entries: BTreeMap::new(),
                 executing: 0,
-                remembered_bytes: 0,
+                reply_cache_bytes: 0,
                 notices: Window::default(),
                 requests: Window::default(),
                 expires: now.and_then(|now| lease.map(|lease| now + lease)),
@@ -342,7 +342,7 @@ impl Server {
         );
     }
 
-    fn forget(&mut self, binding: Binding) {
+    fn remove_binding(&mut self, binding: Binding) {
         let Some(bound) = self.bindings.remove(&binding) else {
             return;
         };
@@ -352,7 +352,7 @@ impl Server {
         let orphans: Vec<ExecutionId> = bound
             .entries
             .iter()
-            .filter(|(_, entry)| matches!(entry, Entry::Executing(_) | Entry::Unwanted(_)))
+            .filter(|(_, entry)| matches!(entry, Entry::Executing(_) | Entry::Cancelled(_)))
             .map(|(&number, _)| ExecutionId { binding, number })
             .collect();
         if !orphans.is_empty() {
@@ -361,7 +361,7 @@ impl Server {
     }
 
     /// Returns the binding if it belongs to the sender, and renews its lease.
-    fn known(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut Bound> {
+    fn renew_binding(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut BindingState> {
         let lease = self.settings.lease;
         let bound = self
             .bindings
@@ -384,18 +384,18 @@ impl Server {
         operation: u16,
         arguments: &[u8],
     ) {
-        let (calls_max, bytes_max) = (self.settings.calls_max, self.settings.remembered_bytes_max);
+        let (calls_max, bytes_max) = (self.settings.calls_max, self.settings.reply_cache_bytes_max);
         let ordered = self.settings.transport == Transport::Ordered;
-        let Some(bound) = self.known(now, from, binding) else {
-            return self.refuse(from, binding, number, Refusal::Stranger);
+        let Some(bound) = self.renew_binding(now, from, binding) else {
+            return self.refuse(from, binding, number, Refusal::UnknownBinding);
         };
         let (interface, client) = (bound.interface, bound.client);
         if !ordered {
             bound.raise_floor(floor);
         }
         match bound.entries.get(&number) {
-            Some(Entry::Executing(_) | Entry::Unwanted(_) | Entry::Done) => return,
-            Some(Entry::Remembered(reply)) => {
+            Some(Entry::Executing(_) | Entry::Cancelled(_) | Entry::Done) => return,
+            Some(Entry::Cached(reply)) => {
                 let bytes = reply.clone();
                 return self.transmits.push_back(Transmit { to: from, bytes });
             }
@@ -410,7 +410,7 @@ impl Server {
         }
         let full = bound.executing >= calls_max
             || (!ordered
-                && (number - bound.floor >= calls_max as u64 || bound.remembered_bytes >= bytes_max.max(1)));
+                && (number - bound.floor >= calls_max as u64 || bound.reply_cache_bytes >= bytes_max.max(1)));
         if full {
             return self.refuse(from, binding, number, Refusal::Busy);
         }
@@ -443,7 +443,7 @@ impl Server {
         operation: u16,
         arguments: &[u8],
     ) {
-        let Some(bound) = self.known(now, from, binding) else {
+        let Some(bound) = self.renew_binding(now, from, binding) else {
             return;
         };
         let (interface, client) = (bound.interface, bound.client);
@@ -484,7 +484,7 @@ impl Server {
     }
 }
 
-impl Bound {
+impl BindingState {
     /// Discards the state of requests numbered below `floor`, which the client has finished with.
     fn raise_floor(&mut self, floor: u64) {
         if floor <= self.floor {
@@ -495,9 +495,9 @@ impl Bound {
         for number in below.collect::<Vec<_>>() {
             match self.entries.get(&number) {
                 // `complete` still needs this entry.
-                Some(Entry::Executing(_) | Entry::Unwanted(_)) => {}
-                Some(Entry::Remembered(reply)) => {
-                    self.remembered_bytes -= reply.len();
+                Some(Entry::Executing(_) | Entry::Cancelled(_)) => {}
+                Some(Entry::Cached(reply)) => {
+                    self.reply_cache_bytes -= reply.len();
                     self.entries.remove(&number);
                 }
                 _ => {

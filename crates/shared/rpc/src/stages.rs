@@ -35,12 +35,12 @@ pub enum Stage {
 
 const COUNT: usize = 9;
 
-static WANTED: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 static TIMES: [AtomicU64; COUNT] = [const { AtomicU64::new(0) }; COUNT];
 
 /// Enables the recording of stage timestamps.
-pub fn want() {
-    WANTED.store(true, Ordering::Relaxed);
+pub fn enable() {
+    ENABLED.store(true, Ordering::Relaxed);
 }
 
 /// Returns the nanoseconds elapsed since a process-local origin.
@@ -52,7 +52,7 @@ pub fn now_ns() -> u64 {
 /// Records the current time for `stage`, if recording is enabled.
 #[inline]
 pub fn mark(stage: Stage) {
-    if WANTED.load(Ordering::Relaxed) {
+    if ENABLED.load(Ordering::Relaxed) {
         TIMES[stage as usize].store(now_ns(), Ordering::Relaxed);
     }
 }
@@ -70,7 +70,7 @@ pub fn between_ns(from: Stage, to: Stage) -> u64 {
 /// Server-side timings of a call, in nanoseconds. The stages after execution are taken from the previous
 /// call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServerTimings {
     /// Time to decrypt the request; 0 without encryption.
     pub decrypt: u64,
     /// Time to route the request to the RPC endpoint.
@@ -89,7 +89,7 @@ pub struct Served {
     pub send: u64,
 }
 
-impl Served {
+impl ServerTimings {
     /// Combines the current call's timings through execution with the reply timings in `before`.
     pub fn now(before: &Self) -> Self {
         let last = stage_before_dispatch();

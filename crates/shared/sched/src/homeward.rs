@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 /// Minimum fraction of time spent waiting for home for a job to count as latency-bound. The rest is not all
 /// CPU time: on a busy machine, processes also wait for a CPU.
-const WAITING_PART: f64 = 0.4;
+const WAIT_FRACTION_MIN: f64 = 0.4;
 
 /// Seconds of accumulated loss that decay per second in which the job is not latency-bound.
-const FORGOTTEN: f64 = 0.4;
+const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
-const WAITING_BY_COMPUTING: f64 = 2.0;
+const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 
 /// Weight of a cache-miss round trip relative to an unavoidable one. A program has many misses at startup and
 /// none later.
-const LACK_WEIGHT: f64 = 0.5;
+const MISS_WEIGHT: f64 = 0.5;
 
 /// Fixed number of round trips per migration. Each process adds `PROCESS_TRIPS`.
 const MOVE_TRIPS: u32 = 12;
@@ -32,28 +32,28 @@ const TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Cumulative counters of all of a job's processes on their node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Done {
+pub struct JobCounters {
     /// Round trips for operations that only home can perform.
     pub home_trips: u64,
     /// Round trips for cache misses and revalidations on the node.
-    pub lack_trips: u64,
+    pub miss_trips: u64,
     /// CPU time.
     pub cpu: Duration,
 }
 
-impl Done {
+impl JobCounters {
     /// Returns the increase since `before`, saturating at zero. Counters drop when a process leaves the node
     /// or is no longer sampled.
     fn since(&self, before: &Self) -> Self {
         Self {
             home_trips: self.home_trips.saturating_sub(before.home_trips),
-            lack_trips: self.lack_trips.saturating_sub(before.lack_trips),
+            miss_trips: self.miss_trips.saturating_sub(before.miss_trips),
             cpu: self.cpu.saturating_sub(before.cpu),
         }
     }
 
     fn trips(&self) -> u64 {
-        self.home_trips.saturating_add(self.lack_trips)
+        self.home_trips.saturating_add(self.miss_trips)
     }
 
     /// Returns the time lost to unavoidable round trips during `time` on a node, if the job would have run
@@ -62,17 +62,17 @@ impl Done {
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
-        let is_lost = round_trip >= Homeward::ROUND_TRIP_MIN
+        let is_lost = round_trip >= ReturnPolicy::ROUND_TRIP_MIN
             && waited >= round_trip * (MOVE_TRIPS + PROCESS_TRIPS)
-            && waited >= time.mul_f64(WAITING_PART)
-            && waited >= self.cpu.mul_f64(WAITING_BY_COMPUTING);
+            && waited >= time.mul_f64(WAIT_FRACTION_MIN)
+            && waited >= self.cpu.mul_f64(WAIT_TO_CPU_RATIO_MIN);
         is_lost.then_some(waited)
     }
 }
 
 /// The inputs for estimating the cost of migrating a job home.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Burden {
+pub struct MigrationSize {
     /// Number of processes to migrate.
     pub processes: u32,
     /// Total memory of the processes, in bytes.
@@ -92,17 +92,17 @@ pub struct Loss {
 
 /// Tracks one job on a node to decide when it should migrate home.
 #[derive(Debug, Clone)]
-pub struct Homeward {
+pub struct ReturnPolicy {
     /// The time and counters of the last sample.
-    last: (Duration, Done),
+    last: (Duration, JobCounters),
     /// The time and counters at which the current loss began to accumulate.
-    since: (Duration, Done),
+    since: (Duration, JobCounters),
     /// Seconds lost to waiting since `since`.
     lost: f64,
     returns: u32,
 }
 
-impl Homeward {
+impl ReturnPolicy {
     /// Round-trip time below which jobs are not migrated home. The loss is small, and on a busy machine such
     /// latency is hard to distinguish from none.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(8);
@@ -111,71 +111,77 @@ impl Homeward {
     /// home.
     pub fn new(now: Duration, returns: u32) -> Self {
         Self {
-            last: (now, Done::default()),
-            since: (now, Done::default()),
+            last: (now, JobCounters::default()),
+            since: (now, JobCounters::default()),
             lost: 0.0,
             returns,
         }
     }
 
     /// Records an attempt to migrate home, successful or not, which doubles the next threshold.
-    pub fn returned(&mut self, now: Duration, done: Done) {
+    pub fn returned(&mut self, now: Duration, done: JobCounters) {
         self.returns += 1;
-        self.begin_anew(now, done);
+        self.reset(now, done);
     }
 
     /// Resets the accumulated loss because none of the job's processes can migrate at present.
-    pub fn stayed(&mut self, now: Duration, done: Done) {
-        self.begin_anew(now, done);
+    pub fn stayed(&mut self, now: Duration, done: JobCounters) {
+        self.reset(now, done);
     }
 
     /// Returns whether the round trips alone could make the job latency-bound. Its CPU time needs to be
     /// measured only in that case.
-    pub fn may_wait(&self, now: Duration, done: &Done, round_trip: Duration) -> bool {
+    pub fn may_be_latency_bound(&self, now: Duration, done: &JobCounters, round_trip: Duration) -> bool {
         let time = now.saturating_sub(self.last.0);
         let trips = done.since(&self.last.1).trips();
         round_trip >= Self::ROUND_TRIP_MIN
-            && round_trip.as_secs_f64() * trips as f64 >= time.as_secs_f64() * WAITING_PART
+            && round_trip.as_secs_f64() * trips as f64 >= time.as_secs_f64() * WAIT_FRACTION_MIN
     }
 
     /// Adds a sample of the job's counters. Returns the loss if the job should migrate home now.
-    pub fn look(&mut self, now: Duration, done: Done, round_trip: Duration, burden: &Burden) -> Option<Loss> {
+    pub fn sample(
+        &mut self,
+        now: Duration,
+        done: JobCounters,
+        round_trip: Duration,
+        burden: &MigrationSize,
+    ) -> Option<Loss> {
         let time = now.saturating_sub(self.last.0);
         if time < TIME_MIN {
             return None;
         }
-        let may_wait = self.may_wait(now, &done, round_trip);
+        let may_wait = self.may_be_latency_bound(now, &done, round_trip);
         let (_, before) = std::mem::replace(&mut self.last, (now, done));
         let trip = round_trip.as_secs_f64();
         let since = done.since(&before);
         let home = trip * since.home_trips as f64;
-        let lack = trip * since.lack_trips as f64;
+        let lack = trip * since.miss_trips as f64;
         let computed = since.cpu.as_secs_f64();
-        if !may_wait || home + lack < computed * WAITING_BY_COMPUTING {
-            self.lost -= time.as_secs_f64() * FORGOTTEN;
+        if !may_wait || home + lack < computed * WAIT_TO_CPU_RATIO_MIN {
+            self.lost -= time.as_secs_f64() * LOSS_DECAY;
             if self.lost <= 0.0 {
-                self.begin_anew(now, done);
+                self.reset(now, done);
             }
             return None;
         }
         // Correct for processes that wait concurrently.
         let side_by_side = ((home + lack) / time.as_secs_f64()).max(1.0);
-        self.lost += (home + lack * LACK_WEIGHT) / side_by_side;
+        self.lost += (home + lack * MISS_WEIGHT) / side_by_side;
         let (began, before) = self.since;
-        (self.lost >= self.price(trip, burden)).then(|| Loss {
+        (self.lost >= self.migration_cost(trip, burden)).then(|| Loss {
             trips: done.since(&before).trips(),
             time: now.saturating_sub(began),
         })
     }
 
-    fn begin_anew(&mut self, now: Duration, done: Done) {
+    fn reset(&mut self, now: Duration, done: JobCounters) {
         self.last = (now, done);
         self.since = (now, done);
         self.lost = 0.0;
     }
 
     /// Returns the migration's estimated cost in seconds, doubled for each earlier attempt.
-    fn price(&self, trip: f64, burden: &Burden) -> f64 {
+    fn migration_cost(&self, trip: f64, burden: &MigrationSize) -> f64 {
         let trips = f64::from(MOVE_TRIPS) + f64::from(PROCESS_TRIPS) * f64::from(burden.processes);
         let move_seconds = trips * trip + burden.memory as f64 / burden.rate.max(1.0);
         move_seconds * f64::from(1u32 << self.returns.min(16))
@@ -188,7 +194,7 @@ mod tests {
 
     const TRIP: Duration = Duration::from_millis(20);
 
-    const SMALL: Burden = Burden {
+    const SMALL: MigrationSize = MigrationSize {
         processes: 2,
         memory: 4 << 20,
         rate: 1e8,
@@ -197,29 +203,35 @@ mod tests {
     /// Simulates a job in steps of 100 ms.
     struct Simulation {
         now: Duration,
-        done: Done,
-        homeward: Homeward,
+        done: JobCounters,
+        homeward: ReturnPolicy,
     }
 
     impl Simulation {
         fn new() -> Self {
             Self {
                 now: Duration::ZERO,
-                done: Done::default(),
-                homeward: Homeward::new(Duration::ZERO, 0),
+                done: JobCounters::default(),
+                homeward: ReturnPolicy::new(Duration::ZERO, 0),
             }
         }
 
         /// Adds `each` to the counters for up to `steps` steps. Returns the time after which the job should
         /// migrate home, if any.
-        fn goes_on(&mut self, steps: u32, each: Done, trip: Duration, burden: &Burden) -> Option<Duration> {
+        fn advance(
+            &mut self,
+            steps: u32,
+            each: JobCounters,
+            trip: Duration,
+            burden: &MigrationSize,
+        ) -> Option<Duration> {
             let began = self.now;
             for _ in 0..steps {
                 self.now += Duration::from_millis(100);
                 self.done.home_trips += each.home_trips;
-                self.done.lack_trips += each.lack_trips;
+                self.done.miss_trips += each.miss_trips;
                 self.done.cpu += each.cpu;
-                if self.homeward.look(self.now, self.done, trip, burden).is_some() {
+                if self.homeward.sample(self.now, self.done, trip, burden).is_some() {
                     return Some(self.now - began);
                 }
             }
@@ -227,24 +239,24 @@ mod tests {
         }
     }
 
-    fn waits(home_trips: u64, lack_trips: u64, cpu_ms: u64) -> Done {
-        Done {
+    fn waits(home_trips: u64, lack_trips: u64, cpu_ms: u64) -> JobCounters {
+        JobCounters {
             home_trips,
-            lack_trips,
+            miss_trips: lack_trips,
             cpu: Duration::from_millis(cpu_ms),
         }
     }
 
     #[test]
     fn who_only_waits_comes_home_when_that_has_cost_as_much_as_the_move() {
-        let after = Simulation::new().goes_on(100, waits(4, 1, 5), TRIP, &SMALL);
+        let after = Simulation::new().advance(100, waits(4, 1, 5), TRIP, &SMALL);
         assert_eq!(after, Some(Duration::from_millis(500)));
-        let large = Burden {
+        let large = MigrationSize {
             memory: 1 << 30,
             ..SMALL
         };
         let after = Simulation::new()
-            .goes_on(1000, waits(4, 1, 5), TRIP, &large)
+            .advance(1000, waits(4, 1, 5), TRIP, &large)
             .unwrap();
         assert!(
             after > Duration::from_secs(8) && after < Duration::from_secs(16),
@@ -256,16 +268,16 @@ mod tests {
     fn who_computes_stays_however_often_it_waits_beside() {
         // Eight concurrent compilers, each of which waits a little.
         assert_eq!(
-            Simulation::new().goes_on(1000, waits(10, 10, 600), TRIP, &SMALL),
+            Simulation::new().advance(1000, waits(10, 10, 600), TRIP, &SMALL),
             None
         );
         assert_eq!(
-            Simulation::new().goes_on(1000, waits(1, 0, 80), TRIP, &SMALL),
+            Simulation::new().advance(1000, waits(1, 0, 80), TRIP, &SMALL),
             None
         );
         // A sleeping job.
         assert_eq!(
-            Simulation::new().goes_on(1000, waits(1, 0, 0), TRIP, &SMALL),
+            Simulation::new().advance(1000, waits(1, 0, 0), TRIP, &SMALL),
             None
         );
     }
@@ -273,16 +285,16 @@ mod tests {
     #[test]
     fn a_process_that_leaves_with_its_counts_is_no_reason() {
         let mut job = Simulation::new();
-        assert_eq!(job.goes_on(1, waits(1000, 0, 5000), TRIP, &SMALL), None);
-        job.done = Done::default();
-        assert_eq!(job.goes_on(100, waits(0, 0, 0), TRIP, &SMALL), None);
+        assert_eq!(job.advance(1, waits(1000, 0, 5000), TRIP, &SMALL), None);
+        job.done = JobCounters::default();
+        assert_eq!(job.advance(100, waits(0, 0, 0), TRIP, &SMALL), None);
     }
 
     #[test]
     fn the_start_of_a_program_is_no_reason() {
         let mut job = Simulation::new();
-        assert_eq!(job.goes_on(6, waits(0, 5, 5), TRIP, &SMALL), None);
-        assert_eq!(job.goes_on(1000, waits(0, 0, 100), TRIP, &SMALL), None);
+        assert_eq!(job.advance(6, waits(0, 5, 5), TRIP, &SMALL), None);
+        assert_eq!(job.advance(1000, waits(0, 0, 100), TRIP, &SMALL), None);
     }
 
     #[test]
@@ -301,7 +313,7 @@ mod tests {
     fn a_near_node_is_as_good_as_home() {
         let near = Duration::from_micros(200);
         assert_eq!(
-            Simulation::new().goes_on(1000, waits(500, 0, 5), near, &SMALL),
+            Simulation::new().advance(1000, waits(500, 0, 5), near, &SMALL),
             None
         );
     }
@@ -311,8 +323,8 @@ mod tests {
         let mut job = Simulation::new();
         let mut returns = Vec::new();
         for _ in 0..500 {
-            job.goes_on(50, waits(0, 0, 100), TRIP, &SMALL);
-            if job.goes_on(50, waits(4, 1, 5), TRIP, &SMALL).is_some() {
+            job.advance(50, waits(0, 0, 100), TRIP, &SMALL);
+            if job.advance(50, waits(4, 1, 5), TRIP, &SMALL).is_some() {
                 returns.push(job.now);
                 job.homeward.returned(job.now, job.done);
             }

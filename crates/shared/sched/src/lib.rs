@@ -9,8 +9,8 @@
 //!   ([`Planner::place`]), selects nodes to query for load ([`Planner::wants`]), and proposes migrations of
 //!   running programs ([`Planner::relocate`]).
 //! * [`Profiles`] is the serializable history of programs' resource usage.
-//! * [`Homeward`] decides when a latency-bound job migrates home.
-//! * [`Starts`] lists jobs that start at home next time because they were latency-bound.
+//! * [`ReturnPolicy`] decides when a latency-bound job migrates home.
+//! * [`HomeStarts`] lists jobs that start at home next time because they were latency-bound.
 //! * [`RunQueues`] holds programs that are waiting for capacity.
 //! * [`Program`] determines which past runs are comparable.
 
@@ -23,11 +23,11 @@ mod queues;
 mod random;
 mod starts;
 
-pub use homeward::{Burden, Done, Homeward, Loss};
+pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
 pub use load::Load;
-pub use planner::{NodeId, Pins, Placement, Planner, Relocation, Site, Ticket, Why};
-pub use profiles::{Estimate, FormatError, Known, Profiles, Use};
+pub use planner::{NodeId, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket};
+pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};
 pub use program::{CpuMatch, Program};
-pub use queues::{Line, RunQueues};
+pub use queues::{QueueKind, RunQueues};
 pub use random::Random;
-pub use starts::Starts;
+pub use starts::HomeStarts;

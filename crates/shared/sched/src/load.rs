@@ -18,7 +18,7 @@ pub struct Load {
     pub speed: f64,
     /// The largest fraction of a CPU that one program can get: 1, except in a container limited to less than
     /// one CPU.
-    pub part: f64,
+    pub cpu_fraction: f64,
     /// The round-trip time to home. Zero for home itself.
     pub round_trip: Duration,
     /// Link bandwidth in bytes per second, if known.
@@ -27,17 +27,20 @@ pub struct Load {
     pub closed: bool,
 }
 
-/// Lower bound on the CPU fraction [`part`](Load::part).
-const PART_MIN: f64 = 0.01;
+/// Lower bound on the CPU fraction [`cpu_fraction`](Load::cpu_fraction).
+const CPU_FRACTION_MIN: f64 = 0.01;
 
 impl Load {
-    /// Clamps [`part`](Self::part) to a valid range, since it comes from a peer and is used as a divisor.
+    /// Clamps [`cpu_fraction`](Self::cpu_fraction) to a valid range, since it comes from a peer and is used as a divisor.
     pub(crate) fn checked(self) -> Self {
-        let part = match self.part.is_nan() {
+        let part = match self.cpu_fraction.is_nan() {
             true => 1.0,
-            false => self.part.clamp(PART_MIN, 1.0),
+            false => self.cpu_fraction.clamp(CPU_FRACTION_MIN, 1.0),
         };
-        Self { part, ..self }
+        Self {
+            cpu_fraction: part,
+            ..self
+        }
     }
 
     /// Estimates the CPUs busy with external work when this report is `age` old. The estimate decays towards

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::profiles::{Estimate, Profiles, Use};
+use crate::profiles::{Estimate, Profiles, RunUsage};
 use crate::{CpuMatch, Load, Program, Random};
 
 mod moves;
@@ -51,16 +51,16 @@ pub struct Placement {
     /// The chosen machine.
     pub site: Site,
     /// The reason for the choice, for display to the user.
-    pub why: Why,
+    pub why: PlacementReason,
 }
 
 /// The reason for a placement.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Why {
+pub enum PlacementReason {
     /// The user pinned the program to home or to nodes.
     Pinned,
     /// No node exists or has free capacity.
-    NoRoom,
+    NoCapacity,
     /// The program spawns others, which can be placed only if it stays at home.
     Executes,
     /// The choice was based on expected completion times.
@@ -72,11 +72,11 @@ pub enum Why {
     },
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for PlacementReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pinned => formatter.write_str("set by the configuration"),
-            Self::NoRoom => formatter.write_str("no node has free capacity"),
+            Self::NoCapacity => formatter.write_str("no node has free capacity"),
             Self::Executes => formatter.write_str("it executes other programs, which can be spread"),
             Self::Soonest { home, node } => write!(
                 formatter,
@@ -107,7 +107,7 @@ const GAIN_FACTOR: f64 = 1.15;
 const GAIN_MIN: Duration = Duration::from_millis(5);
 
 /// Penalty factor on CPU time at home when the user prefers nodes.
-const RELUCTANCE: f64 = 4.0;
+const HOME_PENALTY: f64 = 4.0;
 
 /// Expected CPU time from which a program at home is charged a full CPU from its start.
 const LONG: Duration = Duration::from_millis(30);
@@ -120,19 +120,19 @@ const UNKNOWN_SHARE: u32 = 500;
 
 /// CPU utilization at which home counts as saturated. A program whose contention-adjusted share is at least
 /// [`COMPUTING_SHARE`] is then assumed to need a whole CPU.
-const FULL_PART: f64 = 0.9;
+const SATURATION: f64 = 0.9;
 
-/// CPU share from which a program on a saturated home counts as CPU-bound. See [`FULL_PART`].
+/// CPU share from which a program on a saturated home counts as CPU-bound. See [`SATURATION`].
 const COMPUTING_SHARE: f64 = 0.3;
 
 /// Minimum interval for measuring a program's CPU share.
 const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
-const CPU_PART_MIN: f64 = 0.6;
+const FREE_CPU_MIN: f64 = 0.6;
 
 /// Maximum number of nodes queried for load at once. If more are due, a random subset is chosen.
-const ASKED_MAX: usize = 16;
+const QUERIES_MAX: usize = 16;
 
 /// Age of a load report at which the node is queried again.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ struct Machine {
     /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each counts as a whole
     /// CPU.
     taken: u32,
-    /// The peak of `taken` since the last `most_taken` call.
+    /// The peak of `taken` since the last `take_peak_usage` call.
     taken_max: u32,
     /// Expected memory of the programs placed since the last report.
     recent_memory: u64,
@@ -172,7 +172,7 @@ struct Machine {
 }
 
 #[derive(Debug)]
-struct Followed {
+struct TrackedProgram {
     program: Program,
     site: Site,
     placed_at: Duration,
@@ -182,18 +182,18 @@ struct Followed {
     /// Whether the program has spawned other programs.
     executes: bool,
     /// The CPU time and timestamp of the last sample.
-    looked: (Duration, Duration),
+    last_sample: (Duration, Duration),
     /// The CPU time at which the program's profile was last updated.
-    taught: Duration,
+    profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
-    wants: u32,
+    demand: u32,
     /// Number of times the program has migrated.
     moves: u32,
     /// CPU time used before the last migration, scaled to home's speed.
     carried: Duration,
     came_from: Option<Site>,
     /// The earliest time at which the program may migrate.
-    rests_until: Duration,
+    cooldown_until: Duration,
 }
 
 /// Decides where programs run. See the [module](self).
@@ -203,13 +203,13 @@ pub struct Planner {
     home: Machine,
     nodes: Vec<Machine>,
     names: HashMap<String, NodeId>,
-    tickets: HashMap<u64, Followed>,
+    tickets: HashMap<u64, TrackedProgram>,
     ticket_next: u64,
     profiles: Profiles,
     random: Random,
     moves: moves::Moves,
     /// Penalty factor on CPU time at home. 1 unless the user prefers nodes.
-    reluctance: f64,
+    home_penalty: f64,
 }
 
 impl Planner {
@@ -228,13 +228,13 @@ impl Planner {
             profiles,
             random: Random::new(seed),
             moves: moves::Moves::default(),
-            reluctance: 1.0,
+            home_penalty: 1.0,
         }
     }
 
     /// Makes CPU-bound programs prefer nodes even when home is idle.
     pub fn prefer_nodes(&mut self) {
-        self.reluctance = RELUCTANCE;
+        self.home_penalty = HOME_PENALTY;
     }
 
     /// Returns the learned program profiles.
@@ -274,7 +274,7 @@ impl Planner {
     }
 
     /// Records a machine's load report.
-    pub fn heard(&mut self, site: Site, load: Load, now: Duration) {
+    pub fn record_load(&mut self, site: Site, load: Load, now: Duration) {
         let machine = self.machine(site);
         machine.report = Some((load.checked(), now));
         machine.recent_memory = 0;
@@ -284,14 +284,14 @@ impl Planner {
 
     /// Returns the peak number of CPUs that this planner's programs occupied on `node` since the last call.
     /// Any further usage by this home belongs to other jobs.
-    pub fn most_taken(&mut self, node: NodeId) -> f64 {
+    pub fn take_peak_usage(&mut self, node: NodeId) -> f64 {
         let machine = self.machine(Site::Node(node));
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
         f64::from(most) / 1000.0
     }
 
     /// Marks a node as unreachable or as having lost its programs. It is not used until it reports again.
-    pub fn lost(&mut self, node: NodeId, now: Duration) {
+    pub fn mark_unreachable(&mut self, node: NodeId, now: Duration) {
         let machine = self.machine(Site::Node(node));
         machine.report = None;
         machine.asked_at = None;
@@ -301,8 +301,8 @@ impl Planner {
     }
 
     /// Returns the nodes to query for load now and marks their queries as pending. Call
-    /// [`heard`](Self::heard) or [`lost`](Self::lost) for each.
-    pub fn wants(&mut self, now: Duration) -> Vec<NodeId> {
+    /// [`record_load`](Self::record_load) or [`mark_unreachable`](Self::mark_unreachable) for each.
+    pub fn nodes_to_query(&mut self, now: Duration) -> Vec<NodeId> {
         let is_due = |machine: &Machine| {
             let is_old = |at: Duration| now.saturating_sub(at) >= REPORT_AGE_MAX;
             machine.asked_at.is_none()
@@ -314,11 +314,11 @@ impl Planner {
             .filter(|&node| is_due(&self.nodes[node as usize]))
             .collect();
         // Pick a random subset with a partial Fisher-Yates shuffle.
-        for place in 0..due.len().min(ASKED_MAX) {
+        for place in 0..due.len().min(QUERIES_MAX) {
             let other = place + self.random.index(due.len() - place);
             due.swap(place, other);
         }
-        due.truncate(ASKED_MAX);
+        due.truncate(QUERIES_MAX);
         for &node in &due {
             self.nodes[node as usize].asked_at = Some(now);
         }
@@ -330,7 +330,7 @@ impl Planner {
         let estimate = self.profiles.estimate(&program);
         let (site, why) = self.choose(&program, &estimate, now);
         Placement {
-            ticket: self.follow(program, &estimate, site, now),
+            ticket: self.track(program, &estimate, site, now),
             site,
             why,
         }
@@ -339,10 +339,10 @@ impl Planner {
     /// Starts tracking a running program that has migrated home.
     pub fn came_home(&mut self, program: Program, now: Duration) -> Ticket {
         let estimate = self.profiles.estimate(&program);
-        self.follow(program, &estimate, Site::Home, now)
+        self.track(program, &estimate, Site::Home, now)
     }
 
-    fn follow(&mut self, program: Program, estimate: &Estimate, site: Site, now: Duration) -> Ticket {
+    fn track(&mut self, program: Program, estimate: &Estimate, site: Site, now: Duration) -> Ticket {
         let ticket = self.ticket_next;
         self.ticket_next += 1;
         if self.tickets.len() < TICKETS_MAX {
@@ -355,20 +355,20 @@ impl Planner {
             machine.taken += share;
             machine.taken_max = machine.taken_max.max(machine.taken);
             machine.recent_memory += estimate.memory;
-            let followed = Followed {
+            let followed = TrackedProgram {
                 program,
                 site,
                 placed_at: now,
                 share,
                 memory: estimate.memory,
                 executes: estimate.executes,
-                looked: (Duration::ZERO, now),
-                taught: Duration::ZERO,
-                wants: 0,
+                last_sample: (Duration::ZERO, now),
+                profiled_cpu: Duration::ZERO,
+                demand: 0,
                 moves: 0,
                 carried: Duration::ZERO,
                 came_from: None,
-                rests_until: moves::rests_first(estimate.runs, now),
+                cooldown_until: moves::first_cooldown_end(estimate.runs, now),
             };
             self.tickets.insert(ticket, followed);
         }
@@ -382,7 +382,7 @@ impl Planner {
         };
         let before = std::mem::replace(&mut followed.site, Site::Home);
         let (share, memory) = (followed.share, followed.memory);
-        self.machine(before).leave(share, memory);
+        self.machine(before).release(share, memory);
         self.home.taken += share;
     }
 
@@ -397,7 +397,7 @@ impl Planner {
 
     /// Reports a running program's own CPU time so far. `is_ready` means that it is currently runnable. Call
     /// this periodically for each program, less often as it ages.
-    pub fn used(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool, now: Duration) {
+    pub fn record_progress(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool, now: Duration) {
         let home_speed = self.home.speed();
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {
             return;
@@ -407,21 +407,21 @@ impl Planner {
             Site::Node(node) => &mut self.nodes[node.index()],
         };
         let cpu = followed.carried + cpu.mul_f64((machine.speed() / home_speed).clamp(0.01, 100.0));
-        let (cpu_before, before) = followed.looked;
+        let (cpu_before, before) = followed.last_sample;
         let time = now.saturating_sub(before);
         if time >= SHARE_TIME_MIN {
             let part = cpu.saturating_sub(cpu_before).as_secs_f64() / time.as_secs_f64();
             // A program that waits for a CPU uses little time, but its demand is still high.
             let part = part / machine.part();
             let crowding = match followed.site {
-                Site::Home => machine.sharing(now),
+                Site::Home => machine.contention(now),
                 Site::Node(_) => machine.slowdown(now),
             };
             let share = (part * crowding.max(1.0)).min(f64::from(machine.cpus()));
             // System overhead also takes part of a saturated machine, and the underestimate would compound
             // with each sample.
             let is_full =
-                followed.site == Site::Home && machine.wanted(now) >= FULL_PART * f64::from(machine.cpus());
+                followed.site == Site::Home && machine.demand(now) >= SATURATION * f64::from(machine.cpus());
             // External load is invisible inside a container, but a program that is runnable at a random
             // sample is usually CPU-bound.
             let share = if is_ready || is_full && share >= COMPUTING_SHARE {
@@ -429,31 +429,31 @@ impl Planner {
             } else {
                 share
             };
-            followed.wants = (share * 1000.0) as u32;
-            followed.looked = (cpu, now);
+            followed.demand = (share * 1000.0) as u32;
+            followed.last_sample = (cpu, now);
             // On a node each program is always charged a whole CPU.
             if followed.site == Site::Home {
-                machine.taken = machine.taken - followed.share + followed.wants;
-                followed.share = followed.wants;
+                machine.taken = machine.taken - followed.share + followed.demand;
+                followed.share = followed.demand;
             }
         }
         let expected = self.profiles.estimate(&followed.program).cpu;
         // Update only when the CPU time has doubled, so that the sampling rate does not matter.
-        if cpu > expected && cpu >= followed.taught * 2 {
-            followed.taught = cpu;
+        if cpu > expected && cpu >= followed.profiled_cpu * 2 {
+            followed.profiled_cpu = cpu;
             self.profiles.learn_at_least(&followed.program, cpu);
         }
     }
 
     /// Records the end of a program, by exit or `execve`. `run.cpu` is as measured on the machine where it
     /// ran.
-    pub fn ended(&mut self, ticket: Ticket, run: &Use, now: Duration) {
+    pub fn ended(&mut self, ticket: Ticket, run: &RunUsage, now: Duration) {
         let Some(followed) = self.tickets.remove(&ticket.0) else {
             return;
         };
         let home_speed = self.home.speed();
         let machine = self.machine(followed.site);
-        machine.leave(followed.share, followed.memory);
+        machine.release(followed.share, followed.memory);
         let mut run = *run;
         if followed.site == Site::Home {
             run.cpu += followed.carried;
@@ -463,7 +463,9 @@ impl Planner {
             run.cpu = followed.carried + run.cpu.mul_f64((load.speed / home_speed).clamp(0.01, 100.0));
             if let Some((waits, bytes)) = run.home.filter(|_| followed.moves == 0) {
                 let whole = now.saturating_sub(followed.placed_at).as_secs_f64();
-                let start = whole - there / load.part - talking(waits as f64, bytes as f64, &load);
+                let start = whole
+                    - there / load.cpu_fraction
+                    - communication_seconds(waits as f64, bytes as f64, &load);
                 let before = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
                 // Limit the influence of a program that slept or waited for others.
                 let start = start.clamp(0.0, 4.0 * before + 0.01);
@@ -474,16 +476,17 @@ impl Planner {
     }
 
     /// Releases the capacity of a program whose end was not observed, without updating its profile.
-    pub fn forgotten(&mut self, ticket: Ticket) {
+    pub fn forget(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.remove(&ticket.0) {
-            self.machine(followed.site).leave(followed.share, followed.memory);
+            self.machine(followed.site)
+                .release(followed.share, followed.memory);
         }
     }
 
     /// Returns the total number of free CPUs on all nodes.
     pub fn free_cpus(&self, now: Duration) -> u32 {
         let usual = self.usual_busy();
-        let room = |machine: &Machine| machine.room(now, usual).max(0.0) as u32;
+        let room = |machine: &Machine| machine.idle_cpus(now, usual).max(0.0) as u32;
         self.nodes.iter().map(room).sum()
     }
 
@@ -503,14 +506,14 @@ impl Planner {
         sum / f64::from(count.max(1))
     }
 
-    fn choose(&mut self, program: &Program, estimate: &Estimate, now: Duration) -> (Site, Why) {
+    fn choose(&mut self, program: &Program, estimate: &Estimate, now: Duration) -> (Site, PlacementReason) {
         let is_pinned = |names: &[String]| names.iter().any(|name| name == program.name());
         if is_pinned(&self.pins.stay) || self.profiles.shares(program) {
-            return (Site::Home, Why::Pinned);
+            return (Site::Home, PlacementReason::Pinned);
         }
         let is_sent = is_pinned(&self.pins.go);
-        if stays_for_others(estimate.executes, estimate.cpu) && !is_sent {
-            return (Site::Home, Why::Executes);
+        if is_launcher(estimate.executes, estimate.cpu) && !is_sent {
+            return (Site::Home, PlacementReason::Executes);
         }
         let home_speed = self.home.speed();
         let usual = self.usual_busy();
@@ -520,32 +523,33 @@ impl Planner {
             let Some((load, _)) = &machine.report else {
                 continue;
             };
-            let room = machine.room(now, usual);
+            let room = machine.idle_cpus(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed || machine.cpu < cpu || room < CPU_PART_MIN || memory < estimate.memory {
+            if load.closed || machine.cpu < cpu || room < FREE_CPU_MIN || memory < estimate.memory {
                 continue;
             }
             let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
-            let compute = computing(estimate.cpu, home_speed, load) / room.min(1.0);
+            let compute = compute_seconds(estimate.cpu, home_speed, load) / room.min(1.0);
             // Penalize busy machines, whose CPUs share caches and memory. Add jitter so that different homes
             // do not all choose the same node.
             let crowded = 0.05 * (1.0 - room / f64::from(load.cpus.max(1)));
             let jitter = 0.01 * self.random.fraction();
-            let seconds =
-                start + talking(estimate.waits, estimate.bytes, load) + compute * (1.0 + crowded + jitter);
+            let seconds = start
+                + communication_seconds(estimate.waits, estimate.bytes, load)
+                + compute * (1.0 + crowded + jitter);
             if best.is_none_or(|(least, _)| seconds < least) {
                 best = Some((seconds, number as u32));
             }
         }
         let Some((node_seconds, node)) = best else {
-            return (Site::Home, Why::NoRoom);
+            return (Site::Home, PlacementReason::NoCapacity);
         };
         let site = Site::Node(NodeId(node));
         if is_sent {
-            return (site, Why::Pinned);
+            return (site, PlacementReason::Pinned);
         }
-        let home_seconds = estimate.cpu.as_secs_f64() * self.home.crowding(now) / self.home.part();
-        let why = Why::Soonest {
+        let home_seconds = estimate.cpu.as_secs_f64() * self.home.contention_if_added(now) / self.home.part();
+        let why = PlacementReason::Soonest {
             home: Duration::from_secs_f64(home_seconds.min(1e9)),
             node: Duration::from_secs_f64(node_seconds.min(1e9)),
         };
@@ -555,7 +559,7 @@ impl Planner {
             false => home_seconds - estimate.cpu.as_secs_f64() / self.home.part(),
         };
         // A busy home justifies using a node regardless of the user's preference.
-        let home_counts = (home_seconds + delay).max(estimate.cpu.as_secs_f64() * self.reluctance);
+        let home_counts = (home_seconds + delay).max(estimate.cpu.as_secs_f64() * self.home_penalty);
         if node_seconds * GAIN_FACTOR + GAIN_MIN.as_secs_f64() < home_counts {
             (site, why)
         } else {
@@ -565,12 +569,12 @@ impl Planner {
 }
 
 /// Returns whether a program must stay at home so that the programs it spawns can be placed.
-pub(crate) fn stays_for_others(executes: bool, cpu: Duration) -> bool {
+pub(crate) fn is_launcher(executes: bool, cpu: Duration) -> bool {
     executes && cpu < OWN_WORK_MIN
 }
 
 impl Machine {
-    fn leave(&mut self, share: u32, memory: u64) {
+    fn release(&mut self, share: u32, memory: u64) {
         self.taken = self.taken.saturating_sub(share);
         self.recent_memory = self.recent_memory.saturating_sub(memory);
     }
@@ -584,11 +588,11 @@ impl Machine {
     }
 
     fn part(&self) -> f64 {
-        self.report.map_or(1.0, |(load, _)| load.part)
+        self.report.map_or(1.0, |(load, _)| load.cpu_fraction)
     }
 
     /// Returns the estimated number of idle CPUs on the machine.
-    fn room(&self, now: Duration, usual: f64) -> f64 {
+    fn idle_cpus(&self, now: Duration, usual: f64) -> f64 {
         let Some((load, at)) = &self.report else {
             return 0.0;
         };
@@ -602,13 +606,13 @@ impl Machine {
     }
 
     /// Returns the slowdown from CPU contention that an additional program would have at home.
-    fn crowding(&self, now: Duration) -> f64 {
-        ((self.wanted(now) + 1.0) / f64::from(self.cpus())).max(1.0)
+    fn contention_if_added(&self, now: Duration) -> f64 {
+        ((self.demand(now) + 1.0) / f64::from(self.cpus())).max(1.0)
     }
 
     /// Returns the slowdown from CPU contention of a program already running at home.
-    fn sharing(&self, now: Duration) -> f64 {
-        (self.wanted(now) / f64::from(self.cpus())).max(1.0)
+    fn contention(&self, now: Duration) -> f64 {
+        (self.demand(now) / f64::from(self.cpus())).max(1.0)
     }
 
     /// Returns the slowdown from CPU contention on a node, where guests get only the time that other work
@@ -623,7 +627,7 @@ impl Machine {
     }
 
     /// Returns the total CPU demand at home, in CPUs.
-    fn wanted(&self, now: Duration) -> f64 {
+    fn demand(&self, now: Duration) -> f64 {
         let others = self
             .report
             .map_or(0.0, |(load, at)| load.busy_after(now.saturating_sub(at), 0.0));
@@ -632,12 +636,12 @@ impl Machine {
 }
 
 /// Converts CPU time at home into seconds of run time on the machine described by `load`.
-fn computing(cpu: Duration, home_speed: f64, load: &Load) -> f64 {
-    cpu.as_secs_f64() * home_speed / load.speed.max(home_speed / 100.0) / load.part
+fn compute_seconds(cpu: Duration, home_speed: f64, load: &Load) -> f64 {
+    cpu.as_secs_f64() * home_speed / load.speed.max(home_speed / 100.0) / load.cpu_fraction
 }
 
 /// Returns the seconds that a program spends on round trips and data transfer to home.
-fn talking(waits: f64, bytes: f64, load: &Load) -> f64 {
+fn communication_seconds(waits: f64, bytes: f64, load: &Load) -> f64 {
     let rate = load.rate.unwrap_or(100e6).max(1.0);
     waits * load.round_trip.as_secs_f64() + bytes / rate
 }
@@ -652,7 +656,7 @@ mod tests {
             busy,
             memory_free: 8 << 30,
             speed: 1.0,
-            part: 1.0,
+            cpu_fraction: 1.0,
             round_trip: Duration::ZERO,
             rate: None,
             closed: false,
@@ -664,8 +668,8 @@ mod tests {
         Program::new(words[0].as_bytes(), &words)
     }
 
-    fn run(milliseconds: u64) -> Use {
-        Use {
+    fn run(milliseconds: u64) -> RunUsage {
+        RunUsage {
             cpu: Duration::from_millis(milliseconds),
             memory: 100 << 20,
             home: None,
@@ -684,7 +688,7 @@ mod tests {
             round_trip: Duration::from_millis(1),
             ..load(4, 0.0)
         };
-        planner.heard(Site::Node(node), far, Duration::ZERO);
+        planner.record_load(Site::Node(node), far, Duration::ZERO);
         (planner, node)
     }
 
@@ -724,7 +728,7 @@ mod tests {
     #[test]
     fn a_build_tool_stays_where_its_programs_are_placed() {
         let (mut planner, node) = planner(Pins::default());
-        planner.heard(Site::Home, load(2, 60.0), Duration::ZERO);
+        planner.record_load(Site::Home, load(2, 60.0), Duration::ZERO);
         let place = |planner: &mut Planner| planner.place(program("make all"), Duration::ZERO);
         let first = place(&mut planner);
         assert_eq!(first.site, Site::Node(node));
@@ -732,7 +736,7 @@ mod tests {
         planner.executes(first.ticket);
         planner.ended(first.ticket, &run(20), Duration::from_secs(1));
         let next = place(&mut planner);
-        assert_eq!((next.site, next.why), (Site::Home, Why::Executes));
+        assert_eq!((next.site, next.why), (Site::Home, PlacementReason::Executes));
     }
 
     #[test]
@@ -743,7 +747,7 @@ mod tests {
             .collect();
         for tool in &tools {
             assert_eq!(tool.site, Site::Home);
-            planner.used(
+            planner.record_progress(
                 tool.ticket,
                 Duration::from_millis(1),
                 false,
@@ -753,7 +757,7 @@ mod tests {
         let now = Duration::from_millis(500);
         assert_eq!(planner.place(program("compiler b"), now).site, Site::Home);
         for tool in &tools {
-            planner.used(
+            planner.record_progress(
                 tool.ticket,
                 Duration::from_millis(500),
                 false,
@@ -768,10 +772,10 @@ mod tests {
     fn a_slow_node_is_used_when_home_is_full() {
         let (mut planner, node) = planner(Pins::default());
         let slow = Load {
-            part: 0.3,
+            cpu_fraction: 0.3,
             ..load(4, 0.0)
         };
-        planner.heard(Site::Node(node), slow, Duration::ZERO);
+        planner.record_load(Site::Node(node), slow, Duration::ZERO);
         let at_home: Vec<Ticket> = (0..4)
             .map(|_| planner.place(program("compiler a"), Duration::ZERO).ticket)
             .collect();
@@ -780,7 +784,7 @@ mod tests {
         for second in 1..=5 {
             for &ticket in &at_home {
                 let cpu = Duration::from_millis(400 * second);
-                planner.used(ticket, cpu, false, Duration::from_secs(second));
+                planner.record_progress(ticket, cpu, false, Duration::from_secs(second));
             }
         }
         let next = planner.place(program("compiler b"), Duration::from_secs(5));
@@ -795,13 +799,16 @@ mod tests {
                 go: vec!["compiler".into()],
                 ..Pins::default()
             });
-            let odd = Load { part, ..load(4, 0.0) };
+            let odd = Load {
+                cpu_fraction: part,
+                ..load(4, 0.0)
+            };
             for second in 0..3 {
                 let now = Duration::from_secs(second);
-                planner.heard(Site::Node(node), odd, now);
+                planner.record_load(Site::Node(node), odd, now);
                 let placement = planner.place(program("compiler a"), now);
                 assert_eq!(placement.site, Site::Node(node));
-                let run = Use {
+                let run = RunUsage {
                     cpu: Duration::ZERO,
                     memory: 0,
                     home: Some((3, 1000)),
@@ -820,14 +827,20 @@ mod tests {
         let placed: Vec<Placement> = (0..5)
             .map(|_| planner.place(program("/usr/bin/compiler b"), Duration::ZERO))
             .collect();
-        assert_eq!((placed[3].site, placed[3].why), (Site::Node(node), Why::Pinned));
-        assert_eq!((placed[4].site, placed[4].why), (Site::Home, Why::NoRoom));
+        assert_eq!(
+            (placed[3].site, placed[3].why),
+            (Site::Node(node), PlacementReason::Pinned)
+        );
+        assert_eq!(
+            (placed[4].site, placed[4].why),
+            (Site::Home, PlacementReason::NoCapacity)
+        );
         assert_eq!(planner.free_cpus(Duration::ZERO), 0);
         planner.ended(placed[0].ticket, &run(100), Duration::from_millis(120));
         planner.ended(placed[0].ticket, &run(100), Duration::from_millis(120));
         assert_eq!(planner.free_cpus(Duration::from_millis(120)), 1);
         planner.stayed(placed[1].ticket);
-        planner.forgotten(placed[2].ticket);
+        planner.forget(placed[2].ticket);
         assert_eq!(planner.free_cpus(Duration::from_millis(120)), 3);
     }
 
@@ -857,30 +870,30 @@ mod tests {
         ];
         for report in reports {
             let (mut planner, node) = planner(go.clone());
-            planner.heard(Site::Node(node), report, Duration::ZERO);
+            planner.record_load(Site::Node(node), report, Duration::ZERO);
             assert_eq!(place(&mut planner), Site::Home, "{report:?}");
         }
         let (mut planner, node) = planner(go);
-        planner.lost(node, Duration::ZERO);
+        planner.mark_unreachable(node, Duration::ZERO);
         assert_eq!(place(&mut planner), Site::Home);
-        assert_eq!(planner.wants(Duration::from_millis(999)), []);
-        assert_eq!(planner.wants(Duration::from_secs(1)), [node]);
+        assert_eq!(planner.nodes_to_query(Duration::from_millis(999)), []);
+        assert_eq!(planner.nodes_to_query(Duration::from_secs(1)), [node]);
     }
 
     #[test]
     fn a_chatty_program_comes_home_and_gets_another_try() {
         let (mut planner, node) = planner(Pins::default());
-        planner.heard(Site::Home, load(2, 3.0), Duration::ZERO);
+        planner.record_load(Site::Home, load(2, 3.0), Duration::ZERO);
         let first = planner.place(program("compiler b"), Duration::ZERO);
         assert_eq!(first.site, Site::Node(node));
-        let chatty = Use {
+        let chatty = RunUsage {
             home: Some((20_000, 0)),
             ..run(2000)
         };
         planner.ended(first.ticket, &chatty, Duration::from_secs(22));
         let mut home = 0;
         loop {
-            planner.heard(Site::Home, load(2, 3.0), Duration::ZERO);
+            planner.record_load(Site::Home, load(2, 3.0), Duration::ZERO);
             let next = planner.place(program("compiler b"), Duration::ZERO);
             if next.site != Site::Home {
                 break;
@@ -899,13 +912,13 @@ mod tests {
             .collect();
         let mut asked = Vec::new();
         while asked.len() < all.len() {
-            let next = planner.wants(Duration::ZERO);
-            assert!((1..=ASKED_MAX).contains(&next.len()));
+            let next = planner.nodes_to_query(Duration::ZERO);
+            assert!((1..=QUERIES_MAX).contains(&next.len()));
             asked.extend(next);
         }
         assert_ne!(asked, all);
         asked.sort_unstable();
         assert_eq!(asked, all);
-        assert_eq!(planner.wants(Duration::from_secs(9)), []);
+        assert_eq!(planner.nodes_to_query(Duration::from_secs(9)), []);
     }
 }

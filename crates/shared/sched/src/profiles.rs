@@ -22,7 +22,7 @@ const FORMAT: &[u8] = b"afield programs 2\n";
 const PROFILES_MAX: usize = 8192;
 
 /// Approximate window of the moving averages, in runs.
-const MEMORY_RUNS: u32 = 5;
+const AVERAGE_WINDOW: u32 = 5;
 
 /// Assumed CPU time of an unknown program. Most programs are short.
 const UNKNOWN_CPU: Duration = Duration::from_millis(20);
@@ -39,7 +39,7 @@ const UNKNOWN_BYTES: f32 = 500_000.0;
 
 /// The resource usage of one run of a program.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Use {
+pub struct RunUsage {
     /// CPU time excluding children. Profiles store it scaled to home's speed.
     pub cpu: Duration,
     /// Peak resident set size in bytes, or 0 if unknown.
@@ -67,7 +67,7 @@ pub struct Estimate {
 
 /// A summary of all runs of programs with the same name.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Known {
+pub struct ProgramSummary {
     /// The program's name.
     pub name: String,
     /// Number of completed runs, at home and on nodes.
@@ -82,10 +82,10 @@ pub struct Known {
     pub executes: bool,
 }
 
-impl Known {
+impl ProgramSummary {
     /// Returns whether the program stays at home so that the programs it spawns can be placed.
-    pub fn stays_for_others(&self) -> bool {
-        crate::planner::stays_for_others(self.executes, self.cpu)
+    pub fn is_launcher(&self) -> bool {
+        crate::planner::is_launcher(self.executes, self.cpu)
     }
 }
 
@@ -98,7 +98,7 @@ struct Profile {
     executes: bool,
     cpu_seconds: f32,
     memory: u64,
-    runs_away: u32,
+    remote_runs: u32,
     waits: f32,
     bytes: f32,
     /// The change counter at the last update, for LRU eviction.
@@ -177,15 +177,15 @@ impl Profiles {
     }
 
     /// Returns a summary for each program name, by descending CPU time.
-    pub fn by_name(&self) -> Vec<Known> {
+    pub fn by_name(&self) -> Vec<ProgramSummary> {
         let named = self.by_key.values().filter(|profile| !profile.name.is_empty());
-        let mut all: Vec<Known> = named
-            .map(|profile| Known {
+        let mut all: Vec<ProgramSummary> = named
+            .map(|profile| ProgramSummary {
                 name: profile.name.clone(),
                 runs: profile.runs,
                 cpu: Duration::from_secs_f32(profile.cpu_seconds.min(1e9)),
                 memory: profile.memory,
-                home: (profile.runs_away > 0).then(|| (profile.waits.into(), profile.bytes.into())),
+                home: (profile.remote_runs > 0).then(|| (profile.waits.into(), profile.bytes.into())),
                 executes: profile.executes,
             })
             .collect();
@@ -198,7 +198,7 @@ impl Profiles {
         let keys = program.keys();
         let mut known = keys.iter().filter_map(|key| self.by_key.get(key));
         let at_home = known.clone().find(|profile| profile.runs > 0);
-        let away = known.find(|profile| profile.runs_away > 0);
+        let away = known.find(|profile| profile.remote_runs > 0);
         Estimate {
             cpu: at_home.map_or(UNKNOWN_CPU, |profile| {
                 Duration::from_secs_f32(profile.cpu_seconds.min(1e9))
@@ -245,17 +245,17 @@ impl Profiles {
     }
 
     /// Updates a program's profiles with a completed run.
-    pub fn learn(&mut self, program: &Program, run: &Use) {
+    pub fn learn(&mut self, program: &Program, run: &RunUsage) {
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);
-            let weight = 1.0 / profile.runs.min(MEMORY_RUNS) as f32;
+            let weight = 1.0 / profile.runs.min(AVERAGE_WINDOW) as f32;
             profile.cpu_seconds += (run.cpu.as_secs_f32() - profile.cpu_seconds) * weight;
             // Track the peak, decaying it slowly.
             profile.memory = run.memory.max(profile.memory - profile.memory / 16);
             match run.home {
                 Some((waits, bytes)) => {
-                    profile.runs_away = profile.runs_away.saturating_add(1);
-                    let weight = 1.0 / profile.runs_away.min(MEMORY_RUNS) as f32;
+                    profile.remote_runs = profile.remote_runs.saturating_add(1);
+                    let weight = 1.0 / profile.remote_runs.min(AVERAGE_WINDOW) as f32;
                     profile.waits += (waits as f32 - profile.waits) * weight;
                     profile.bytes += (bytes as f32 - profile.bytes) * weight;
                 }
@@ -279,7 +279,7 @@ impl Profiles {
         // Assume that the program will run as long again.
         let least = 2.0 * cpu.as_secs_f32();
         self.change(program, |profile| {
-            let weight = 1.0 / (profile.runs + 1).min(MEMORY_RUNS) as f32;
+            let weight = 1.0 / (profile.runs + 1).min(AVERAGE_WINDOW) as f32;
             profile.cpu_seconds += (least - profile.cpu_seconds).max(0.0) * weight;
             profile.runs = profile.runs.max(1);
         });
@@ -316,8 +316,8 @@ impl Profiles {
 mod tests {
     use super::*;
 
-    fn run(milliseconds: u64) -> Use {
-        Use {
+    fn run(milliseconds: u64) -> RunUsage {
+        RunUsage {
             cpu: Duration::from_millis(milliseconds),
             memory: 1 << 20,
             home: None,

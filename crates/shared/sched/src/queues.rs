@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Which queue a program waits in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Line {
+pub enum QueueKind {
     /// The program must run at home.
     Home,
     /// The program may run on any machine.
@@ -88,15 +88,15 @@ impl<Job> Default for RunQueues<Job> {
 }
 
 impl<Job> RunQueues<Job> {
-    fn queue(&self, line: Line) -> &Queue<Job> {
+    fn queue(&self, line: QueueKind) -> &Queue<Job> {
         match line {
-            Line::Home => &self.home,
-            Line::Any => &self.any,
+            QueueKind::Home => &self.home,
+            QueueKind::Any => &self.any,
         }
     }
 
     /// Enqueues a job. Higher priorities run first.
-    pub fn push(&self, line: Line, priority: i32, job: Job) {
+    pub fn push(&self, line: QueueKind, priority: i32, job: Job) {
         let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as u64;
         self.queue(line)
             .with(|jobs| jobs.insert((-i64::from(priority), arrival), job));
@@ -147,7 +147,7 @@ impl<Job> RunQueues<Job> {
     }
 
     /// Maps each job in a queue and its priority through `show`, in queue order.
-    pub fn list<T>(&self, line: Line, show: impl Fn(&Job, i32) -> T) -> Vec<T> {
+    pub fn list<T>(&self, line: QueueKind, show: impl Fn(&Job, i32) -> T) -> Vec<T> {
         self.queue(line).with(|jobs| {
             jobs.iter()
                 .map(|((urgency, _), job)| show(job, -urgency as i32))
@@ -167,16 +167,16 @@ mod tests {
         let queues = RunQueues::default();
         assert!(queues.is_empty());
         for (line, priority, job) in [
-            (Line::Any, 0, "a"),
-            (Line::Home, 0, "h"),
-            (Line::Any, 0, "b"),
-            (Line::Any, 5, "urgent"),
-            (Line::Home, -1, "late"),
+            (QueueKind::Any, 0, "a"),
+            (QueueKind::Home, 0, "h"),
+            (QueueKind::Any, 0, "b"),
+            (QueueKind::Any, 5, "urgent"),
+            (QueueKind::Home, -1, "late"),
         ] {
             queues.push(line, priority, job);
         }
         assert_eq!(
-            queues.list(Line::Any, |job, priority| (*job, priority)),
+            queues.list(QueueKind::Any, |job, priority| (*job, priority)),
             [("urgent", 5), ("a", 0), ("b", 0)]
         );
         assert_eq!(queues.take_for_node(|job| *job != "urgent"), Some("a"));
@@ -201,7 +201,11 @@ mod tests {
             start.wait();
             for number in 0..JOBS / 2 {
                 // Odd-numbered jobs must run at home.
-                let line = if adder == 1 { Line::Home } else { Line::Any };
+                let line = if adder == 1 {
+                    QueueKind::Home
+                } else {
+                    QueueKind::Any
+                };
                 queues.push(line, random.index(3) as i32, number * 2 + adder);
             }
         };

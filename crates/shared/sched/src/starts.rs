@@ -23,12 +23,12 @@ struct Start {
 
 /// The set of jobs that start at home instead of on their node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Starts {
+pub struct HomeStarts {
     /// The recorded jobs, oldest first.
     all: Vec<Start>,
 }
 
-impl Starts {
+impl HomeStarts {
     /// Deserializes the stored list of jobs.
     ///
     /// # Errors
@@ -93,22 +93,22 @@ mod tests {
     fn a_job_begins_at_home_until_that_is_forgotten() {
         let (tar, other) = (program("tar -xf a.tar"), program("tar -xf b.tar"));
         let lost = Duration::from_secs(3);
-        let mut starts = Starts::default();
+        let mut starts = HomeStarts::default();
         starts.note(&tar, "far", Duration::from_secs(1));
         starts.note(&tar, "far", lost);
-        let mut starts = Starts::decode(&starts.encode()).unwrap();
+        let mut starts = HomeStarts::decode(&starts.encode()).unwrap();
         assert_eq!(starts.lost(&tar, "far"), Some(lost));
         assert_eq!(starts.lost(&tar, "near"), None);
         assert_eq!(starts.lost(&other, "far"), None);
         starts.forget(&tar, "far");
-        assert_eq!(starts, Starts::default());
-        assert_eq!(Starts::decode(b"something else"), Err(FormatError::Version));
-        assert_eq!(Starts::decode(FORMAT), Err(FormatError::Damaged));
+        assert_eq!(starts, HomeStarts::default());
+        assert_eq!(HomeStarts::decode(b"something else"), Err(FormatError::Version));
+        assert_eq!(HomeStarts::decode(FORMAT), Err(FormatError::Damaged));
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
-        let mut starts = Starts::default();
+        let mut starts = HomeStarts::default();
         for number in 0..=STARTS_MAX {
             starts.note(&program(&format!("tool{number}")), "far", Duration::ZERO);
         }

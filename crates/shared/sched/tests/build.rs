@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_sched::{Load, Pins, Planner, Profiles, Program, Random, Relocation, Site, Ticket, Use};
+use afield_sched::{Load, Pins, Planner, Profiles, Program, Random, Relocation, RunUsage, Site, Ticket};
 
 const STEP: f64 = 0.005;
 const HOME_CPUS: f64 = 0.9;
@@ -31,7 +31,7 @@ fn load(part: f64) -> Load {
         busy: 0.0,
         memory_free: 1 << 40,
         speed: 1.0,
-        part,
+        cpu_fraction: part,
         round_trip: Duration::from_millis(2),
         rate: None,
         closed: false,
@@ -109,7 +109,7 @@ impl Build {
             if one.at == 0 && self.now >= one.next_look {
                 one.next_look = self.now + (self.now - one.began).clamp(0.025, 2.0);
                 let used = Duration::from_secs_f64(one.used);
-                self.planner.used(one.ticket, used, true, time);
+                self.planner.record_progress(one.ticket, used, true, time);
             }
         }
     }
@@ -117,11 +117,11 @@ impl Build {
     fn report(&mut self) {
         let time = self.time();
         for site in &self.sites[1..] {
-            self.planner.heard(*site, load(NODE_CPUS), time);
+            self.planner.record_load(*site, load(NODE_CPUS), time);
         }
         for one in self.running.iter().filter(|one| one.at > 0) {
             let used = Duration::from_secs_f64(one.used);
-            self.planner.used(one.ticket, used, false, time);
+            self.planner.record_progress(one.ticket, used, false, time);
         }
     }
 
@@ -133,7 +133,7 @@ impl Build {
         self.running = running;
         let ended: Vec<Running> = ended;
         for one in &ended {
-            let run = Use {
+            let run = RunUsage {
                 cpu: Duration::from_secs_f64(one.used),
                 memory: 20 << 20,
                 home: (one.at > 0).then_some((3, 100_000)),

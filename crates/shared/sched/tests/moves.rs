@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, Site, Ticket, Use};
+use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, RunUsage, Site, Ticket};
 
 const STEP: f64 = 0.25;
 /// Seconds for which a migration pauses a program.
@@ -38,7 +38,7 @@ fn report(machine: &Machine) -> Load {
         busy: machine.others,
         memory_free: 1 << 40,
         speed: machine.speed,
-        part: 1.0,
+        cpu_fraction: 1.0,
         round_trip: Duration::from_millis(1),
         rate: None,
         closed: false,
@@ -85,7 +85,7 @@ fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
                 if random.fraction() < 0.04 {
                     machine.others = (random.index(3) as f64 - 1.0).max(0.0) * machine.cpus;
                 }
-                planner.heard(machine.site, report(machine), time);
+                planner.record_load(machine.site, report(machine), time);
             }
         }
         for (number, job) in jobs.iter_mut().enumerate() {
@@ -115,7 +115,7 @@ fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
                 job.left -= part.min(1.0) * STEP * machine.speed;
                 let Some((_, ticket)) = job.at else { continue };
                 if job.left <= 0.0 {
-                    let run = Use {
+                    let run = RunUsage {
                         cpu: Duration::from_secs_f64(job.used),
                         memory: 1 << 20,
                         home: None,
@@ -123,7 +123,7 @@ fn run(seed: u64, moves: bool) -> (f64, Vec<Vec<usize>>) {
                     planner.ended(ticket, &run, time);
                     (job.ended, job.at) = (now, None);
                 } else if now % 1.0 == 0.0 {
-                    planner.used(ticket, Duration::from_secs_f64(job.used), true, time);
+                    planner.record_progress(ticket, Duration::from_secs_f64(job.used), true, time);
                 }
             }
         }
@@ -181,12 +181,12 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
         placement.ticket
     });
     let node: NodeId = planner.node("node");
-    planner.heard(Site::Node(node), report(&busy(4.0, 0.0)), Duration::ZERO);
+    planner.record_load(Site::Node(node), report(&busy(4.0, 0.0)), Duration::ZERO);
     // Two programs share the CPU, and the third waits for them.
     for at in 1..=20 {
-        planner.used(tickets[0], seconds(at) / 2, true, seconds(at));
-        planner.used(tickets[1], seconds(at) / 2, true, seconds(at));
-        planner.used(tickets[2], Duration::from_millis(at), false, seconds(at));
+        planner.record_progress(tickets[0], seconds(at) / 2, true, seconds(at));
+        planner.record_progress(tickets[1], seconds(at) / 2, true, seconds(at));
+        planner.record_progress(tickets[2], Duration::from_millis(at), false, seconds(at));
         if at < 3 {
             assert_eq!(planner.relocate(seconds(at)), None);
         }
@@ -201,7 +201,7 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
     assert_eq!(planner.relocate(seconds(20)), None);
     for ticket in postponed {
         let later = Duration::from_millis(20_010);
-        planner.used(ticket, later / 2, true, later);
+        planner.record_progress(ticket, later / 2, true, later);
     }
     let first = planner.relocate(seconds(20)).unwrap();
     assert!(first.to == Site::Node(node) && first.ticket != tickets[2]);
@@ -230,16 +230,16 @@ fn a_program_comes_home_from_a_slow_node_unless_the_user_wants_it_there() {
         let mut planner = Planner::new(home, Profiles::default(), Pins::default(), 1);
         let node = Site::Node(planner.node("node"));
         let slow = Load {
-            part: 0.25,
+            cpu_fraction: 0.25,
             ..report(&machine(node, 1.0))
         };
-        planner.heard(node, slow, Duration::ZERO);
+        planner.record_load(node, slow, Duration::ZERO);
         if prefers_nodes {
             planner.prefer_nodes();
         }
         let place = |planner: &mut Planner| planner.place(Program::new(b"x", &["x"]), Duration::ZERO);
         let first = place(&mut planner);
-        let run = Use {
+        let run = RunUsage {
             cpu: seconds(20),
             memory: 1 << 20,
             home: None,
@@ -251,13 +251,13 @@ fn a_program_comes_home_from_a_slow_node_unless_the_user_wants_it_there() {
             planner.ended(one.ticket, &run, Duration::ZERO);
         }
         for at in 1..=4 {
-            planner.used(away.ticket, seconds(at) / 4, false, seconds(at));
+            planner.record_progress(away.ticket, seconds(at) / 4, false, seconds(at));
         }
         planner.relocate(seconds(4));
         let moves = planner.relocate(seconds(5));
         assert_eq!(moves.map(|one| one.to), (!prefers_nodes).then_some(Site::Home));
         planner.relocated(Some(seconds(1)), seconds(6));
-        let run = Use {
+        let run = RunUsage {
             cpu: seconds(19),
             ..run
         };

@@ -7,7 +7,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
-use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, Site, Ticket, Use};
+use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, RunUsage, Site, Ticket};
 
 /// The true state of a simulated machine.
 struct Machine {
@@ -133,7 +133,7 @@ impl World {
             busy: 1e6,
             memory_free: 0,
             speed: 1.0,
-            part: 1.0,
+            cpu_fraction: 1.0,
             round_trip: Duration::ZERO,
             rate: None,
             closed: false,
@@ -167,7 +167,7 @@ impl World {
                     sum += now - done.arrived;
                     last = now;
                     if planned {
-                        let run = Use {
+                        let run = RunUsage {
                             cpu: Duration::from_secs_f64(done.cpu / self.machines[machine].speed),
                             memory: 1 << 20,
                             home: Some((done.waits as u64, 0)),
@@ -180,7 +180,7 @@ impl World {
                     let due = if now == 0.0 {
                         nodes.clone()
                     } else {
-                        planner.wants(time)
+                        planner.nodes_to_query(time)
                     };
                     for node in due {
                         let machine = &self.machines[node.index()];
@@ -189,11 +189,11 @@ impl World {
                             busy: f64::from(machine.others),
                             memory_free: 1 << 40,
                             speed: machine.speed,
-                            part: 1.0,
+                            cpu_fraction: 1.0,
                             round_trip: Duration::from_secs_f64(machine.round_trip),
                             ..home
                         };
-                        planner.heard(Site::Node(node), load, time);
+                        planner.record_load(Site::Node(node), load, time);
                     }
                     push(&mut events, now + 0.1, What::Look);
                 }
@@ -221,7 +221,7 @@ impl World {
                     tickets.push(placement.ticket);
                     match placement.site {
                         Site::Home => {
-                            planner.forgotten(placement.ticket);
+                            planner.forget(placement.ticket);
                             break;
                         }
                         Site::Node(node) => node.index(),

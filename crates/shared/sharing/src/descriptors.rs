@@ -58,7 +58,7 @@ impl Survey {
             }
             let object = match self.first(order, |other| is_same(file, other)) {
                 Some((other, number)) if other != pid => Inherited::Borrowed { pid: other, number },
-                Some((_, other)) if other != number => Inherited::Same { number: other },
+                Some((_, other)) if other != number => Inherited::Duplicate { number: other },
                 _ if file.object.is_memory => {
                     let sends = self.sender(order, file.object.id) == Some((pid, number));
                     Inherited::Memory(Box::new(MemoryFile {

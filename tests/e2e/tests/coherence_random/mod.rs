@@ -40,7 +40,7 @@ const ALL: &[(Site, Channel)] = &[
 ];
 
 /// Workers whose channel can carry multi-line batches.
-const TALKATIVE: &[(Site, Channel)] = &[
+const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),
     (Site::Tcp, Channel::Socket),
@@ -137,7 +137,7 @@ fn take_turns(arena: &Arena, runs: Runs) {
             // With `@`, the worker delegates the operation to its child.
             let child = if random.below(4) == 0 { "@" } else { "" };
             let line = format!("{child}{}", operations::operation(&mut random, maps));
-            native.workers[worker].tell(&line);
+            native.workers[worker].send_command(&line);
             let found = fleet.workers[worker].ask(&line);
             let expected = native.workers[worker].answer();
             let (site, channel) = ALL[worker];
@@ -159,10 +159,10 @@ fn order_of_errors(line: &str, found: &str, expected: &str) -> bool {
 }
 
 fn run_together(arena: &Arena, runs: Runs) {
-    let mut fleet = Fleet::start(arena, "all", TALKATIVE, &arena.node_address());
+    let mut fleet = Fleet::start(arena, "all", BATCH_WORKERS, &arena.node_address());
     for (directory, seed, mut random) in runs.each() {
         fleet.begin(&directory, &concurrent::setup());
-        let programs = concurrent::programs(&mut random, TALKATIVE.len(), STEPS * 2);
+        let programs = concurrent::programs(&mut random, BATCH_WORKERS.len(), STEPS * 2);
         for (worker, program) in fleet.workers.iter_mut().zip(&programs) {
             let lines: String = program.iter().map(|(line, _)| format!("{line}\n")).collect();
             worker.send(&format!("batch {}\n{lines}", program.len()));
@@ -188,7 +188,7 @@ fn run_together(arena: &Arena, runs: Runs) {
         }
         // Verify that the checker detects injected stale reads.
         if seed % 8 == 0 {
-            for forged in order::forge(&events) {
+            for forged in order::inject_stale_reads(&events) {
                 assert!(
                     order::check(&forged).is_err(),
                     "staleness is not found:\n{forged:#?}"

@@ -156,7 +156,7 @@ impl<'a> History<'a> {
     }
 
     /// Returns the reason why `reader` cannot have read `value`, if any.
-    fn objection(&self, reader: (usize, usize), register: &str, value: u64) -> Option<String> {
+    fn read_violation(&self, reader: (usize, usize), register: &str, value: u64) -> Option<String> {
         let none = Vec::new();
         let writes = self.writes.get(register).unwrap_or(&none);
         let is_overwritten = |source: Option<&Write>| {
@@ -201,7 +201,7 @@ pub fn check(processes: &[Vec<Event>]) -> Result<(), String> {
                 _ => &[],
             };
             for (register, value) in reads {
-                if let Some(why) = history.objection((process, index), register, *value) {
+                if let Some(why) = history.read_violation((process, index), register, *value) {
                     return Err(format!(
                         "process {process}, event {index}: {register} was {value}, but {why}"
                     ));
@@ -214,7 +214,7 @@ pub fn check(processes: &[Vec<Event>]) -> Result<(), String> {
 
 /// Returns variants of a history, each with one read replaced by a stale value. The checker must reject them
 /// all.
-pub fn forge(processes: &[Vec<Event>]) -> Vec<Vec<Vec<Event>>> {
+pub fn inject_stale_reads(processes: &[Vec<Event>]) -> Vec<Vec<Vec<Event>>> {
     let mut history = History::new(processes);
     if history.order().is_err() {
         return Vec::new();
@@ -337,7 +337,7 @@ mod tests {
             vec![Receive(1), read(1), write(2), Send(2)],
         ];
         check(&processes).unwrap();
-        let forged = forge(&processes);
+        let forged = inject_stale_reads(&processes);
         assert_eq!(forged.len(), 2);
         for one in forged {
             refused(&one, "overwritten");

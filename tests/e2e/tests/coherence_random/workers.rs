@@ -59,7 +59,7 @@ pub struct Worker {
 
 impl Worker {
     /// Sends one command to the worker.
-    pub fn tell(&mut self, line: &str) {
+    pub fn send_command(&mut self, line: &str) {
         if self.channel == Channel::Signal {
             let mut bytes = [0; 256];
             bytes[..line.len()].copy_from_slice(line.as_bytes());
@@ -116,7 +116,7 @@ impl Worker {
 
     /// Sends a command to the worker and returns its reply.
     pub fn ask(&mut self, line: &str) -> String {
-        self.tell(line);
+        self.send_command(line);
         self.answer()
     }
 
@@ -210,7 +210,7 @@ impl Fleet {
     }
 }
 
-fn both_ways(path: &Path) -> File {
+fn open_read_write(path: &Path) -> File {
     let file = File::options().read(true).write(true).open(path);
     file.unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
@@ -257,8 +257,8 @@ fn start(
     job.arguments
         .extend([number.to_string().into(), count.to_string().into()]);
     let (to, from) = match &listener {
-        None => (both_ways(&input), both_ways(&place("out"))),
-        Some(_) => (both_ways(&place("file")), both_ways(&place("out"))),
+        None => (open_read_write(&input), open_read_write(&place("out"))),
+        Some(_) => (open_read_write(&place("file")), open_read_write(&place("out"))),
     };
     let running = arena.start(&job);
     let (to, from) = match listener {

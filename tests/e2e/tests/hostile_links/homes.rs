@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_link::carrier::{Carrier, Dial, Redial};
+use afield_link::carrier::{Carrier, Dial, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE, NodeClient};
 use afield_link::frame::Kind;
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::preamble::SessionId;
-use afield_link::prefetch::{self, Item, Question};
-use afield_link::resume::handshake::Greeting;
+use afield_link::prefetch::{self, Item, PrefetchedRequest};
+use afield_link::resume::handshake::Handshake;
 use afield_link::resume::proof::Secret;
 use afield_link::resume::{Limits, ProtocolError};
 use afield_link::secure::Identity;
@@ -46,12 +46,12 @@ fn break_the_links_rules() {
     let second_hello = whole(1, Kind::Hello, &wire::encode(&hello(7, 1)).unwrap());
     for (what, attack) in attacks().into_iter().chain([("a second hello", second_hello)]) {
         let raw = Raw::dial(&scene.address, SessionId::default(), &identity).unwrap();
-        raw.greet(Greeting::home_new(Limits::default())).unwrap();
-        raw.say(&first);
+        raw.greet(Handshake::home_new(Limits::default())).unwrap();
+        raw.send(&first);
         // A retransmitted piece is ignored.
-        raw.say(&first);
-        assert!(raw.is_answered(77), "{what}");
-        raw.say(&attack);
+        raw.send(&first);
+        assert!(raw.answers_ping(77), "{what}");
+        raw.send(&attack);
         raw.expect_end(what);
         let left = scene.arena.watch().until_none(BOUND, |process| {
             Some(process.parent) == scene.arena.node_pid() && !before.contains(&process.pid)
@@ -78,14 +78,14 @@ fn come_for_a_session() {
     scene.arena.admit(&(keys.join("\n") + "\n"));
     let limits = Limits::default;
     let raw = Raw::dial(&scene.address, SessionId::default(), &identity).unwrap();
-    let outcome = raw.greet(Greeting::home_new(limits())).unwrap();
-    let (session, secret) = outcome.made.unwrap();
-    raw.say(&whole(0, Kind::Hello, &wire::encode(&hello(7, 1)).unwrap()));
-    assert!(raw.is_answered(1));
+    let outcome = raw.greet(Handshake::home_new(limits())).unwrap();
+    let (session, secret) = outcome.new_session.unwrap();
+    raw.send(&whole(0, Kind::Hello, &wire::encode(&hello(7, 1)).unwrap()));
+    assert!(raw.answers_ping(1));
     let address = scene.address.clone();
     let resume = |identity, secret, epoch| {
         let raw = Raw::dial(&address, session, identity).unwrap();
-        let greeted = raw.greet(Greeting::home_resumes(limits(), secret, epoch, 0, [5; 32]));
+        let greeted = raw.greet(Handshake::home_resumes(limits(), secret, epoch, 0, [5; 32]));
         (raw, greeted)
     };
     let (other, greeted) = resume(&thief, secret, 9);
@@ -99,22 +99,22 @@ fn come_for_a_session() {
     let (other, greeted) = resume(&identity, secret, 1);
     greeted.unwrap();
     other.expect_end("an epoch that has been");
-    assert!(raw.is_answered(2));
+    assert!(raw.answers_ping(2));
     // A valid resumption takes over and closes the previous connection.
     let (next, greeted) = resume(&identity, secret, 2);
     greeted.unwrap();
-    assert!(next.is_answered(3));
+    assert!(next.answers_ping(3));
     raw.expect_end("an earlier connection");
     let (other, greeted) = resume(&identity, secret, 2);
     greeted.unwrap();
     other.expect_end("the same epoch again");
-    assert!(next.is_answered(4));
+    assert!(next.answers_ping(4));
     drop((raw, next));
     scene.step();
     // The node forgets a session that its home has closed.
     let (last, greeted) = resume(&identity, secret, 3);
     greeted.unwrap();
-    last.say(&record(CLOSE, 0, 0, 0, 0));
+    last.send(&record(CLOSE, 0, 0, 0, 0));
     let until = soon();
     while Raw::dial(&scene.address, session, &identity).is_ok() {
         assert!(Instant::now() < until, "an ended session is still known");
@@ -125,9 +125,9 @@ fn come_for_a_session() {
 /// Opens a session as a regular home does.
 fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer, Welcome) {
     let raw = Raw::dial(&scene.address, SessionId::default(), identity).unwrap();
-    let dial: Dial = Box::new(|_, _| Err(Redial::Never("one connection is enough".to_owned())));
+    let dial: Dial = Box::new(|_, _| Err(RedialError::Permanent("one connection is enough".to_owned())));
     let carrier = Carrier::begin_at_home(Arc::new(raw.stream), Limits::default(), dial, soon()).unwrap();
-    carrier.keep().unwrap();
+    carrier.start_maintenance().unwrap();
     let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
     reader.set_timeout(Some(BOUND)).unwrap();
     let hello = wire::encode(hello).unwrap();
@@ -139,11 +139,11 @@ fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer
 }
 
 /// Returns whether a session survives receiving this prefetch payload.
-fn is_believed(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
+fn survives_prefetch(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
     let (mut reader, writer, welcome) = session(scene, identity, &hello(11, epoch));
     assert_eq!(welcome.refusal, None);
     let calls = Endpoint::new(writer.clone(), &[], &[&NODE_INTERFACE], &welcome.interfaces).unwrap();
-    writer.write_frame(Kind::Early, 0, &[payload]).unwrap();
+    writer.write_frame(Kind::Prefetch, 0, &[payload]).unwrap();
     let node = NodeClient::new(calls.remote(0));
     let mut guests = match node.begin_guests() {
         Ok(guests) => guests,
@@ -162,14 +162,20 @@ fn is_believed(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -
     }
 }
 
-fn said(question: Question<'_>, result: Result<&[u8], i32>) -> Vec<u8> {
+fn encode_answer(question: PrefetchedRequest<'_>, result: Result<&[u8], i32>) -> Vec<u8> {
     let mut payload = Vec::new();
-    prefetch::append(&mut payload, &Item::Answer { question, result });
+    prefetch::append(
+        &mut payload,
+        &Item::Answer {
+            request: question,
+            result,
+        },
+    );
     payload
 }
 
-fn name(name: &[u8]) -> Question<'_> {
-    Question::Name { directory: 77, name }
+fn name(name: &[u8]) -> PrefetchedRequest<'_> {
+    PrefetchedRequest::Name { directory: 77, name }
 }
 
 /// Malformed prefetch data ends the session, while well-formed but false data is harmless.
@@ -177,8 +183,8 @@ fn name(name: &[u8]) -> Question<'_> {
 fn answer_before_they_are_asked() {
     let mut scene = Scene::new();
     let identity = scene.admitted();
-    let open = |node| Question::Open {
-        node,
+    let open = |node| PrefetchedRequest::Open {
+        inode: node,
         executes: false,
         directory: false,
     };
@@ -190,42 +196,58 @@ fn answer_before_they_are_asked() {
     prefetch::append(
         &mut listing,
         &Item::Listing {
-            node: 77,
+            inode: 77,
             full: true,
             entries,
         },
     );
     let (node, first, end) = (78, 0, 60_000);
-    prefetch::append(&mut pieces, &Item::Pieces { node, first, end });
+    prefetch::append(
+        &mut pieces,
+        &Item::Chunks {
+            inode: node,
+            first,
+            end,
+        },
+    );
     let impossible = [
         vec![0],
         [[0xaa; 64], [0; 64]].concat(),
-        said(name(b".."), Err(libc::ENOENT)),
-        said(name(b"a/b"), Err(libc::ENOENT)),
-        said(name(b"short"), Ok(b"entry")),
+        encode_answer(name(b".."), Err(libc::ENOENT)),
+        encode_answer(name(b"a/b"), Err(libc::ENOENT)),
+        encode_answer(name(b"short"), Ok(b"entry")),
         // A positive entry without the required validity period.
-        said(name(b"brief"), Ok(&[5; 128])),
-        said(name(b"odd"), Err(-1)),
-        said(Question::Link { node: 77 }, Ok(b"")),
-        said(Question::Link { node: u64::MAX }, Ok(b"of the node's own")),
-        said(open(77), Ok(&direct)),
-        said(open(77), Ok(&[&kept[..], b"garbage"].concat())),
-        said(Question::Access { node: 77, mask: 4 }, Ok(b"more")),
+        encode_answer(name(b"brief"), Ok(&[5; 128])),
+        encode_answer(name(b"odd"), Err(-1)),
+        encode_answer(PrefetchedRequest::Link { inode: 77 }, Ok(b"")),
+        encode_answer(
+            PrefetchedRequest::Link { inode: u64::MAX },
+            Ok(b"of the node's own"),
+        ),
+        encode_answer(open(77), Ok(&direct)),
+        encode_answer(open(77), Ok(&[&kept[..], b"garbage"].concat())),
+        encode_answer(PrefetchedRequest::Access { inode: 77, mask: 4 }, Ok(b"more")),
         listing,
     ];
     for (at, payload) in impossible.iter().enumerate() {
-        assert!(!is_believed(&scene, &identity, 1 + at as u64, payload), "{at}");
+        assert!(
+            !survives_prefetch(&scene, &identity, 1 + at as u64, payload),
+            "{at}"
+        );
         scene.step();
     }
     // A negative entry: inode ID 0, valid until invalidated.
     let mut absent = [0; 128];
     absent[16..24].copy_from_slice(&FOREVER_SECONDS.to_ne_bytes());
     let many: Vec<u8> = (0..3000)
-        .flat_map(|at| said(name(format!("name {at}").as_bytes()), Ok(&absent)))
+        .flat_map(|at| encode_answer(name(format!("name {at}").as_bytes()), Ok(&absent)))
         .collect();
-    let twice = said(open(77), Ok(&kept)).repeat(2);
+    let twice = encode_answer(open(77), Ok(&kept)).repeat(2);
     for (at, payload) in [many, twice, pieces].iter().enumerate() {
-        assert!(is_believed(&scene, &identity, 100 + at as u64, payload), "{at}");
+        assert!(
+            survives_prefetch(&scene, &identity, 100 + at as u64, payload),
+            "{at}"
+        );
         scene.step();
     }
     scene.end();

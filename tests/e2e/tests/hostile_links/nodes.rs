@@ -11,7 +11,7 @@ use afield_link::control::NODE_INTERFACE;
 use afield_link::frame::Kind;
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, SessionId};
 use afield_link::resume::Limits;
-use afield_link::resume::handshake::Greeting;
+use afield_link::resume::handshake::Handshake;
 use afield_link::resume::proof::Secret;
 use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
@@ -21,13 +21,13 @@ use super::raw::{Raw, attacks, whole};
 use super::{BOUND, Scene, soon};
 
 /// A mock node that home trusts.
-struct Played {
+struct MockNode {
     listener: TcpListener,
     identity: Identity,
     address: String,
 }
 
-impl Played {
+impl MockNode {
     fn new(scene: &Scene) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -64,7 +64,7 @@ impl Played {
         socket.set_nonblocking(false).unwrap();
         socket.set_read_timeout(Some(BOUND)).unwrap();
         socket.read_exact(&mut [0; PREAMBLE_BYTES]).unwrap();
-        Answer::Go.write(&mut socket).unwrap();
+        Answer::Accepted.write(&mut socket).unwrap();
         let secured = secure::accept(socket, &self.identity, soon()).unwrap();
         Some(Raw::new(SecureStream::new(secured).unwrap()))
     }
@@ -86,7 +86,7 @@ fn welcome() -> Vec<u8> {
         refusal: None,
         name: "played".into(),
         cpus: 1,
-        keeps_contents: false,
+        caches_contents: false,
         file_systems: 1,
         interfaces: vec![NODE_INTERFACE.offer()],
     };
@@ -96,20 +96,20 @@ fn welcome() -> Vec<u8> {
 #[test]
 fn break_the_links_rules() {
     let mut scene = Scene::new();
-    let played = Played::new(&scene);
+    let played = MockNode::new(&scene);
     let first = whole(0, Kind::Welcome, &welcome());
     let second_welcome = whole(1, Kind::Welcome, &welcome());
     for (why, attack) in attacks().into_iter().chain([("Welcome", second_welcome)]) {
         let job = played.job(&scene);
         while let Some(raw) = played.accept(&job) {
             let session = SessionId::random().unwrap();
-            raw.greet(Greeting::node_new(Limits::default(), session, Secret([7; 32])))
+            raw.greet(Handshake::node_new(Limits::default(), session, Secret([7; 32])))
                 .unwrap();
-            raw.say(&first);
-            raw.say(&first);
+            raw.send(&first);
+            raw.send(&first);
             raw.expect_more();
-            assert!(raw.is_answered(77), "{why}");
-            raw.say(&attack);
+            assert!(raw.answers_ping(77), "{why}");
+            raw.send(&attack);
             raw.expect_end(why);
         }
         let outcome = job.wait();
@@ -128,12 +128,12 @@ fn break_the_links_rules() {
 #[test]
 fn meddle_with_others() {
     let scene = Scene::new();
-    let played = Played::new(&scene);
+    let played = MockNode::new(&scene);
     let job = played.job(&scene);
     let session = SessionId::random().unwrap();
     let stream = Arc::new(played.accept(&job).expect("the job waits").stream);
     let carrier = Carrier::begin_on_node(stream, Limits::default(), session, soon()).unwrap();
-    carrier.keep().unwrap();
+    carrier.start_maintenance().unwrap();
     let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
     reader.set_timeout(Some(BOUND)).unwrap();
     assert_eq!(reader.read_frame().unwrap().kind, Kind::Hello);

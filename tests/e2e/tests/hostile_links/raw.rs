@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use afield_link::byte_stream::ByteStream;
 use afield_link::frame::{FILE_ID, HEADER_BYTES, Kind, encode_head};
 use afield_link::preamble::{self, SessionId};
-use afield_link::resume::handshake::{Greeting, Outcome};
+use afield_link::resume::handshake::{Handshake, Outcome};
 use afield_link::secure::{self, Identity, SecureStream};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
@@ -27,12 +27,12 @@ impl Raw {
     pub fn dial(address: &str, session: SessionId, identity: &Identity) -> std::io::Result<Self> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(BOUND))?;
-        preamble::ask(&mut socket, session).map_err(std::io::Error::other)?;
+        preamble::exchange(&mut socket, session).map_err(std::io::Error::other)?;
         let secured = secure::connect(socket, identity, None, soon()).map_err(std::io::Error::other)?;
         Ok(Self::new(SecureStream::new(secured)?))
     }
 
-    pub fn say(&self, bytes: &[u8]) {
+    pub fn send(&self, bytes: &[u8]) {
         // The data fits in the socket buffer. Ignore errors, since the peer may disconnect early.
         let mut rest = bytes;
         while let Ok(count @ 1..) = self.stream.write(&[IoSlice::new(rest)]) {
@@ -43,7 +43,7 @@ impl Raw {
         }
     }
 
-    fn hear(&self, mut bytes: &mut [u8]) -> std::io::Result<()> {
+    fn receive(&self, mut bytes: &mut [u8]) -> std::io::Result<()> {
         while !bytes.is_empty() {
             match self.stream.read(bytes, true)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
@@ -53,13 +53,15 @@ impl Raw {
         Ok(())
     }
 
-    pub fn greet(&self, mut greeting: Greeting) -> std::io::Result<Outcome> {
-        self.say(&greeting.begin());
+    pub fn greet(&self, mut greeting: Handshake) -> std::io::Result<Outcome> {
+        self.send(&greeting.begin());
         loop {
-            let mut message = vec![0; greeting.wanted()];
-            self.hear(&mut message)?;
-            let step = greeting.hear(&message, 0).map_err(std::io::Error::other)?;
-            self.say(&step.say);
+            let mut message = vec![0; greeting.next_message_bytes()];
+            self.receive(&mut message)?;
+            let step = greeting
+                .handle_message(&message, 0)
+                .map_err(std::io::Error::other)?;
+            self.send(&step.output);
             if let Some(outcome) = step.outcome {
                 return Ok(outcome);
             }
@@ -67,18 +69,18 @@ impl Raw {
     }
 
     /// Sends a ping and returns whether the peer answers it.
-    pub fn is_answered(&self, number: u64) -> bool {
-        self.say(&record(PING, 0, 0, number, 0));
+    pub fn answers_ping(&self, number: u64) -> bool {
+        self.send(&record(PING, 0, 0, number, 0));
         loop {
             let mut head = [0; HEAD_BYTES];
-            if self.hear(&mut head).is_err() {
+            if self.receive(&mut head).is_err() {
                 return false;
             }
             if head[0] == PONG && head[8..16] == number.to_le_bytes() {
                 return true;
             }
             let length = u16::from_le_bytes([head[2], head[3]]);
-            if self.hear(&mut vec![0; usize::from(length)]).is_err() {
+            if self.receive(&mut vec![0; usize::from(length)]).is_err() {
                 return false;
             }
         }
@@ -88,9 +90,9 @@ impl Raw {
     pub fn expect_more(&self) {
         loop {
             let mut head = [0; HEAD_BYTES];
-            self.hear(&mut head).expect("it continues");
+            self.receive(&mut head).expect("it continues");
             let length = u16::from_le_bytes([head[2], head[3]]);
-            self.hear(&mut vec![0; usize::from(length)])
+            self.receive(&mut vec![0; usize::from(length)])
                 .expect("it continues");
             if head[0] == PIECE && head[8..16] != 0u64.to_le_bytes() {
                 return;
@@ -145,7 +147,7 @@ fn piece(number: u64, flags: u8, slot: u32, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a frame header that announces `length` bytes, followed by `payload`.
-fn begun(length: u32, payload: &[u8]) -> Vec<u8> {
+fn partial_frame(length: u32, payload: &[u8]) -> Vec<u8> {
     let mut head: [u8; HEADER_BYTES] = encode_head(Kind::File, FILE_ID | 1, 0).unwrap();
     head[..4].copy_from_slice(&length.to_le_bytes());
     [&head, payload].concat()
@@ -165,30 +167,30 @@ pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
         ("a malformed header", record(PIECE, both, u16::MAX, 1, 0)),
         (
             "frame of 4294967295 bytes is over the limit",
-            piece(1, both, 0, &begun(u32::MAX, b"x")),
+            piece(1, both, 0, &partial_frame(u32::MAX, b"x")),
         ),
         (
             "sent piece 2 where 1 was next",
-            piece(2, both, 0, &begun(1, b"x")),
+            piece(2, both, 0, &partial_frame(1, b"x")),
         ),
         ("acknowledges what was not sent", record(PING, 0, 0, 1, 1 << 40)),
         ("acknowledges what was not sent", record(CREDIT, 0, 0, 1 << 60, 0)),
         (
             "exceeded the receive window",
             (1..4)
-                .flat_map(|slot| piece(slot, FIRST, slot as u32, &begun(8 << 20, b"x")))
+                .flat_map(|slot| piece(slot, FIRST, slot as u32, &partial_frame(8 << 20, b"x")))
                 .collect(),
         ),
         ("a frame that was not begun", piece(1, 0, 5, b"x")),
         (
             "begins a frame within another",
             (1..3)
-                .flat_map(|number| piece(number, FIRST, 3, &begun(9, b"x")))
+                .flat_map(|number| piece(number, FIRST, 3, &partial_frame(9, b"x")))
                 .collect(),
         ),
         (
             "does not end where its frame does",
-            piece(1, both, 0, &begun(9, b"x")),
+            piece(1, both, 0, &partial_frame(9, b"x")),
         ),
         ("without a frame's header", piece(1, both, 0, b"x")),
     ]

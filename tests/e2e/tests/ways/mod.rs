@@ -8,7 +8,7 @@ mod versions;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Job, Mode, Pace, Place};
+use afield_e2e::{Arena, Backoff, Job, Mode, Place};
 
 const PAGE: &str = include_str!("../../../../docs/nodes.md");
 
@@ -44,7 +44,7 @@ fn script(arena: &Arena, text: &str) -> Job {
 
 #[track_caller]
 fn wait_until(condition: impl Fn() -> bool) {
-    let (deadline, mut pace) = (Instant::now() + TIME_MAX, Pace::new());
+    let (deadline, mut pace) = (Instant::now() + TIME_MAX, Backoff::new());
     while !condition() {
         assert!(Instant::now() < deadline, "timed out");
         pace.pause();

@@ -19,8 +19,8 @@ use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
 use super::links::span;
 use super::{explain, nodes, run};
 use crate::config::{Options, Settings, Target};
-use crate::failure::{Failure, plain};
-use model::{Asking, Model, Sample};
+use crate::failure::{Failure, error_text};
+use model::{InputMode, Model, Sample};
 
 /// Interval between samples of nodes and processes.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const KEY_TIME_MAX: Duration = Duration::from_millis(100);
 /// Displays nodes and processes until the user quits.
 pub fn top(options: &Options) -> Result<u8, Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(Failure::own(
+        return Err(Failure::internal(
             "`afield top` needs a terminal: `afield nodes` and `afield ps` print the same as lists",
         ));
     }
@@ -42,7 +42,7 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     let agent_arguments = run::agent_arguments(options);
     let places = nodes::places(&mut settings, &[])?;
-    afield_deputy::run::start_agent(&runtime, &agent_arguments).map_err(Failure::own)?;
+    afield_deputy::run::start_agent(&runtime, &agent_arguments).map_err(Failure::internal)?;
     let (samples, received) = sync_channel(1);
     let movers = Movers {
         runtime: runtime.clone(),
@@ -51,13 +51,13 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     };
     std::thread::Builder::new()
         .name("nodes".to_owned())
-        .spawn(move || ask(&runtime, &places, &samples))
-        .map_err(|error| Failure::own(format!("thread: {}", plain(&error))))?;
-    let mut terminal =
-        ratatui::try_init().map_err(|error| Failure::own(format!("terminal: {}", plain(&error))))?;
+        .spawn(move || poll_agent(&runtime, &places, &samples))
+        .map_err(|error| Failure::internal(format!("thread: {}", error_text(&error))))?;
+    let mut terminal = ratatui::try_init()
+        .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
     let shown = show(&mut terminal, &movers, &received);
     ratatui::restore();
-    shown.map_err(|error| Failure::own(format!("terminal: {}", plain(&error))))?;
+    shown.map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
     Ok(0)
 }
 
@@ -95,13 +95,17 @@ impl Movers {
         };
         match std::thread::Builder::new().name("move".to_owned()).spawn(work) {
             Ok(_) => text,
-            Err(error) => format!("thread: {}", plain(&error)),
+            Err(error) => format!("thread: {}", error_text(&error)),
         }
     }
 }
 
 /// Polls the agent periodically until the receiver of `samples` is dropped.
-fn ask(runtime: &RuntimeDir, places: &[(Place, String)], samples: &SyncSender<Result<Sample, String>>) {
+fn poll_agent(
+    runtime: &RuntimeDir,
+    places: &[(Place, String)],
+    samples: &SyncSender<Result<Sample, String>>,
+) {
     loop {
         let began = Instant::now();
         let sample = client::ps(runtime).and_then(|processes| {
@@ -138,7 +142,7 @@ fn show(
         if let Ok(sample) = samples.try_recv() {
             match sample {
                 Ok(sample) => model.update(sample),
-                Err(error) => model.say(error),
+                Err(error) => model.set_message(error),
             }
             is_new = true;
         }
@@ -176,50 +180,50 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
     if is_control(key, 'c') {
         return false;
     }
-    model.say(String::new());
-    match &mut model.asking {
-        Asking::Filter => match key.code {
-            KeyCode::Enter => model.asking = Asking::Nothing,
+    model.set_message(String::new());
+    match &mut model.input_mode {
+        InputMode::Filter => match key.code {
+            KeyCode::Enter => model.input_mode = InputMode::Nothing,
             KeyCode::Esc => {
                 model.filter.clear();
-                model.asking = Asking::Nothing;
+                model.input_mode = InputMode::Nothing;
             }
             KeyCode::Backspace => drop(model.filter.pop()),
             KeyCode::Char(letter) => model.filter.push(letter),
             _ => {}
         },
-        Asking::Signal(pid) => {
+        InputMode::Signal(pid) => {
             let signal = match key.code {
                 KeyCode::Char('t') => Some(Signal::TERM),
                 KeyCode::Char('k') => Some(Signal::KILL),
                 _ => None,
             };
             let pid = *pid;
-            model.asking = Asking::Nothing;
+            model.input_mode = InputMode::Nothing;
             if let Some(signal) = signal
                 && let Some(process) = Pid::from_raw(pid as i32)
                 && let Err(errno) = kill_process(process, signal)
             {
-                model.say(format!("process {pid}: {}", plain(&errno.into())));
+                model.set_message(format!("process {pid}: {}", error_text(&errno.into())));
             }
         }
-        Asking::Target(pid, name) => match key.code {
+        InputMode::Target(pid, name) => match key.code {
             KeyCode::Enter => {
                 let text = movers.begin(*pid, name);
-                model.asking = Asking::Nothing;
-                model.say(text);
+                model.input_mode = InputMode::Nothing;
+                model.set_message(text);
             }
-            KeyCode::Esc => model.asking = Asking::Nothing,
+            KeyCode::Esc => model.input_mode = InputMode::Nothing,
             KeyCode::Backspace => drop(name.pop()),
             KeyCode::Char(letter) => name.push(letter),
             _ => {}
         },
-        Asking::Explained(_, scrolled) => match key.code {
+        InputMode::Explained(_, scrolled) => match key.code {
             KeyCode::Up => *scrolled = scrolled.saturating_sub(1),
             KeyCode::Down => *scrolled = scrolled.saturating_add(1),
-            _ => model.asking = Asking::Nothing,
+            _ => model.input_mode = InputMode::Nothing,
         },
-        Asking::Nothing => match key.code {
+        InputMode::Nothing => match key.code {
             KeyCode::Char('q') | KeyCode::Esc => return false,
             KeyCode::Up => model.step(-1),
             KeyCode::Down => model.step(1),
@@ -228,23 +232,25 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
             KeyCode::Home => model.step(isize::MIN),
             KeyCode::End => model.step(isize::MAX),
             KeyCode::Char('s') => model.sort = model.sort.next(),
-            KeyCode::Char('/') => model.asking = Asking::Filter,
+            KeyCode::Char('/') => model.input_mode = InputMode::Filter,
             KeyCode::Char('m') => {
                 if let Some(pid) = model.selected {
-                    model.asking = Asking::Target(pid, String::new());
+                    model.input_mode = InputMode::Target(pid, String::new());
                 }
             }
             KeyCode::Char('k') => {
                 if let Some(pid) = model.selected {
-                    model.asking = Asking::Signal(pid);
+                    model.input_mode = InputMode::Signal(pid);
                 }
             }
             KeyCode::Char('e') | KeyCode::Enter => {
                 if let Some(pid) = model.selected {
                     match client::explain(&movers.runtime, pid) {
-                        Ok(Some(explained)) => model.asking = Asking::Explained(explain::text(&explained), 0),
-                        Ok(None) => model.say(format!("process {pid} has ended")),
-                        Err(error) => model.say(error.to_string()),
+                        Ok(Some(explained)) => {
+                            model.input_mode = InputMode::Explained(explain::text(&explained), 0)
+                        }
+                        Ok(None) => model.set_message(format!("process {pid} has ended")),
+                        Err(error) => model.set_message(error.to_string()),
                     }
                 }
             }

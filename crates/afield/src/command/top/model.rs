@@ -57,7 +57,7 @@ impl Sort {
 
 /// The input mode, which determines how keys are interpreted.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub enum Asking {
+pub enum InputMode {
     #[default]
     Nothing,
     /// Editing the filter text.
@@ -72,7 +72,7 @@ pub enum Asking {
 
 /// A process's counters in the previous sample, used to compute rates.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct PreviousSample {
     at: Instant,
     cpu_ns: Option<u64>,
     trips: u64,
@@ -82,13 +82,13 @@ struct Seen {
 pub struct Model {
     pub nodes: Vec<NodeState>,
     rows: Vec<Row>,
-    seen: HashMap<u32, Seen>,
+    seen: HashMap<u32, PreviousSample>,
     pub sort: Sort,
     /// Filter text. Only processes whose node or command contains it are shown.
     pub filter: String,
     /// The selected process. Stored as a pid so that the selection survives reordering.
     pub selected: Option<u32>,
-    pub asking: Asking,
+    pub input_mode: InputMode,
     /// Status or error message shown in the footer.
     pub message: String,
 }
@@ -107,7 +107,7 @@ impl Model {
             .into_iter()
             .map(|process| {
                 let used = uses.get(&process.pid);
-                let now = Seen {
+                let now = PreviousSample {
                     at: sample.at,
                     cpu_ns: used.map(|used| used.cpu_ns),
                     trips: process.trips.iter().map(|count| count.trips).sum(),
@@ -136,7 +136,7 @@ impl Model {
     }
 
     /// Shows a message in the footer until the next key press.
-    pub fn say(&mut self, text: String) {
+    pub fn set_message(&mut self, text: String) {
         self.message = text;
     }
 
@@ -146,7 +146,7 @@ impl Model {
     }
 
     /// Returns the filtered and sorted rows, and ensures that one of them, if any, is selected.
-    pub fn shown(&mut self) -> Vec<Row> {
+    pub fn visible_rows(&mut self) -> Vec<Row> {
         let filter = self.filter.to_lowercase();
         let fits = |row: &&Row| {
             let has = |text: &str| text.to_lowercase().contains(&filter);
@@ -174,7 +174,7 @@ impl Model {
 
     /// Moves the selection down by `lines`, or up if negative.
     pub fn step(&mut self, lines: isize) {
-        let rows = self.shown();
+        let rows = self.visible_rows();
         let now = rows.iter().position(|row| Some(row.pid) == self.selected);
         if let Some(now) = now {
             let next = now.saturating_add_signed(lines).min(rows.len() - 1);
@@ -187,7 +187,7 @@ impl Model {
 pub mod tests {
     use std::time::Duration;
 
-    use afield_link::control::{GuestUse, Load, Openness};
+    use afield_link::control::{Availability, GuestUsage, Load};
     use afield_proto::trips::Count;
 
     use super::*;
@@ -203,7 +203,7 @@ pub mod tests {
             trips: [trips, 0, 0, 0].map(|trips| Count { trips, bytes: 0 }),
             started_ms: u64::MAX,
         };
-        let used = |pid, cpu_ms: u64| GuestUse {
+        let used = |pid, cpu_ms: u64| GuestUsage {
             pid,
             cpu_ns: cpu_ms * 1_000_000,
             resident: 100 << 20,
@@ -223,7 +223,7 @@ pub mod tests {
                     guests: 2,
                     speed: afield_link::machine::speed(),
                     part: 1.0,
-                    openness: Openness::Open,
+                    openness: Availability::Open,
                 }),
                 round_trip: Some(Duration::from_micros(300)),
                 commands: Vec::new(),
@@ -240,9 +240,9 @@ pub mod tests {
     fn rates_come_from_two_samples() {
         let (mut model, began) = (Model::default(), Instant::now());
         model.update(sample(0, began));
-        assert_eq!(model.shown()[0].cpus, None);
+        assert_eq!(model.visible_rows()[0].cpus, None);
         model.update(sample(1, began));
-        let rows = model.shown();
+        let rows = model.visible_rows();
         assert_eq!(
             (rows[0].pid, rows[0].cpus, rows[0].trips),
             (20, Some(0.9), Some(0.0))
@@ -263,10 +263,10 @@ pub mod tests {
         model.step(isize::MAX);
         assert_eq!(model.selected, Some(10));
         model.sort = Sort::Pid;
-        assert_eq!(model.shown()[0].pid, 10);
+        assert_eq!(model.visible_rows()[0].pid, 10);
         assert_eq!(model.selected, Some(10));
         model.filter = "CC1".to_owned();
-        assert_eq!(model.shown().len(), 1);
+        assert_eq!(model.visible_rows().len(), 1);
         assert_eq!(model.selected, Some(20));
         model.step(isize::MIN);
         assert_eq!(model.selected, Some(20));

@@ -6,7 +6,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Modifier, Style};
 use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row as Line, Table, TableState};
 
-use super::model::{Asking, Model, Row, Sort};
+use super::model::{InputMode, Model, Row, Sort};
 use crate::command::agent::{clock, since};
 use crate::command::links::{bytes, span};
 use crate::command::nodes::{free_cpus, relative_speed, state_of};
@@ -44,7 +44,7 @@ pub fn draw(frame: &mut Frame<'_>, model: &mut Model) {
     draw_processes(frame, model, below);
     let reversed = Style::new().add_modifier(Modifier::REVERSED);
     frame.render_widget(Paragraph::new(footer(model)).style(reversed), keys);
-    if let Asking::Explained(text, scrolled) = &model.asking {
+    if let InputMode::Explained(text, scrolled) = &model.input_mode {
         let over = Rect {
             y: area.y + 1,
             height: area.height.saturating_sub(2),
@@ -95,7 +95,7 @@ fn node_line(node: &NodeState, name_width: usize) -> String {
 }
 
 fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
-    let rows = model.shown();
+    let rows = model.visible_rows();
     let sort = model.sort;
     let titles = [
         ("PID", Sort::Pid),
@@ -145,23 +145,23 @@ fn line(row: &Row) -> Line<'static> {
 }
 
 fn footer(model: &Model) -> String {
-    match &model.asking {
+    match &model.input_mode {
         _ if !model.message.is_empty() => model.message.clone(),
-        Asking::Filter => format!("filter: {}_  (Enter: apply, Esc: clear)", model.filter),
-        Asking::Signal(pid) => {
+        InputMode::Filter => format!("filter: {}_  (Enter: apply, Esc: clear)", model.filter),
+        InputMode::Signal(pid) => {
             format!("process {pid}: t terminate (SIGTERM), k kill (SIGKILL), others: cancel")
         }
-        Asking::Target(pid, name) => {
+        InputMode::Target(pid, name) => {
             format!("move process {pid} to node: {name}_  (Enter: move, Esc: cancel)")
         }
-        Asking::Explained(..) => "up/down: scroll, others: back".to_owned(),
-        Asking::Nothing if !model.filter.is_empty() => {
+        InputMode::Explained(..) => "up/down: scroll, others: back".to_owned(),
+        InputMode::Nothing if !model.filter.is_empty() => {
             format!(
                 "s sort  / filter \"{}\"  m move  k kill  e explain  q quit",
                 model.filter
             )
         }
-        Asking::Nothing => "s sort  / filter  m move  k kill  e explain  q quit".to_owned(),
+        InputMode::Nothing => "s sort  / filter  m move  k kill  e explain  q quit".to_owned(),
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
         ] {
             assert!(shown.contains(text), "{text}\n{shown}");
         }
-        model.asking = Asking::Explained("because".to_owned(), 0);
+        model.input_mode = InputMode::Explained("because".to_owned(), 0);
         terminal.draw(|frame| draw(frame, &mut model)).unwrap();
         assert!(terminal.backend().to_string().contains("│because"));
         // Drawing must work at any terminal size.

@@ -12,27 +12,27 @@ use crate::Slots;
 use crate::session::SessionError;
 
 /// Maximum interval between checks of whether a node has become idle.
-const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
+const IDLE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Usage of the nodes that are launched by commands.
 #[derive(Debug, Default)]
 pub struct Instances {
     /// Number of reservations per node, held by starting jobs and by `--spread` jobs.
-    starting: Mutex<HashMap<Shell, usize>>,
+    reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
 }
 
 /// Keeps a node reserved for a job that is starting on it or may need it at any time.
 #[derive(Debug)]
-pub struct Starting<'a> {
+pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
 }
 
-impl Drop for Starting<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        let mut starting = lock(&self.instances.starting);
+        let mut starting = lock(&self.instances.reservations);
         if let Some(count) = starting.get_mut(&self.shell) {
             *count -= 1;
             if *count == 0 {
@@ -44,12 +44,12 @@ impl Drop for Starting<'_> {
 
 impl Instances {
     /// Assigns a job to the instance of a command-launched node with the fewest processes, and reserves it.
-    pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Starting<'_>> {
+    pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
         };
         if request.instances > 1 {
-            let (busy, starting) = (processes(slots), lock(&self.starting));
+            let (busy, starting) = (processes(slots), lock(&self.reservations));
             let load = |instance: &u32| {
                 let candidate = Shell {
                     instance: *instance,
@@ -65,12 +65,12 @@ impl Instances {
     }
 
     /// Reserves a command-launched node, so that it does not count as idle.
-    pub fn hold(&self, place: &Place) -> Option<Starting<'_>> {
+    pub fn hold(&self, place: &Place) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = place else {
             return None;
         };
-        *lock(&self.starting).entry(shell.clone()).or_default() += 1;
-        Some(Starting {
+        *lock(&self.reservations).entry(shell.clone()).or_default() += 1;
+        Some(Reservation {
             instances: self,
             shell: shell.clone(),
         })
@@ -79,7 +79,7 @@ impl Instances {
     /// Ends the sessions of nodes that have reached their idle timeout. Returns the time until the next
     /// check, if any such nodes remain.
     pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
-        let (starting, mut idle) = (lock(&self.starting), lock(&self.idle));
+        let (starting, mut idle) = (lock(&self.reservations), lock(&self.idle));
         let now = Instant::now();
         let busy = processes(slots);
         idle.retain(|shell, _| busy.contains_key(shell));
@@ -88,7 +88,7 @@ impl Instances {
             let idle_max = Duration::from_secs(shell.idle_seconds.into());
             let left = if count > 0 || starting.contains_key(&shell) {
                 idle.remove(&shell);
-                idle_max.clamp(Duration::from_secs(1), LOOK_TIME_MAX)
+                idle_max.clamp(Duration::from_secs(1), IDLE_CHECK_INTERVAL_MAX)
             } else {
                 let since = *idle.entry(shell.clone()).or_insert(now);
                 idle_max.saturating_sub(now.duration_since(since))

@@ -10,8 +10,8 @@ use std::time::Instant;
 use afield_dial::login::messages::Messages;
 use afield_dial::login::ssh::{self, Connection};
 use afield_dial::login::waiters::Waiters;
-use afield_dial::login::{Copying, LOGIN_TIME_MAX, Login, Refusal, TERMINATE_TIME_MAX, abbreviated};
-use afield_dial::nodes::{NodeError, Reach};
+use afield_dial::login::{Bootstrap, LOGIN_TIME_MAX, Login, Refusal, TERMINATE_TIME_MAX, abbreviated};
+use afield_dial::nodes::{Connector, NodeError};
 use afield_home_sys::thread::lock;
 use afield_link::secure::Fingerprint;
 use afield_proto::place::Place;
@@ -29,7 +29,7 @@ impl Agent {
         environment: &[Vec<u8>],
         home: Fingerprint,
         waiters: Weak<Waiters>,
-    ) -> Reach {
+    ) -> Connector {
         let (place, name) = (place.clone(), name.to_owned());
         let environment = environment.to_vec();
         let kept = match &place {
@@ -58,11 +58,11 @@ impl Agent {
                     // On a reconnect, the persistent connection may be the one that was lost, which ssh
                     // notices late.
                     let first = match is_kept && waiters.is_some() {
-                        true => Connection::Kept(&kept),
+                        true => Connection::Persistent(&kept),
                         false => Connection::Own,
                     };
-                    by(first).or_else(|refusal| match refusal.asks {
-                        true if first == Connection::Own && is_kept => by(Connection::Kept(&kept)),
+                    by(first).or_else(|refusal| match refusal.needs_prompt {
+                        true if first == Connection::Own && is_kept => by(Connection::Persistent(&kept)),
                         true if ssh::is_shared(url, &environment) => by(Connection::Shared),
                         _ => Err(refusal),
                     })
@@ -71,11 +71,16 @@ impl Agent {
                     Err("it is not a node that is reached by a login".to_owned().into())
                 }
             };
-            let (stream, key) = outcome.map_err(|Refusal { why, asks }| NodeError::Login {
-                node: name.clone(),
-                why,
-                asks,
-            })?;
+            let (stream, key) = outcome.map_err(
+                |Refusal {
+                     why,
+                     needs_prompt: asks,
+                 }| NodeError::Login {
+                    node: name.clone(),
+                    why,
+                    needs_prompt: asks,
+                },
+            )?;
             Ok((stream, Some(key)))
         })
     }
@@ -120,7 +125,7 @@ impl Running {
     }
 
     /// Waits for a shell: without a time limit if the command is a configured one and clients wait for it.
-    fn await_shell(&self, copying: &mut Copying, waiters: Option<&Waiters>) -> Result<(), Refusal> {
+    fn await_shell(&self, copying: &mut Bootstrap, waiters: Option<&Waiters>) -> Result<(), Refusal> {
         let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
         match (waiters, &self.command) {
             (None, _) => copying.await_shell(deadline, &|_| Ok(())),

@@ -32,15 +32,15 @@ const SIGNALS_MAX: usize = 64;
 
 /// Tracks whether a node is reachable.
 #[derive(Debug, Default)]
-pub struct Contact {
+pub struct Reachability {
     is_lost: AtomicBool,
     /// The last time data arrived from the node before it became unreachable.
-    heard: Mutex<Option<Instant>>,
+    last_received: Mutex<Option<Instant>>,
     /// Signals sent in the last few seconds, which the node may not have received.
     signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
 }
 
-impl Contact {
+impl Reachability {
     /// Returns whether the node has been reported to users as unreachable.
     pub fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
@@ -80,18 +80,18 @@ impl Session {
         }
         let now = Instant::now();
         if !is_lost {
-            let away = lock(&self.contact.heard)
+            let away = lock(&self.contact.last_received)
                 .take()
                 .map_or(0, |heard| (now - heard).as_secs());
             let text = format!("node {}: in contact again after {away} s", self.name);
             self.journal.record(Kind::Link, 0, text.clone());
-            return self.tell_jobs(|_| text.clone());
+            return self.notify_jobs(|_| text.clone());
         }
         let heard = now.checked_sub(status.silent).unwrap_or(now);
-        *lock(&self.contact.heard) = Some(heard);
+        *lock(&self.contact.last_received) = Some(heard);
         let text = format!("node {}: no contact", self.name);
         self.journal.record(Kind::Link, 0, text);
-        self.tell_jobs(|job| self.silence(status.silent, job))?;
+        self.notify_jobs(|job| self.unreachable_message(status.silent, job))?;
         let signals = std::mem::take(&mut *lock(&self.contact.signals));
         for (sent, deputy, signal) in signals {
             if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
@@ -101,18 +101,18 @@ impl Session {
         Ok(())
     }
 
-    fn silence(&self, silent: Duration, job: u32) -> String {
+    fn unreachable_message(&self, silent: Duration, job: u32) -> String {
         let (name, seconds) = (&self.name, silent.as_secs());
         // Mention `kill` because programs such as editors read Ctrl-C as a character.
         format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
     }
 
     /// Notifies a newly started job if its node is currently unreachable.
-    pub(crate) fn tell_of_silence(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
+    pub(crate) fn notify_if_unreachable(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         match self.without_contact() {
             Some(silent) => {
-                let text = self.silence(silent, deputy.job);
-                self.tell(deputy, 0, &ToDeputy::Contact(text), None)
+                let text = self.unreachable_message(silent, deputy.job);
+                self.send_message(deputy, 0, &ToDeputy::TerminalNotice(text), None)
             }
             None => Ok(()),
         }
@@ -128,26 +128,30 @@ impl Session {
             if !std::mem::replace(&mut lock(&deputy.status).given_up, true) {
                 // The guest is killed when the node learns of the deputy's exit. An error means the deputy is
                 // already gone.
-                let _ = self.tell(&deputy, 0, &ToDeputy::Gone(self.gone(&why)), None);
+                let _ = self.send_message(&deputy, 0, &ToDeputy::SessionEnded(self.gone(&why)), None);
             }
         }
     }
 
-    fn tell_jobs(&self, text: impl Fn(u32) -> String) -> Result<(), SessionError> {
+    fn notify_jobs(&self, text: impl Fn(u32) -> String) -> Result<(), SessionError> {
         for deputy in self
             .all_deputies()
             .iter()
             .filter(|deputy| deputy.pid == deputy.job)
         {
-            self.tell(deputy, 0, &ToDeputy::Contact(text(deputy.job)), None)?;
+            self.send_message(deputy, 0, &ToDeputy::TerminalNotice(text(deputy.job)), None)?;
         }
         Ok(())
     }
 
     /// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
     /// handled.
-    pub(crate) fn is_for_home(&self, deputy: &Arc<DeputyEntry>, signal: i32) -> Result<bool, SessionError> {
-        if !ACTED_ON.contains(&signal) {
+    pub(crate) fn handle_signal_if_unreachable(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        signal: i32,
+    ) -> Result<bool, SessionError> {
+        if !JOB_CONTROL_SIGNALS.contains(&signal) {
             return Ok(false);
         }
         if self.contact.is_lost() {
@@ -172,12 +176,12 @@ impl Session {
     fn act_on_signal(&self, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
         if signal != libc::SIGTSTP {
             // The guest is killed when the node learns of the deputy's exit.
-            return self.tell(deputy, 0, &ToDeputy::Exit { status: signal }, None);
+            return self.send_message(deputy, 0, &ToDeputy::Exit { status: signal }, None);
         }
         lock(&deputy.status).stopping = true;
         self.node.hold(deputy.pid)?;
         let signal = signal as u32;
-        self.tell(
+        self.send_message(
             deputy,
             0,
             &ToDeputy::Stop {
@@ -190,7 +194,7 @@ impl Session {
 }
 
 /// The signals with which users terminate or stop jobs.
-const ACTED_ON: [i32; 5] = [
+const JOB_CONTROL_SIGNALS: [i32; 5] = [
     libc::SIGINT,
     libc::SIGQUIT,
     libc::SIGTERM,

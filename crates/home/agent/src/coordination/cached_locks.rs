@@ -1,4 +1,4 @@
-//! Locks shared between homes and cached by the home that last held them ([`afield_client::keep`]). Each has
+//! Locks shared between homes and cached by the home that last held them ([`afield_client::start_caching`]). Each has
 //! a thread while it is in use.
 
 use std::collections::HashMap;
@@ -12,11 +12,11 @@ use afield_home_sys::thread::lock;
 use afield_link::secure::{Fingerprint, Identity};
 
 /// Maximum number of shared locks cached at a time.
-const KEPT_MAX: usize = 256;
+const CACHED_LOCKS_MAX: usize = 256;
 
 /// Request count of each cached lock that has a thread, by local lock name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Travel(Arc<Mutex<HashMap<String, u64>>>);
+pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 
 /// A node that grants a shared lock.
 #[derive(Debug, Clone)]
@@ -25,10 +25,10 @@ struct Authority {
     key: Fingerprint,
 }
 
-impl Travel {
+impl CachedLocks {
     /// Starts caching a shared lock. The request, sent by [`afield_client::TokenLock`], is `travel HERE
     /// name=THERE nodes=ADDRESS/KEY,...`.
-    pub fn keep(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
+    pub fn start_caching(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();
         let nodes = line.value("nodes").unwrap_or_default();
@@ -47,7 +47,7 @@ impl Travel {
             *count += 1;
             return Ok(());
         }
-        if asked.len() >= KEPT_MAX {
+        if asked.len() >= CACHED_LOCKS_MAX {
             return Err("too many token locks".to_owned());
         }
         asked.insert(here.clone(), 0);

@@ -1,7 +1,7 @@
 //! Circuits: mailboxes whose messages temporarily bypass home ([`afield_coordination::circuits`]).
 //!
 //! The mailbox must be used by exactly two guests, either on one node or on two nodes with a direct
-//! connection ([`ways`](super::peer_routes)). The *front* client writes messages and the *back* client reads them.
+//! connection ([`routes`](super::peer_routes)). The *front* client writes messages and the *back* client reads them.
 //!
 //! After a few messages, home delegates ("lends") both clients' connections to their nodes. The writer's is
 //! delegated first. The reader's follows once no message is in flight and the reader has acknowledged
@@ -23,7 +23,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use afield_coordination::Connection;
-use afield_coordination::circuits::{Returned, settle};
+use afield_coordination::circuits::{EndpointState, settle};
 use afield_coordination::events::Kind;
 use afield_coordination::hub::Now;
 use afield_coordination::mailboxes::LEASE;
@@ -35,7 +35,7 @@ use afield_rpc::CallError;
 use super::super::session::Session;
 use super::client::{Client, Role};
 use super::mail_sockets::file_of;
-use super::peer_routes::Ways;
+use super::peer_routes::PeerRoutes;
 use super::{Service, is_down};
 
 /// Number of messages after which a mailbox is delegated to the nodes. The threshold doubles after each
@@ -44,7 +44,7 @@ pub(super) const MESSAGES_MIN: u64 = 4;
 
 /// Timeout for each of two setup steps: until the reader's connection can be delegated, and until its node
 /// confirms.
-const BEGINNING_TIME_MAX: Duration = Duration::from_secs(3);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of ordering marks queued for one node.
 const MARKS_MAX: usize = 4096;
@@ -65,34 +65,34 @@ pub(crate) enum CircuitEvent {
     /// The node has taken over the mailbox connection; no more messages reach home on it.
     Lent,
     /// The node can no longer serve the mailbox connection and requests a recall.
-    GivesUp,
+    RecallRequested,
     /// The guest has read a message of this many bytes.
-    Passed(u32),
-    /// The node has returned the mailbox connection, with its state as an encoded [`Returned`].
+    MessageRead(u32),
+    /// The node has returned the mailbox connection, with its state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
     /// An ordering mark to relay to the peer of a node-to-node connection.
     Mark(u64),
     /// The node-to-node connection was lost.
-    Parted,
+    PeerLost,
     /// The result of connecting two nodes to each other.
-    Joined(Result<(), String>),
+    PeerConnected(Result<(), String>),
 }
 
 /// A deferred call that sends a message to a node.
-type Order = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
+type NodeCall = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
 
 /// Outgoing messages for one session. A dedicated thread sends them, so that a congested link does not delay
 /// other nodes.
-struct Orders {
+struct SendQueue {
     session: Weak<Session>,
-    queue: Sender<Order>,
+    queue: Sender<NodeCall>,
     /// Number of queued ordering marks. Other messages need no limit, as there are only a few per circuit.
     marks: Arc<AtomicUsize>,
 }
 
-impl Orders {
+impl SendQueue {
     fn start(session: &Weak<Session>) -> Self {
-        let (queue, orders) = channel::<Order>();
+        let (queue, orders) = channel::<NodeCall>();
         let receiver = Weak::clone(session);
         let work = move || orders.into_iter().for_each(|order| send(&receiver, order));
         // If the thread cannot be spawned, the queue is closed.
@@ -104,7 +104,7 @@ impl Orders {
         }
     }
 
-    fn add(&self, order: Order) {
+    fn add(&self, order: NodeCall) {
         if let Err(SendError(order)) = self.queue.send(order) {
             // No thread could be started.
             send(&self.session, order);
@@ -112,7 +112,7 @@ impl Orders {
     }
 }
 
-fn send(session: &Weak<Session>, order: Order) {
+fn send(session: &Weak<Session>, order: NodeCall) {
     // An error means that the link, and so the session, has ended. `advance_circuits` detects that.
     let _ = session.upgrade().map(|session| order(&session));
 }
@@ -132,10 +132,10 @@ enum Stage {
 }
 
 #[derive(Debug)]
-struct Lent {
+struct LentEndpoint {
     client: u64,
     session: Weak<Session>,
-    returned: Option<Returned>,
+    returned: Option<EndpointState>,
 }
 
 #[derive(Debug)]
@@ -145,47 +145,47 @@ struct Circuit {
     is_call: bool,
     stage: Stage,
     /// Number of the node-to-node connection; 0 if both guests are on the same node.
-    way: u64,
+    route: u64,
     /// The writer's and the reader's endpoint.
-    ends: [Lent; 2],
+    ends: [LentEndpoint; 2],
 }
 
 /// All circuits, that is, mailboxes currently delegated to nodes.
 #[derive(Default)]
 pub(super) struct Circuits {
-    ways: Ways,
+    routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
     /// Clients blocked until delegated connections are returned.
     waiting: HashSet<u64>,
-    orders: RefCell<Vec<Orders>>,
+    send_queues: RefCell<Vec<SendQueue>>,
 }
 
 impl Circuits {
     /// Calls `add` with a session's outgoing queue, creating the queue if necessary.
-    fn with_orders(&self, session: &Weak<Session>, add: impl FnOnce(&Orders)) {
-        let mut all = self.orders.borrow_mut();
+    fn with_send_queue(&self, session: &Weak<Session>, add: impl FnOnce(&SendQueue)) {
+        let mut all = self.send_queues.borrow_mut();
         all.retain(|orders| orders.session.strong_count() > 0);
-        let is_its = |orders: &Orders| orders.session.ptr_eq(session);
+        let is_its = |orders: &SendQueue| orders.session.ptr_eq(session);
         let place = all.iter().position(is_its).unwrap_or_else(|| {
-            all.push(Orders::start(session));
+            all.push(SendQueue::start(session));
             all.len() - 1
         });
         add(&all[place]);
     }
 
-    fn tell(
+    fn enqueue(
         &self,
         session: &Weak<Session>,
         order: impl FnOnce(&Session) -> Result<(), CallError> + Send + 'static,
     ) {
-        self.with_orders(session, |orders| orders.add(Box::new(order)));
+        self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
     /// Relays an ordering mark from a peer node. A node that sends marks faster than they drain loses some,
     /// and with them its own messages.
     fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
-        self.with_orders(session, |orders| {
+        self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
             if waiting.load(Ordering::Relaxed) >= MARKS_MAX {
                 return;
@@ -218,7 +218,7 @@ impl Circuits {
             circuit.stage = Stage::Ending(Instant::now());
             let first = 2 * circuit.number;
             for (end, lent) in (first..).zip(&self.all[place].ends) {
-                self.tell(&lent.session, move |session| session.node.recall(end));
+                self.enqueue(&lent.session, move |session| session.node.recall(end));
             }
         }
         is_any
@@ -226,7 +226,7 @@ impl Circuits {
 
     /// Returns whether a client's request must wait because it concerns a delegated mailbox, and recalls the
     /// mailbox if so.
-    pub fn keeps_waiting(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
+    pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
         }
@@ -258,7 +258,7 @@ impl Circuits {
 
     /// Recalls the connection of a client that has hung up. Returns `true` if closing the client must wait
     /// for the recall.
-    pub fn keeps(&mut self, client: u64) -> bool {
+    pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
             self.waiting.insert(client);
@@ -310,11 +310,11 @@ impl Service {
         if !is_pair || !can(near) || !can(far) {
             return None;
         }
-        let way = self.circuits.ways.between(near, far)?;
+        let way = self.circuits.routes.between(near, far)?;
         if !self.hub.can_lend(&mailbox, Connection(front), Connection(back)) {
             return None;
         }
-        let lent = |client, session| Lent {
+        let lent = |client, session| LentEndpoint {
             client,
             session: Arc::downgrade(session),
             returned: None,
@@ -325,10 +325,10 @@ impl Service {
             mailbox,
             is_call: role == Role::Server,
             stage: Stage::Beginning,
-            way,
+            route: way,
             ends: [lent(front, near), lent(back, far)],
         };
-        self.give(&circuit, 0);
+        self.lend_endpoint(&circuit, 0);
         self.circuits.all.push(circuit);
         for (number, session) in [(front, near), (back, far)] {
             if let Some(client) = self.clients.get_mut(&number) {
@@ -340,36 +340,36 @@ impl Service {
     }
 
     /// Delegates one connection of a circuit to its guest's node.
-    fn give(&self, circuit: &Circuit, index: usize) {
+    fn lend_endpoint(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {
             return;
         };
         let socket = MailSocket {
             pid: client.pid,
-            place: format!("{}/{}", circuit.mailbox, file_of(client.role)),
+            endpoint: format!("{}/{}", circuit.mailbox, file_of(client.role)),
             // The node may not have seen the replies for all of them.
             messages: client.messages / 2,
         };
-        let (end, way) = (2 * circuit.number + index as u64, circuit.way);
+        let (end, way) = (2 * circuit.number + index as u64, circuit.route);
         self.circuits
-            .tell(&lent.session, move |session| session.node.lend(end, socket, way));
+            .enqueue(&lent.session, move |session| session.node.lend(end, socket, way));
     }
 
     /// Handles a node's message about a circuit or a node-to-node connection.
-    pub(super) fn hear_node(&mut self, now: Now, message: CircuitMessage) {
-        let ways = &mut self.circuits.ways;
+    pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
+        let ways = &mut self.circuits.routes;
         let text = match message.event {
             CircuitEvent::Mark(mark) => {
                 let way = message.end;
-                if let Some(beyond) = ways.beyond(way, message.session) {
+                if let Some(beyond) = ways.peer_session(way, message.session) {
                     self.circuits.mark(&beyond, way, mark);
                 }
                 return;
             }
-            CircuitEvent::Parted => ways.part(message.end, message.session),
-            CircuitEvent::Joined(outcome) => ways.joined(message.end, message.session, outcome),
-            _ => return self.hear_end(now, message),
+            CircuitEvent::PeerLost => ways.disconnected(message.end, message.session),
+            CircuitEvent::PeerConnected(outcome) => ways.connected(message.end, message.session, outcome),
+            _ => return self.handle_endpoint_message(now, message),
         };
         if let Some(text) = text {
             self.hub.record(now, Kind::Link, 0, text);
@@ -377,9 +377,9 @@ impl Service {
     }
 
     /// Handles a node's message about a delegated mailbox connection.
-    fn hear_end(&mut self, now: Now, message: CircuitMessage) {
+    fn handle_endpoint_message(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
-        let is_its = |lent: &Lent| {
+        let is_its = |lent: &LentEndpoint| {
             let session = lent.session.upgrade();
             session.is_some_and(|session| session.number == message.session)
         };
@@ -394,21 +394,25 @@ impl Service {
             CircuitEvent::Lent if circuit.stage == Stage::Beginning && index == 0 => {
                 circuit.stage = Stage::Front(Instant::now());
                 let front = circuit.ends[0].client;
-                self.hear(now, front);
+                self.handle_client(now, front);
             }
             CircuitEvent::Lent if matches!(circuit.stage, Stage::Back(_)) => circuit.stage = Stage::Both,
-            CircuitEvent::GivesUp => drop(self.circuits.recall(of_number)),
-            CircuitEvent::Passed(bytes) => {
-                let pid = |end: &Lent| self.clients.get(&end.client).map_or(0, |client| client.pid);
+            CircuitEvent::RecallRequested => drop(self.circuits.recall(of_number)),
+            CircuitEvent::MessageRead(bytes) => {
+                let pid = |end: &LentEndpoint| self.clients.get(&end.client).map_or(0, |client| client.pid);
                 let [front, back] = &circuit.ends;
                 let between = (pid(front), pid(back));
-                self.hub.record_passed(now, &circuit.mailbox, between, bytes);
+                self.hub
+                    .record_direct_message(now, &circuit.mailbox, between, bytes);
             }
             CircuitEvent::Returned(state) => {
                 // A malformed state counts as an empty one.
                 circuit.ends[index].returned = Some(wire::decode(&state).unwrap_or_default());
             }
-            CircuitEvent::Lent | CircuitEvent::Mark(_) | CircuitEvent::Parted | CircuitEvent::Joined(_) => {}
+            CircuitEvent::Lent
+            | CircuitEvent::Mark(_)
+            | CircuitEvent::PeerLost
+            | CircuitEvent::PeerConnected(_) => {}
         }
     }
 
@@ -420,7 +424,7 @@ impl Service {
             let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
             match circuit.stage {
                 // Setup timed out because a guest is neither reading nor writing.
-                Stage::Front(since) | Stage::Back(since) if since.elapsed() >= BEGINNING_TIME_MAX => {
+                Stage::Front(since) | Stage::Back(since) if since.elapsed() >= SETUP_TIMEOUT => {
                     let number = circuit.number;
                     self.circuits.recall(|circuit| circuit.number == number);
                 }
@@ -430,7 +434,7 @@ impl Service {
                     let is_quiet =
                         client.is_some_and(Client::is_quiet) && self.hub.can_lend(&circuit.mailbox, from, to);
                     if is_quiet {
-                        self.give(circuit, 1);
+                        self.lend_endpoint(circuit, 1);
                         let pid = client.map_or(0, |client| client.pid);
                         let text = format!("messages of {} bypass home", circuit.mailbox);
                         self.hub.record(now, Kind::Message, pid, text);
@@ -438,7 +442,7 @@ impl Service {
                     }
                 }
                 Stage::Ending(since) => {
-                    let is_over = |end: &Lent| {
+                    let is_over = |end: &LentEndpoint| {
                         end.returned.is_some()
                             || end.session.upgrade().is_none_or(|session| session.is_over())
                     };
@@ -455,7 +459,7 @@ impl Service {
     /// Returns the time until [`advance_circuits`](Self::advance_circuits) must run to handle a timeout.
     pub(super) fn circuits_due(&self) -> Option<Duration> {
         let due = |circuit: &Circuit| match circuit.stage {
-            Stage::Front(since) | Stage::Back(since) => Some(since + BEGINNING_TIME_MAX),
+            Stage::Front(since) | Stage::Back(since) => Some(since + SETUP_TIMEOUT),
             Stage::Ending(since) => Some(since + LEASE),
             Stage::Beginning | Stage::Both => None,
         };
@@ -474,11 +478,11 @@ impl Service {
             client.take_back(settled.written, &settled.answers);
         }
         if let Some(client) = self.clients.get_mut(&back.client) {
-            client.has_next = settled.in_hand;
+            client.skip_next = settled.call_in_progress;
         }
         for (end, lent) in (2 * circuit.number..).zip(&circuit.ends) {
             self.circuits
-                .tell(&lent.session, move |session| session.node.restore(end));
+                .enqueue(&lent.session, move |session| session.node.restore(end));
         }
         if back.returned.as_ref().is_some_and(|back| back.read > 0) {
             let text = format!("messages of {} are routed through home again", circuit.mailbox);
@@ -488,14 +492,14 @@ impl Service {
         if back.returned.is_none() {
             // The reader may have consumed a message, so no other client may receive it.
             let lost = Connection(back.client);
-            self.hub.reached(now, lost);
-            self.hear(now, front.client);
+            self.hub.mark_reachable(now, lost);
+            self.handle_client(now, front.client);
             self.clients.remove(&back.client);
             self.hub.close(now, lost);
         }
         // The writer's messages are older than those of the blocked clients.
-        self.listening.push(front.client);
-        self.listening.push(back.client);
-        self.listening.extend(self.circuits.waiting.drain());
+        self.ready_clients.push(front.client);
+        self.ready_clients.push(back.client);
+        self.ready_clients.extend(self.circuits.waiting.drain());
     }
 }

@@ -37,17 +37,17 @@ pub(super) enum Role {
 
 /// The client has disconnected or must be dropped.
 #[derive(Debug)]
-pub(super) struct Gone;
+pub(super) struct Disconnected;
 
 /// The outcome of sending a reply to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum ReplyOutcome {
     /// The reply was sent or queued.
     Sent,
     /// The reply was sent or queued, and the client's next requests should now be read.
-    Listens,
+    ResumeReading,
     /// The connection must be closed: the reply does not fit the client's role, or the client is not reading.
-    Over,
+    Close,
 }
 
 /// The state of one client connection.
@@ -66,7 +66,7 @@ pub(super) struct Client {
     /// The session to which this connection was last delegated.
     pub lent_to: Weak<Session>,
     /// The client already read the next message while its connection was delegated to a node.
-    pub has_next: bool,
+    pub skip_next: bool,
     /// A request deferred until its mailbox has been recalled from the nodes.
     postponed: Option<(String, Vec<u8>)>,
     /// Messages that the client wrote while its connection was delegated to a node.
@@ -74,7 +74,7 @@ pub(super) struct Client {
     /// The session of the node where the client runs, if it is a guest.
     pub session: Weak<Session>,
     /// The client's node is unreachable.
-    pub is_lost: bool,
+    pub is_unreachable: bool,
     assembler: Assembler,
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
@@ -82,7 +82,7 @@ pub(super) struct Client {
     /// The client's last message is still outstanding, so its next one is not read yet.
     is_sending: bool,
     /// Number of the message delivered to the client and not yet acknowledged.
-    holds: Option<u64>,
+    unacknowledged: Option<u64>,
     /// The client disconnected without reading the message delivered to it.
     left_unread: bool,
 }
@@ -99,16 +99,16 @@ impl Client {
             messages: 0,
             messages_min: MESSAGES_MIN,
             lent_to: Weak::new(),
-            has_next: false,
+            skip_next: false,
             postponed: None,
             packets: VecDeque::new(),
             session: Weak::new(),
-            is_lost: false,
+            is_unreachable: false,
             assembler: Assembler::default(),
             pending: VecDeque::new(),
             pending_bytes: 0,
             is_sending: false,
-            holds: None,
+            unacknowledged: None,
             left_unread: false,
         }
     }
@@ -124,7 +124,7 @@ impl Client {
     }
 
     /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.
-    pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Gone> {
+    pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Disconnected> {
         if let Some(said) = self.postponed.take() {
             return Ok(Some(said));
         }
@@ -135,25 +135,25 @@ impl Client {
         }
         self.flush()?;
         if self.role == Role::Receiver
-            && let Some(number) = self.holds
+            && let Some(number) = self.unacknowledged
             && !has_unread(self.socket.as_fd())
             && !self.has_hung_up()
         {
-            self.holds = None;
+            self.unacknowledged = None;
             return Ok(Some((format!("receive done={number}"), Vec::new())));
         }
         while !self.is_sending {
             let count = match rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::DONTWAIT) {
                 Ok((0, _)) if self.has_hung_up() => {
                     self.left_unread |= self.has_left_unread();
-                    return Err(Gone);
+                    return Err(Disconnected);
                 }
                 Ok((count, _)) => count,
                 Err(Errno::INTR) => continue,
                 Err(Errno::AGAIN) => return Ok(None),
                 Err(errno) => {
                     self.left_unread |= errno == Errno::CONNRESET;
-                    return Err(Gone);
+                    return Err(Disconnected);
                 }
             };
             let packet = &buffer[..count];
@@ -165,7 +165,7 @@ impl Client {
                         // The rest of the stream cannot be parsed reliably.
                         let text = format!("error code=malformed\n{error}");
                         let _ = self.send(text.as_bytes(), &[]);
-                        return Err(Gone);
+                        return Err(Disconnected);
                     }
                 },
                 Role::Sender | Role::Caller => {
@@ -173,7 +173,7 @@ impl Client {
                     return Ok(Some(self.write(packet)));
                 }
                 Role::Server => {
-                    if let Some(number) = self.holds.take() {
+                    if let Some(number) = self.unacknowledged.take() {
                         return Ok(Some((format!("receive done={number}"), packet.to_vec())));
                     }
                 }
@@ -214,13 +214,13 @@ impl Client {
     /// Returns the acknowledgement to submit for a receiver that disconnected after reading its message.
     pub fn last_request(&self) -> Option<String> {
         let number = self
-            .holds
+            .unacknowledged
             .filter(|_| self.role == Role::Receiver && !self.left_unread)?;
         Some(format!("done number={number}"))
     }
 
     /// Sends a reply from the hub, translated for the client's role.
-    pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> Told {
+    pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> ReplyOutcome {
         let body = body.as_deref().map_or(&[][..], Vec::as_slice);
         let sent = match (self.role, Line::new(line).verb()) {
             (Role::Protocol, _) => self.send_message(line, body),
@@ -230,24 +230,24 @@ impl Client {
                     Role::Caller => self.send(body, &[]),
                     _ => Ok(()),
                 };
-                return sent.map_or(Told::Over, |()| Told::Listens);
+                return sent.map_or(ReplyOutcome::Close, |()| ReplyOutcome::ResumeReading);
             }
             (Role::Receiver | Role::Server, "message") => {
-                self.holds = Line::new(line).number("number").ok().flatten();
+                self.unacknowledged = Line::new(line).number("number").ok().flatten();
                 self.messages += 1;
-                match std::mem::take(&mut self.has_next) {
+                match std::mem::take(&mut self.skip_next) {
                     true => Ok(()),
                     false => self.send(body, &[]),
                 }
             }
             // Replies to acknowledgements. `late` means that another client has the message now.
             (Role::Receiver | Role::Server, "ok" | "late") => Ok(()),
-            _ => Err(Gone),
+            _ => Err(Disconnected),
         };
-        sent.map_or(Told::Over, |()| Told::Sent)
+        sent.map_or(ReplyOutcome::Close, |()| ReplyOutcome::Sent)
     }
 
-    fn send_message(&mut self, line: &str, body: &[u8]) -> Result<(), Gone> {
+    fn send_message(&mut self, line: &str, body: &[u8]) -> Result<(), Disconnected> {
         let (first, with_it) = first_packet(line, body);
         self.send(&first, &body[..with_it])?;
         for packet in body[with_it..].chunks(PACKET_BYTES_MAX) {
@@ -257,19 +257,19 @@ impl Client {
     }
 
     /// Sends a packet, or queues it if the socket buffer is full.
-    pub fn send(&mut self, head: &[u8], rest: &[u8]) -> Result<(), Gone> {
+    pub fn send(&mut self, head: &[u8], rest: &[u8]) -> Result<(), Disconnected> {
         if self.pending.is_empty() && self.try_send(head, rest)? {
             return Ok(());
         }
         self.pending_bytes += head.len() + rest.len();
         self.pending.push_back([head, rest].concat());
         match self.pending_bytes {
-            bytes if bytes > PENDING_BYTES_MAX => Err(Gone),
+            bytes if bytes > PENDING_BYTES_MAX => Err(Disconnected),
             _ => Ok(()),
         }
     }
 
-    fn flush(&mut self) -> Result<(), Gone> {
+    fn flush(&mut self) -> Result<(), Disconnected> {
         while let Some(packet) = self.pending.pop_front() {
             if !self.try_send(&packet, &[])? {
                 self.pending.push_front(packet);
@@ -281,7 +281,7 @@ impl Client {
     }
 
     /// Sends a packet without blocking. Returns `false` if the socket buffer is full.
-    fn try_send(&mut self, head: &[u8], rest: &[u8]) -> Result<bool, Gone> {
+    fn try_send(&mut self, head: &[u8], rest: &[u8]) -> Result<bool, Disconnected> {
         let slices = [IoSlice::new(head), IoSlice::new(rest)];
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         loop {
@@ -294,7 +294,7 @@ impl Client {
                 // may still receive it.
                 Err(_) => {
                     self.left_unread = true;
-                    Err(Gone)
+                    Err(Disconnected)
                 }
             };
         }
@@ -344,7 +344,7 @@ mod tests {
             let said = client.next(&mut buffer).unwrap();
             assert_eq!(said, Some(("send".to_owned(), message.into())));
             assert_eq!(client.next(&mut buffer).unwrap(), None);
-            assert_eq!(client.answer("sent", None), Told::Listens);
+            assert_eq!(client.answer("sent", None), ReplyOutcome::ResumeReading);
         }
         assert!(client.is_quiet());
     }
@@ -352,10 +352,10 @@ mod tests {
     #[test]
     fn a_server_does_not_get_a_message_twice() {
         let (mut client, peer) = connect(Role::Server);
-        client.has_next = true;
+        client.skip_next = true;
         for message in [1, 2] {
             let told = client.answer("message number=7", Some(Arc::new(vec![message])));
-            assert_eq!(told, Told::Sent);
+            assert_eq!(told, ReplyOutcome::Sent);
         }
         let mut buffer = [0; 8];
         let (count, _) = rustix::net::recv(&peer, &mut buffer[..], RecvFlags::DONTWAIT).unwrap();
@@ -369,7 +369,7 @@ mod tests {
         for _ in 0..1000 {
             let (mut client, peer) = connect(Role::Receiver);
             let told = client.answer("message number=7", Some(Arc::new(vec![1])));
-            assert_eq!(told, Told::Sent);
+            assert_eq!(told, ReplyOutcome::Sent);
             let end = std::thread::spawn(move || drop(peer));
             while let Ok(said) = client.next(&mut buffer) {
                 assert_eq!(said, None);

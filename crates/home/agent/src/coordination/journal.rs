@@ -22,7 +22,7 @@ const MESSAGES_MAX: usize = 8192;
 
 /// An entry in the coordination thread's input queue.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
     Event(Kind, u32, String),
     /// A node's message about a delegated mailbox or a node-to-node connection.
@@ -32,7 +32,7 @@ pub(super) enum News {
 /// The queued entries, with counts per source.
 #[derive(Debug, Default)]
 struct Queue {
-    news: Vec<News>,
+    entries: Vec<JournalEntry>,
     events: usize,
     /// Number of queued node messages, by session number.
     messages: HashMap<u64, usize>,
@@ -59,38 +59,38 @@ impl Journal {
         let mut queue = lock(&self.queue);
         if queue.events < EVENTS_MAX {
             queue.events += 1;
-            self.add(&mut queue, News::Event(kind, pid, text));
+            self.add(&mut queue, JournalEntry::Event(kind, pid, text));
         }
     }
 
     /// Queues a node's message, or drops it if that node is over its limit.
-    pub fn pass(&self, message: CircuitMessage) {
+    pub fn push_message(&self, message: CircuitMessage) {
         let most = match message.event {
-            CircuitEvent::Passed(_) => PASSED_MAX,
+            CircuitEvent::MessageRead(_) => PASSED_MAX,
             _ => MESSAGES_MAX,
         };
         let mut queue = lock(&self.queue);
         let count = queue.messages.entry(message.session).or_default();
         if *count < most {
             *count += 1;
-            self.add(&mut queue, News::Circuit(message));
+            self.add(&mut queue, JournalEntry::Circuit(message));
         }
     }
 
-    fn add(&self, queue: &mut Queue, one: News) {
-        queue.news.push(one);
-        if queue.news.len() == 1 {
+    fn add(&self, queue: &mut Queue, one: JournalEntry) {
+        queue.entries.push(one);
+        if queue.entries.len() == 1 {
             let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
         }
     }
 
     /// Removes and returns all entries, oldest first.
-    pub(super) fn take(&self) -> Vec<News> {
+    pub(super) fn take(&self) -> Vec<JournalEntry> {
         let mut queue = lock(&self.queue);
-        if !queue.news.is_empty() {
+        if !queue.entries.is_empty() {
             let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         }
-        std::mem::take(&mut *queue).news
+        std::mem::take(&mut *queue).entries
     }
 }
 
@@ -113,21 +113,21 @@ mod tests {
         let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
         let pass = |session, event| {
             let end = 2;
-            journal.pass(CircuitMessage { session, end, event });
+            journal.push_message(CircuitMessage { session, end, event });
         };
         assert!(!is_readable());
         for _ in 0..=EVENTS_MAX {
             journal.record(Kind::Start, 1, String::new());
-            pass(1, CircuitEvent::Passed(1));
+            pass(1, CircuitEvent::MessageRead(1));
         }
         for _ in 0..=MESSAGES_MAX {
-            pass(1, CircuitEvent::GivesUp);
+            pass(1, CircuitEvent::RecallRequested);
         }
         pass(2, CircuitEvent::Lent);
         assert!(is_readable());
         let news = journal.take();
         assert_eq!(news.len(), EVENTS_MAX + MESSAGES_MAX + 1);
-        let is_lent = |news: &News| matches!(news, News::Circuit(message) if matches!(message.event, CircuitEvent::Lent));
+        let is_lent = |news: &JournalEntry| matches!(news, JournalEntry::Circuit(message) if matches!(message.event, CircuitEvent::Lent));
         assert!(news.last().is_some_and(is_lent));
         assert!(!is_readable());
         assert!(journal.take().is_empty());

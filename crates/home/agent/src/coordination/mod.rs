@@ -38,12 +38,12 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 
 use crate::session::Session;
 use crate::{Agent, now_ms};
-use cached_locks::Travel;
+use cached_locks::CachedLocks;
 use circuits::Circuits;
 pub(super) use circuits::{CircuitEvent, CircuitMessage};
-use client::{Client, Role, Told};
+use client::{Client, ReplyOutcome, Role};
 pub(super) use journal::Journal;
-use journal::News;
+use journal::JournalEntry;
 use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
 
@@ -51,7 +51,7 @@ use tokens::Tokens;
 const SOCKET: &str = "hub.sock";
 
 /// Marker file that exists while an agent may have granted locks.
-const MARK: &str = "hub.open";
+const MARKER_FILE: &str = "hub.open";
 
 /// Maximum number of concurrent clients.
 const CLIENTS_MAX: usize = 16_384;
@@ -63,7 +63,7 @@ const SOCKET_BYTES_MAX: usize = 1 << 20;
 const TURN_MAX: u32 = 64;
 
 /// Interval between checks of which clients are reachable.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
@@ -75,7 +75,7 @@ const FIRST_NUMBER: u64 = 2;
 
 /// Usage of the coordination service, published for other threads.
 #[derive(Debug, Default)]
-pub(crate) struct Holdings {
+pub(crate) struct CoordinationUsage {
     /// The service has clients or stored messages, so the agent is not idle.
     pub in_use: AtomicBool,
     /// Total number of held locks, published services and stored messages.
@@ -90,12 +90,12 @@ pub(crate) struct Service {
     listener: OwnedFd,
     mail: MailSockets,
     journal: Arc<Journal>,
-    holdings: Arc<Holdings>,
+    holdings: Arc<CoordinationUsage>,
     tokens: Tokens,
-    travel: Travel,
+    cached_locks: CachedLocks,
     clients: HashMap<u64, Client>,
     /// Clients to read again, because they may have requests that were deferred.
-    listening: Vec<u64>,
+    ready_clients: Vec<u64>,
     circuits: Circuits,
     /// Clients that have just read a mailbox message.
     received: Vec<u64>,
@@ -105,20 +105,20 @@ pub(crate) struct Service {
     /// No locks are granted before this time.
     closed_until: Option<Instant>,
     started: Instant,
-    looked: Instant,
+    last_checked: Instant,
 }
 
 /// Removes the coordination sockets and the marker file when the agent exits.
 pub(crate) fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
-    let _ = std::fs::remove_file(runtime.join(MARK));
+    let _ = std::fs::remove_file(runtime.join(MARKER_FILE));
 }
 
 /// Creates the marker file. If it already exists, the previous agent was killed and its lock holders need
 /// time to notice and exit; the result is then the end of that grace period.
 fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
-    let made = std::fs::File::create_new(runtime.join(MARK));
+    let made = std::fs::File::create_new(runtime.join(MARKER_FILE));
     match made {
         Ok(_) => Ok(None),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -162,18 +162,18 @@ impl Service {
             listener,
             mail: MailSockets::new(runtime),
             journal,
-            holdings: Arc::clone(&agent.holdings),
+            holdings: Arc::clone(&agent.coordination_usage),
             tokens: Tokens::new(state),
-            travel: Travel::default(),
+            cached_locks: CachedLocks::default(),
             clients: HashMap::new(),
-            listening: Vec::new(),
+            ready_clients: Vec::new(),
             circuits: Circuits::default(),
             received: Vec::new(),
             buffer: vec![0; SOCKET_BYTES_MAX],
             next_number: FIRST_NUMBER,
             closed_until: closed_until(runtime)?,
             started: Instant::now(),
-            looked: Instant::now(),
+            last_checked: Instant::now(),
         })
     }
 
@@ -202,10 +202,10 @@ impl Service {
         // Record process events before handling those processes' requests.
         for news in self.journal.take() {
             match news {
-                News::Event(kind, pid, text) => {
+                JournalEntry::Event(kind, pid, text) => {
                     self.hub.record(now, kind, pid, text);
                 }
-                News::Circuit(message) => self.hear_node(now, message),
+                JournalEntry::Circuit(message) => self.handle_node_message(now, message),
             }
         }
         let mut accepted = Ok(());
@@ -215,24 +215,24 @@ impl Service {
                 LISTENER => accepted = accepted.and(self.accept(None)),
                 number if self.mail.is_listener(number) => accepted = accepted.and(self.accept(Some(number))),
                 // Client events are edge-triggered, so handle them even if an accept has failed.
-                number => self.hear(now, number),
+                number => self.handle_client(now, number),
             }
         }
         if self.hub.deadline().is_some_and(|deadline| deadline <= now.time) {
             self.hub.advance(now);
         }
         self.open_locks(now);
-        if self.looked.elapsed() >= LOOK_PERIOD {
-            self.looked = Instant::now();
-            self.look_for_lost(now);
+        if self.last_checked.elapsed() >= REACHABILITY_INTERVAL {
+            self.last_checked = Instant::now();
+            self.check_reachability(now);
         }
-        self.tell(now);
+        self.send_replies(now);
         for number in std::mem::take(&mut self.received) {
             self.lend(number);
         }
         self.advance_circuits(now);
-        for number in std::mem::take(&mut self.listening) {
-            self.hear(now, number);
+        for number in std::mem::take(&mut self.ready_clients) {
+            self.handle_client(now, number);
         }
         self.holdings.count.store(self.hub.holdings(), Ordering::Relaxed);
         self.holdings
@@ -250,12 +250,13 @@ impl Service {
 
     /// Returns the time until the next timer or deferred work is due.
     fn timeout(&self) -> Option<Duration> {
-        if !self.listening.is_empty() {
+        if !self.ready_clients.is_empty() {
             return Some(Duration::ZERO);
         }
         let due = self.hub.deadline();
         let due = due.map(|due| due.saturating_sub(self.started.elapsed()) + Duration::from_millis(1));
-        let look = (!self.clients.is_empty()).then(|| LOOK_PERIOD.saturating_sub(self.looked.elapsed()));
+        let look = (!self.clients.is_empty())
+            .then(|| REACHABILITY_INTERVAL.saturating_sub(self.last_checked.elapsed()));
         let closed = self
             .closed_until
             .map(|until| until.saturating_duration_since(Instant::now()));
@@ -305,7 +306,7 @@ impl Service {
                 let now = self.now();
                 match self
                     .circuits
-                    .keeps_waiting(number, client.mailbox.as_deref(), line)
+                    .defer_request(number, client.mailbox.as_deref(), line)
                 {
                     true => client.postpone((line.to_owned(), Vec::new())),
                     false => self.hub.message(now, Connection(number), line, Vec::new()),
@@ -316,18 +317,18 @@ impl Service {
     }
 
     /// Handles activity on a client's connection: requests, consumed messages or a disconnect.
-    fn hear(&mut self, now: Now, number: u64) {
+    fn handle_client(&mut self, now: Now, number: u64) {
         let connection = Connection(number);
         for turn in 0.. {
             let Some(client) = self.clients.get_mut(&number) else {
                 return;
             };
             if turn == TURN_MAX {
-                self.listening.push(number);
+                self.ready_clients.push(number);
                 return;
             }
             let Ok(said) = client.next(&mut self.buffer) else {
-                if self.circuits.keeps(number) {
+                if self.circuits.defer_close(number) {
                     return;
                 }
                 break;
@@ -335,7 +336,7 @@ impl Service {
             let Some((line, body)) = said else { return };
             if self
                 .circuits
-                .keeps_waiting(number, client.mailbox.as_deref(), &line)
+                .defer_request(number, client.mailbox.as_deref(), &line)
             {
                 client.postpone((line, body));
                 return;
@@ -353,7 +354,7 @@ impl Service {
                 _ => self.hub.message(now, connection, &line, body),
             }
             // Send pending replies before reading the next request.
-            self.tell(now);
+            self.send_replies(now);
         }
         // A message that the client has read stays consumed, even though the client then disconnected.
         if let Some(client) = self.clients.remove(&number) {
@@ -374,7 +375,7 @@ impl Service {
                 token.filter(|token| *token >= self.hub.tokens_end())?
             }
             Some("open") => return Some(self.open_mailbox(line)),
-            Some("travel") => return Some(self.have_kept(line)),
+            Some("travel") => return Some(self.cache_lock(line)),
             _ => return None,
         };
         match self.tokens.reserve_above(least) {
@@ -403,13 +404,16 @@ impl Service {
     }
 
     /// Handles a `travel` request, which caches a lock shared between homes here while it is uncontended.
-    fn have_kept(&self, line: &str) -> String {
+    fn cache_lock(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();
         };
         let identity = Identity::load_or_make(&agent.options.key).map_err(|error| error.to_string());
         let runtime = agent.options.runtime.path().to_owned();
-        let kept = identity.and_then(|identity| self.travel.keep(Line::new(line), runtime, identity));
+        let kept = identity.and_then(|identity| {
+            self.cached_locks
+                .start_caching(Line::new(line), runtime, identity)
+        });
         kept.map_or_else(|why| format!("error code=travel\n{why}"), |()| "ok".to_owned())
     }
 
@@ -429,7 +433,7 @@ impl Service {
     }
 
     /// Sends the hub's pending replies to their clients.
-    fn tell(&mut self, now: Now) {
+    fn send_replies(&mut self, now: Now) {
         if self.closed_until.is_none() && self.hub.lacks_tokens() {
             self.add_tokens(now);
         }
@@ -438,9 +442,9 @@ impl Service {
                 continue;
             };
             match client.answer(&output.line, output.body) {
-                Told::Sent => {}
-                Told::Listens => self.listening.push(output.connection.0),
-                Told::Over => {
+                ReplyOutcome::Sent => {}
+                ReplyOutcome::ResumeReading => self.ready_clients.push(output.connection.0),
+                ReplyOutcome::Close => {
                     self.clients.remove(&output.connection.0);
                     self.hub.close(now, output.connection);
                 }
@@ -449,7 +453,7 @@ impl Service {
     }
 
     /// Reports to the hub which guests have become unreachable or reachable again.
-    fn look_for_lost(&mut self, now: Now) {
+    fn check_reachability(&mut self, now: Now) {
         let Some(agent) = self.agent.upgrade() else {
             return;
         };
@@ -462,14 +466,14 @@ impl Service {
                 client.session = Arc::downgrade(session);
             }
             let is_lost = client.session.upgrade().is_some_and(|session| is_down(&session));
-            if is_lost != std::mem::replace(&mut client.is_lost, is_lost) {
+            if is_lost != std::mem::replace(&mut client.is_unreachable, is_lost) {
                 let connection = Connection(*number);
                 match is_lost {
                     true => {
                         self.circuits.recall_of(*number);
-                        self.hub.cut_off(now, connection);
+                        self.hub.mark_unreachable(now, connection);
                     }
-                    false => self.hub.reached(now, connection),
+                    false => self.hub.mark_reachable(now, connection),
                 }
                 let what = if is_lost {
                     "cannot be reached"

@@ -20,14 +20,14 @@ const LOST_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    Making,
+    Connecting,
     Open,
     /// There is no connection, and home does not try again before this time.
     Closed(Instant),
 }
 
 #[derive(Debug)]
-struct Way {
+struct PeerRoute {
     number: u64,
     ends: [Weak<Session>; 2],
     state: State,
@@ -35,12 +35,12 @@ struct Way {
 
 /// The node-to-node connections between all sessions.
 #[derive(Debug, Default)]
-pub(super) struct Ways {
-    all: Vec<Way>,
+pub(super) struct PeerRoutes {
+    all: Vec<PeerRoute>,
     last: u64,
 }
 
-impl Ways {
+impl PeerRoutes {
     /// Returns the number of the open connection between two sessions' nodes, or 0 if the sessions are the
     /// same. If there is none, returns `None` and starts connecting unless a retry delay applies.
     pub fn between(&mut self, one: &Arc<Session>, other: &Arc<Session>) -> Option<u64> {
@@ -50,7 +50,7 @@ impl Ways {
         let is_there = |end: &Weak<Session>| end.upgrade().is_some_and(|session| !session.is_over());
         self.all.retain(|way| way.ends.iter().all(is_there));
         let both = [one, other].map(Arc::downgrade);
-        let is_between = |way: &Way| {
+        let is_between = |way: &PeerRoute| {
             way.ends
                 .iter()
                 .all(|end| both.iter().any(|session| end.ptr_eq(session)))
@@ -59,32 +59,32 @@ impl Ways {
             match self.all[place].state {
                 State::Open => return Some(self.all[place].number),
                 State::Closed(until) if until <= Instant::now() => drop(self.all.remove(place)),
-                State::Making | State::Closed(_) => return None,
+                State::Connecting | State::Closed(_) => return None,
             }
         }
         self.last += 1;
         let (number, one, other) = (self.last, Arc::clone(one), Arc::clone(other));
         let made = std::thread::Builder::new().spawn(move || {
-            let joined = join(number, &one, &other).or_else(|_| join(number, &other, &one));
+            let joined = connect_nodes(number, &one, &other).or_else(|_| connect_nodes(number, &other, &one));
             let message = CircuitMessage {
                 session: one.number,
                 end: number,
-                event: CircuitEvent::Joined(joined),
+                event: CircuitEvent::PeerConnected(joined),
             };
-            one.journal.pass(message);
+            one.journal.push_message(message);
         });
         if made.is_ok() {
-            self.all.push(Way {
+            self.all.push(PeerRoute {
                 number,
                 ends: both,
-                state: State::Making,
+                state: State::Connecting,
             });
         }
         None
     }
 
     /// Looks up a node-to-node connection of `session`. Also returns both node names and the peer session.
-    fn find(&mut self, number: u64, session: u64) -> Option<(&mut Way, [String; 2], Weak<Session>)> {
+    fn find(&mut self, number: u64, session: u64) -> Option<(&mut PeerRoute, [String; 2], Weak<Session>)> {
         let way = self.all.iter_mut().find(|way| way.number == number)?;
         let [one, other] = [0, 1].map(|index: usize| way.ends[index].upgrade());
         let (one, other) = (one?, other?);
@@ -98,7 +98,7 @@ impl Ways {
     }
 
     /// Records the result of connecting two nodes and returns a log message.
-    pub fn joined(&mut self, number: u64, session: u64, outcome: Result<(), String>) -> Option<String> {
+    pub fn connected(&mut self, number: u64, session: u64, outcome: Result<(), String>) -> Option<String> {
         let (way, [one, other], _) = self.find(number, session)?;
         Some(match outcome {
             Ok(()) => {
@@ -113,7 +113,7 @@ impl Ways {
     }
 
     /// Records the loss of a node-to-node connection. Returns a log message if it was open.
-    pub fn part(&mut self, number: u64, session: u64) -> Option<String> {
+    pub fn disconnected(&mut self, number: u64, session: u64) -> Option<String> {
         let (way, [one, other], _) = self.find(number, session)?;
         let is_first = way.state == State::Open;
         way.state = State::Closed(Instant::now() + LOST_TIME);
@@ -121,13 +121,13 @@ impl Ways {
     }
 
     /// Returns the session at the other end of a node-to-node connection.
-    pub fn beyond(&mut self, number: u64, session: u64) -> Option<Weak<Session>> {
+    pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }
 }
 
 /// Makes the node of `from` connect to the node of `to`.
-fn join(number: u64, from: &Session, to: &Session) -> Result<(), String> {
+fn connect_nodes(number: u64, from: &Session, to: &Session) -> Result<(), String> {
     let key = told(&from.name, from.node.introduce())?;
     let (at, other) = told(&to.name, to.node.listen(number, key))?;
     let reached = told(&from.name, from.node.reach(number, at, other));

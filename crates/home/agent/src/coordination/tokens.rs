@@ -13,8 +13,8 @@ use rustix::fs::FlockOperation;
 use rustix::io::retry_on_intr;
 
 /// Initial and maximum number of tokens per reservation. The batch size doubles each time.
-const FIRST: u64 = 1024;
-const MOST: u64 = 1 << 20;
+const BATCH_FIRST: u64 = 1024;
+const BATCH_MAX: u64 = 1 << 20;
 
 /// Maximum distance by which a request may advance the token counter, so that clients cannot exhaust it.
 const AHEAD_MAX: u64 = 1 << 48;
@@ -34,7 +34,7 @@ impl Tokens {
     pub fn new(state: &Path) -> Self {
         Self {
             path: state.join("fencing"),
-            count: FIRST,
+            count: BATCH_FIRST,
         }
     }
 
@@ -52,7 +52,7 @@ impl Tokens {
                 format!("fencing numbers are kept in {path}: {error}"),
             )
         })?;
-        self.count = (2 * self.count).min(MOST);
+        self.count = (2 * self.count).min(BATCH_MAX);
         Ok(reserved)
     }
 
@@ -79,7 +79,7 @@ impl Tokens {
             number => number
                 .parse()
                 .ok()
-                .filter(|first| *first < u64::MAX - MOST)
+                .filter(|first| *first < u64::MAX - BATCH_MAX)
                 .ok_or_else(|| {
                     io::Error::other("not a number; replace it with one higher than any used so far")
                 })?,

@@ -3,14 +3,14 @@
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use afield_export::files::prefetch::{Answers, Program};
+use afield_export::files::prefetch::{PrefetchBatch, Program};
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::piggyback::Answer;
+use afield_link::piggyback::ReplyContext;
 use afield_link::stream::LinkError;
 use afield_link::wire::Spawn;
 
-use crate::session::requests::asker_of;
+use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
 
 /// Maximum number of files (scripts and interpreters) opened for one `execve`.
@@ -18,7 +18,7 @@ const OPENED_MAX: usize = 16;
 
 /// Tracks which program a guest runs, as far as home can observe.
 #[derive(Debug, Clone, Default)]
-pub struct Executed {
+pub struct ProgramTracker {
     /// The running program, if known.
     now: Option<Program>,
     /// The first file opened for execution since the last completed `execve`.
@@ -26,7 +26,7 @@ pub struct Executed {
     count: usize,
 }
 
-impl Executed {
+impl ProgramTracker {
     /// Records a file opened for execution. The first is the program; later ones are its interpreters.
     fn open(&mut self, program: &Program) {
         self.count += 1;
@@ -51,8 +51,8 @@ impl Executed {
 impl Session {
     /// Sends replies to the requests that a program is predicted to make next. Called before its current
     /// request is answered.
-    pub(crate) fn go_ahead(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
-        let deputy = self.deputy(asker_of(request));
+    pub(crate) fn prefetch_for_request(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+        let deputy = self.deputy(requester_pid(request));
         let program = self.files.executed(request, reply);
         let asking = deputy.and_then(|deputy| {
             let mut status = lock(&deputy.status);
@@ -61,22 +61,26 @@ impl Session {
             }
             status.program.current().cloned()
         });
-        self.files.note_asked(asking.as_ref(), request, reply);
+        self.files.record_request(asking.as_ref(), request, reply);
         if let Some(program) = program {
             return self.answer_early(&program);
         }
-        let send = |answers: Answers| self.send_early(&answers);
-        self.files.siblings_early(request, send)?;
-        self.files.beside_early(asking.as_ref(), request, reply, send)?;
-        Ok(self.files.list_early(asking.as_ref(), request, reply, send)?)
+        let send = |answers: PrefetchBatch| self.send_early(&answers);
+        self.files.prefetch_siblings(request, send)?;
+        self.files
+            .prefetch_sequential(asking.as_ref(), request, reply, send)?;
+        Ok(self
+            .files
+            .prefetch_listings(asking.as_ref(), request, reply, send)?)
     }
 
     /// Prefetches the files needed to start a job's program. The result attributes all the job's initial
     /// requests to that program.
-    pub(crate) fn begin_ahead(&self, spawn: &Spawn) -> Result<Executed, SessionError> {
-        let mut executed = Executed::default();
-        let send = |answers: Answers| self.send_early(&answers);
-        self.files.name_early((spawn.pid, &spawn.directory), send)?;
+    pub(crate) fn prefetch_for_spawn(&self, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
+        let mut executed = ProgramTracker::default();
+        let send = |answers: PrefetchBatch| self.send_early(&answers);
+        self.files
+            .prefetch_working_directory((spawn.pid, &spawn.directory), send)?;
         let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
         let path = directory.join(std::ffi::OsStr::from_bytes(&spawn.program));
         if let Ok(path) = std::fs::canonicalize(path) {
@@ -89,22 +93,22 @@ impl Session {
 
     /// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
     /// them all.
-    pub(crate) fn go_through(&self, node: u64) -> Result<(), SessionError> {
-        let send = |answers: Answers| self.send_early(&answers);
-        Ok(self.files.lists_early(node, send)?)
+    pub(crate) fn prefetch_acls(&self, node: u64) -> Result<(), SessionError> {
+        let send = |answers: PrefetchBatch| self.send_early(&answers);
+        Ok(self.files.prefetch_acls(node, send)?)
     }
 
     fn answer_early(&self, program: &Program) -> Result<(), SessionError> {
-        let send = |answers: Answers| self.send_early(&answers);
-        Ok(self.files.answer_early(program, send)?)
+        let send = |answers: PrefetchBatch| self.send_early(&answers);
+        Ok(self.files.prefetch_program(program, send)?)
     }
 
-    fn send_early(&self, answers: &Answers) -> Result<(), LinkError> {
-        let answer = Answer {
-            about: None,
-            trailer: &mut |payload: &mut Vec<u8>| self.files.behind_early(answers, payload),
+    fn send_early(&self, answers: &PrefetchBatch) -> Result<(), LinkError> {
+        let answer = ReplyContext {
+            file: None,
+            trailer: &mut |payload: &mut Vec<u8>| self.files.prefetch_trailer(answers, payload),
         };
         self.writer
-            .write_frame_then(Kind::Early, 0, &[&answers.payload], answer)
+            .write_frame_then(Kind::Prefetch, 0, &[&answers.payload], answer)
     }
 }

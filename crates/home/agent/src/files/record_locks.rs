@@ -13,7 +13,7 @@ use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::piggyback::Answer;
+use afield_link::piggyback::ReplyContext;
 use afield_proto::messages::{LockRecord, LockRequest, ToDeputy};
 use zerocopy::FromBytes;
 
@@ -22,7 +22,7 @@ use crate::session::{Outstanding, Session, SessionError};
 
 /// The state of a file request that is waiting for a lock operation.
 #[derive(Debug)]
-pub enum Waiting {
+pub enum PendingLock {
     /// The file service is still processing the request. The flag is set if it was cancelled meanwhile.
     Beginning(bool),
     /// A deputy is acquiring or testing a record lock.
@@ -42,7 +42,7 @@ pub enum Waiting {
     Thread(Arc<WaitingThread>),
 }
 
-impl Waiting {
+impl PendingLock {
     /// Returns the deputy that the request is waiting for, if any.
     pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
         match self {
@@ -139,13 +139,13 @@ impl Session {
                     return self.reply_then(id, asker, reply, validity);
                 }
                 self.pending.remove(id);
-                let waiting = Waiting::Flush {
+                let waiting = PendingLock::Flush {
                     deputy: Arc::clone(&deputy),
                     // The file state appended to the reply may be stale by the time the deputy answers.
-                    reply: without_aftermath(std::mem::take(reply)),
+                    reply: without_trailer(std::mem::take(reply)),
                 };
                 self.pending.insert(id, Outstanding::File(waiting))?;
-                self.tell(&deputy, id, &ToDeputy::Unlock { node }, None)
+                self.send_message(&deputy, id, &ToDeputy::Unlock { node }, None)
             }
             Outcome::Directory {
                 pid,
@@ -160,12 +160,12 @@ impl Session {
                     };
                     // A deputy that is still starting is already in this directory.
                     if started {
-                        self.tell(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
+                        self.send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
                     }
                 }
                 self.reply_file(id, reply)
             }
-            Outcome::Begins { pid, occupied } => {
+            Outcome::JobStart { pid, occupied } => {
                 if let Some(deputy) = self.deputy(pid) {
                     lock(&deputy.status).directory = vec![occupied];
                 }
@@ -185,8 +185,8 @@ impl Session {
         validity: Option<Validity>,
     ) -> Result<(), SessionError> {
         self.pending.remove(id);
-        let answer = Answer {
-            about: validity.and_then(|validity| validity.about()),
+        let answer = ReplyContext {
+            file: validity.and_then(|validity| validity.hot_inode()),
             trailer: &mut |payload: &mut Vec<u8>| self.files.trailer(validity, payload),
         };
         Ok(self
@@ -222,8 +222,8 @@ impl Session {
         // on its descriptor nor by its own cancellation.
         let mut status = lock(&deputy.status);
         let waiting = match unlock {
-            true => Waiting::Unlock(Arc::clone(deputy)),
-            false => Waiting::Record {
+            true => PendingLock::Unlock(Arc::clone(deputy)),
+            false => PendingLock::Record {
                 deputy: Arc::clone(deputy),
                 unique,
                 test,
@@ -246,13 +246,13 @@ impl Session {
             record,
         };
         let message = ToDeputy::Lock(request);
-        self.tell(deputy, id, &message, is_new.then_some(descriptor))
+        self.send_message(deputy, id, &message, is_new.then_some(descriptor))
     }
 
     /// Replaces a request's `Beginning` state with `waiting`. If the request was cancelled meanwhile, removes
     /// it and returns `true`.
-    fn replace_beginning(&self, id: u64, waiting: Waiting) -> Result<bool, SessionError> {
-        if let Some(Outstanding::File(Waiting::Beginning(true))) = self.pending.remove(id) {
+    fn replace_beginning(&self, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
+        if let Some(Outstanding::File(PendingLock::Beginning(true))) = self.pending.remove(id) {
             return Ok(true);
         }
         self.pending.insert(id, Outstanding::File(waiting))?;
@@ -262,7 +262,7 @@ impl Session {
     fn begin_wait(self: &Arc<Self>, id: u64, wait: LockWait) -> Result<(), SessionError> {
         let thread = Arc::new(WaitingThread::default());
         let unique = wait.unique();
-        if self.replace_beginning(id, Waiting::Thread(Arc::clone(&thread)))? {
+        if self.replace_beginning(id, PendingLock::Thread(Arc::clone(&thread)))? {
             return self.answer_file(id, unique, libc::EINTR);
         }
         let session = Arc::clone(self);
@@ -292,8 +292,8 @@ impl Session {
     /// Handles a deputy's reply to a record lock request.
     pub(crate) fn finish_lock(&self, id: u64, result: Result<LockRecord, i32>) -> Result<(), SessionError> {
         let (unique, test) = match self.pending.remove(id) {
-            Some(Outstanding::File(Waiting::Record { unique, test, .. })) => (unique, test),
-            Some(Outstanding::File(Waiting::Unlock(_))) => {
+            Some(Outstanding::File(PendingLock::Record { unique, test, .. })) => (unique, test),
+            Some(Outstanding::File(PendingLock::Unlock(_))) => {
                 self.unlocks.done(id);
                 return Ok(());
             }
@@ -312,26 +312,31 @@ impl Session {
     /// Sends the deferred flush reply once the deputy has released its locks on the file.
     pub(crate) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
         match self.pending.remove(id) {
-            Some(Outstanding::File(Waiting::Flush { reply, .. })) => self.reply_file(id, &reply),
+            Some(Outstanding::File(PendingLock::Flush { reply, .. })) => self.reply_file(id, &reply),
             _ => Ok(()),
         }
     }
 
     /// Completes a pending lock request whose deputy has exited.
-    pub(crate) fn finish_waiting(&self, id: u64, waiting: Waiting, errno: i32) -> Result<(), SessionError> {
+    pub(crate) fn finish_waiting(
+        &self,
+        id: u64,
+        waiting: PendingLock,
+        errno: i32,
+    ) -> Result<(), SessionError> {
         match waiting {
-            Waiting::Record { unique, .. } => self.answer_file(id, unique, errno),
-            Waiting::Flush { reply, .. } => self.reply_file(id, &reply),
-            Waiting::Unlock(_) => {
+            PendingLock::Record { unique, .. } => self.answer_file(id, unique, errno),
+            PendingLock::Flush { reply, .. } => self.reply_file(id, &reply),
+            PendingLock::Unlock(_) => {
                 self.unlocks.done(id);
                 Ok(())
             }
-            Waiting::Beginning(_) | Waiting::Thread(_) => Ok(()),
+            PendingLock::Beginning(_) | PendingLock::Thread(_) => Ok(()),
         }
     }
 }
 
-fn without_aftermath(mut reply: Vec<u8>) -> Vec<u8> {
+fn without_trailer(mut reply: Vec<u8>) -> Vec<u8> {
     let length = ReplyHeader::read_from_prefix(&reply).map_or(0, |(header, _)| header.length);
     reply.truncate(length as usize);
     reply

@@ -15,32 +15,32 @@ use afield_home_sys::thread::lock;
 
 /// The placeholder processes that write-protect guests' executables, by device and inode.
 #[derive(Debug, Default)]
-pub struct Programs(Mutex<HashMap<(u64, u64), Weak<Executed>>>);
+pub struct ProtectedPrograms(Mutex<HashMap<(u64, u64), Weak<WriteGuard>>>);
 
 /// A stopped process that has executed a file, so that writes to the file fail with `ETXTBSY`.
 #[derive(Debug)]
-pub struct Executed {
+pub struct WriteGuard {
     pid: u32,
 }
 
-impl Programs {
+impl ProtectedPrograms {
     /// Write-protects an executable until all clones of the result are dropped. Returns `None` if that is not
     /// possible.
-    pub fn keep(&self, program: &OwnedFd) -> Option<Arc<Executed>> {
+    pub fn protect(&self, program: &OwnedFd) -> Option<Arc<WriteGuard>> {
         let status = rustix::fs::fstat(program).ok()?;
         let mut all = lock(&self.0);
         if let Some(executed) = all.get(&(status.st_dev, status.st_ino)).and_then(Weak::upgrade) {
             return Some(executed);
         }
         let pid = process::execute_stopped(program.as_fd().as_raw_fd())?;
-        let executed = Arc::new(Executed { pid });
+        let executed = Arc::new(WriteGuard { pid });
         all.retain(|_, other| other.strong_count() > 0);
         all.insert((status.st_dev, status.st_ino), Arc::downgrade(&executed));
         Some(executed)
     }
 }
 
-impl Drop for Executed {
+impl Drop for WriteGuard {
     fn drop(&mut self) {
         // The file is writable again when this returns.
         process::end(self.pid);
@@ -65,7 +65,7 @@ mod tests {
             .status();
         assert!(copied.unwrap().success());
         let program = OwnedFd::from(File::open(&path).unwrap());
-        let programs = Programs::default();
+        let programs = ProtectedPrograms::default();
         let write = || {
             File::options()
                 .write(true)
@@ -73,7 +73,7 @@ mod tests {
                 .map(drop)
                 .map_err(|error| error.kind())
         };
-        let (one, other) = (programs.keep(&program), programs.keep(&program));
+        let (one, other) = (programs.protect(&program), programs.protect(&program));
         assert!(one.is_some(), "nothing can be traced here");
         assert_eq!(write(), Err(ErrorKind::ExecutableFileBusy));
         drop(one);

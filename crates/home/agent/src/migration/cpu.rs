@@ -18,7 +18,7 @@ use afield_link::wire::presentable;
 use afield_proto::place::Place;
 use afield_sched::CpuMatch;
 
-use super::{Destination, Patience, Why};
+use super::{Destination, RetryPolicy, Why};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, SessionError};
@@ -75,7 +75,7 @@ impl Session {
             return Ok(self.node.keep_cpu(pid)?);
         };
         // One thread per guest, whatever the node sends.
-        if std::mem::replace(&mut lock(&guest.status).needs_cpu, Some(self.number)) == Some(self.number) {
+        if lock(&guest.status).needs_cpu.replace(self.number) == Some(self.number) {
             return Ok(());
         }
         let session = Arc::clone(self);
@@ -143,7 +143,7 @@ impl Session {
             pid,
             Destination::Home(Why::Call(&presentable(flag)), None),
             true,
-            (Patience::for_each(), &mut |_| Ok(())),
+            (RetryPolicy::for_each(), &mut |_| Ok(())),
         ) else {
             return Ok(());
         };
@@ -168,7 +168,7 @@ impl Agent {
                 if let Err(why) = &moved {
                     let text = sigill_message(fault.pid, missing, why);
                     tracing::warn!("{text}");
-                    agent.tell_job(fault.pid, &text);
+                    agent.notify_job(fault.pid, &text);
                 }
                 monitor::resolve(fault.pid, moved.is_err());
             };
@@ -183,7 +183,7 @@ impl Agent {
         let mut result = Err("no connected machine has these features".to_owned());
         if count(&local_cpu()) > 0 {
             let why = Why::Call("an instruction that the node's CPU lacks");
-            result = self.bring_home(pid, why, (Patience::for_one(), &mut |_| Ok(())));
+            result = self.bring_home(pid, why, (RetryPolicy::for_one(), &mut |_| Ok(())));
         }
         let mut nodes: Vec<(Place, Arc<Session>)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
@@ -200,7 +200,7 @@ impl Agent {
                 pid,
                 (&place, &session.name),
                 &[],
-                (Patience::for_one(), &mut |_| Ok(())),
+                (RetryPolicy::for_one(), &mut |_| Ok(())),
             );
         }
         result.map(drop)

@@ -17,15 +17,15 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Makes the thread `tracer` attach to `traced`, a single-threaded process blocked in `PTRACE_TRACEME`. Both
 /// must be stopped tracees of the calling thread. Kills `traced` on error.
-pub(crate) fn have_traced(tracer: i32, traced: i32) -> io::Result<()> {
-    let attached = hand_over(traced).and_then(|()| attach(tracer, traced));
+pub(crate) fn attach_tracer(tracer: i32, traced: i32) -> io::Result<()> {
+    let attached = detach_stopped(traced).and_then(|()| attach(tracer, traced));
     attached.inspect_err(|_| {
         let _ = process::kill(traced as u32, libc::SIGKILL);
     })
 }
 
 /// Detaches from a process and leaves it stopped.
-fn hand_over(traced: i32) -> io::Result<()> {
+fn detach_stopped(traced: i32) -> io::Result<()> {
     let registers = ptrace::registers(traced)?;
     ptrace::set_registers(traced, &registers.after_call(0))?;
     process::kill(traced as u32, libc::SIGSTOP)?;
@@ -47,7 +47,7 @@ fn attach(tracer: i32, traced: i32) -> io::Result<()> {
     let caller = Caller::prepare(tracer).map_err(failed)?;
     let mut injector = Injector::new(tracer).map_err(failed)?;
     let mut make = |number, arguments: [u64; 4]| {
-        let made = injector.must(&caller, "tracing a program", Call::new(number, arguments));
+        let made = injector.call_checked(&caller, "tracing a program", Call::new(number, arguments));
         made.map(drop).map_err(failed)
     };
     let pid = traced as u64;

@@ -19,8 +19,8 @@ use afield_proto::reports::{Moved, Progress};
 use tracing::debug;
 
 use super::group::{self, blame};
-use super::in_progress::{Movers, Moving};
-use super::{Patience, Watcher};
+use super::in_progress::{ActiveMigrations, MigrationGuard};
+use super::{RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 
 /// A process as its source describes it.
@@ -144,9 +144,9 @@ pub(super) struct Driver<'a, 'b> {
     pub(super) pid: u32,
     /// Accept a CPU that lacks features.
     pub(super) force: bool,
-    pub(super) patience: Patience,
+    pub(super) patience: RetryPolicy,
     pub(super) watcher: &'a mut Watcher<'b>,
-    pub(super) movers: &'a Movers,
+    pub(super) movers: &'a ActiveMigrations,
 }
 
 impl<'a> Driver<'a, '_> {
@@ -169,7 +169,7 @@ impl<'a> Driver<'a, '_> {
         &mut self,
         source: &mut impl Source,
         target: &mut impl Target,
-        reserved: &mut Vec<Moving<'a>>,
+        reserved: &mut Vec<MigrationGuard<'a>>,
     ) -> Result<Moved, Refusal> {
         let found = group::members(source, &[self.pid])?;
         let mut precopy = match found.len() == 1 && target.wants_precopy() {

@@ -7,7 +7,7 @@ use afield_link::migration::Refusal;
 use afield_supervisor::parent;
 
 use super::driver::{Failure, Source};
-use super::in_progress::{Movers, Moving};
+use super::in_progress::{ActiveMigrations, MigrationGuard};
 
 /// Most processes that one move tries to stop.
 const MEMBERS_MAX: usize = 4096;
@@ -47,7 +47,7 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
 pub(super) fn stop<'a>(
     source: &mut impl Source,
     (pid, mut found): (u32, Vec<u32>),
-    (movers, reserved): (&'a Movers, &mut Vec<Moving<'a>>),
+    (movers, reserved): (&'a ActiveMigrations, &mut Vec<MigrationGuard<'a>>),
 ) -> Result<Vec<u32>, Failure> {
     let (mut tried, mut stopped) = (Vec::new(), Vec::new());
     loop {

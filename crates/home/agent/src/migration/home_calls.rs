@@ -17,7 +17,7 @@ use afield_home_sys::thread::lock;
 use afield_image::ThreadId;
 use afield_link::wire::CallHeader;
 
-use super::{Destination, FailedCall, Patience, Watcher, Why, debugging};
+use super::{Destination, FailedCall, RetryPolicy, Watcher, Why, debugging};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 use crate::{Agent, listener};
@@ -26,22 +26,22 @@ use crate::{Agent, listener};
 const PAGE_BYTES: u64 = 4096;
 
 /// Capability mask for `CAP_SYS_NICE`.
-const SCHEDULES: u64 = 1 << 23;
+const CAP_SYS_NICE: u64 = 1 << 23;
 
 /// System calls that are forwarded when they would lock more memory than the limit allows.
 const LOCKING: [u32; 4] = [nr::MLOCK, nr::MLOCK2, nr::MLOCKALL, nr::MMAP];
 
 /// Capability mask for `CAP_IPC_LOCK`.
-const LOCKS: u64 = 1 << 14;
+const CAP_IPC_LOCK: u64 = 1 << 14;
 
 /// Capability mask for `CAP_SYS_ADMIN`.
-const ADMINISTERS: u64 = 1 << 21;
+const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// If a system call requires migrating the guest home, returns the errno with which it fails on a node.
 pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
     let arguments = header.arguments.map(|argument| argument.get());
     match syscalls::row(header.number.get())?.class(&arguments) {
-        Class::Never(errno) if syscalls::is_for_home(header.number.get()) => Some(errno),
+        Class::Never(errno) if syscalls::migrates_home(header.number.get()) => Some(errno),
         // The node forwards these calls only when it cannot handle them itself.
         _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
         _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
@@ -53,14 +53,14 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
 
 /// The other process involved in a `ptrace` call.
 #[derive(Debug, Clone, Copy)]
-enum Other {
+enum PtracePeer {
     /// The process that will trace the caller, and the tracing thread unless it is the main thread.
     Tracer(u32, Option<u32>),
     /// The process that the caller wants to trace.
     Traced(u32),
 }
 
-impl Other {
+impl PtracePeer {
     fn of(deputy: &DeputyEntry, header: &CallHeader) -> Option<Self> {
         let [request, target] = [0, 1].map(|index: usize| header.arguments[index].get() as u32);
         match (header.number.get(), request) {
@@ -90,23 +90,23 @@ fn is_dumped(limit: u64) -> bool {
 }
 
 /// Returns whether the process has the privileges for the system call to succeed at home.
-fn is_worth_it(pid: u32, header: &CallHeader) -> bool {
+fn may_succeed_at_home(pid: u32, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     match header.number.get() {
         nr::PTRACE | nr::TEE | nr::VMSPLICE => true,
         nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
-        number if LOCKING.contains(&number) => has(LOCKS),
-        nr::SCHED_SETSCHEDULER => has(SCHEDULES) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,
-        _ => has(ADMINISTERS),
+        number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
+        nr::SCHED_SETSCHEDULER => has(CAP_SYS_NICE) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,
+        _ => has(CAP_SYS_ADMIN),
     }
 }
 
 /// Makes a debugger's thread attach to the program it started. Kills the program on failure.
-fn have_traced(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
+fn attach_tracer(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
     let (Some(tracer), Some(traced)) = (tracer, traced) else {
         return;
     };
-    if let Err(error) = debugging::have_traced(tracer.outer, traced.outer) {
+    if let Err(error) = debugging::attach_tracer(tracer.outer, traced.outer) {
         tracing::info!(pid, "it cannot trace process {}: {error}", traced.outer);
     }
 }
@@ -125,7 +125,7 @@ impl Session {
         // At home, performance counters for another guest would only measure its deputy.
         let counts_guest =
             number == nr::PERF_EVENT_OPEN && self.deputy(header.arguments[1].get() as u32).is_some();
-        let is_worth_it = is_worth_it(deputy.pid, header);
+        let is_worth_it = may_succeed_at_home(deputy.pid, header);
         let may_come = !counts_guest && !lock(&deputy.status).stays && is_worth_it;
         let Some(agent) = agent.filter(|_| may_come) else {
             // If the guest may not lock the memory at home either, use the errno of the node's kernel.
@@ -137,7 +137,11 @@ impl Session {
         };
         self.pending
             .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-        let (session, guest, other) = (Arc::clone(self), Arc::clone(deputy), Other::of(deputy, header));
+        let (session, guest, other) = (
+            Arc::clone(self),
+            Arc::clone(deputy),
+            PtracePeer::of(deputy, header),
+        );
         let work = move || session.bring(&agent, (&guest, other), id, (number, errno));
         let started = std::thread::Builder::new()
             .stack_size(listener::STACK_BYTES)
@@ -151,7 +155,7 @@ impl Session {
     fn bring(
         self: &Arc<Self>,
         agent: &Arc<Agent>,
-        (guest, other): (&Arc<DeputyEntry>, Option<Other>),
+        (guest, other): (&Arc<DeputyEntry>, Option<PtracePeer>),
         id: u64,
         (number, errno): (u32, i32),
     ) {
@@ -160,15 +164,15 @@ impl Session {
             let sessions = agent.sessions();
             pid != guest.pid && sessions.iter().any(|session| session.deputy(pid).is_some())
         };
-        let bring = |pid| agent.bring_home(pid, Why::Call(name), (Patience::for_each(), &mut |_| Ok(())));
+        let bring = |pid| agent.bring_home(pid, Why::Call(name), (RetryPolicy::for_each(), &mut |_| Ok(())));
         let brought = match other.filter(|other| is_afield(other.pid())) {
-            Some(Other::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
-            Some(Other::Tracer(pid, thread)) => {
+            Some(PtracePeer::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
+            Some(PtracePeer::Tracer(pid, thread)) => {
                 let mut bring_tracer = |group: &[ThreadId]| {
                     let traced = group.first();
                     let mut trace = |tracer: &[ThreadId]| {
                         if let Some(thread) = thread {
-                            have_traced(pid, tracer.iter().find(|other| other.inner == thread), traced);
+                            attach_tracer(pid, tracer.iter().find(|other| other.inner == thread), traced);
                         }
                         Ok(())
                     };
@@ -176,7 +180,7 @@ impl Session {
                         // The two share memory, and have come together.
                         return trace(group);
                     }
-                    let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
+                    let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
                     let brought = agent.migrate(
                         pid,
                         Destination::Home(Why::Call(name), Some(&mut trace)),
@@ -190,7 +194,7 @@ impl Session {
                         FailedCall { call: number, errno }
                     })
                 };
-                let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut |_| Ok(()));
+                let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
                 agent.migrate(
                     guest.pid,
                     Destination::Home(Why::Call(name), Some(&mut bring_tracer)),
@@ -247,7 +251,7 @@ impl Session {
                 pid,
                 Destination::Home(Why::Call("a core dump"), None),
                 true,
-                (Patience::for_each(), &mut |_| Ok(())),
+                (RetryPolicy::for_each(), &mut |_| Ok(())),
             ) {
                 tracing::info!(pid, "its memory is dumped on its node: {why}");
                 lock(&guest.status).crashes = false;

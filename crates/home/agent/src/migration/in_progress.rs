@@ -12,16 +12,16 @@ const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Movers {
+pub(crate) struct ActiveMigrations {
     pids: Mutex<HashSet<u32>>,
     /// Signalled when a migration finishes or fails.
     changed: Condvar,
 }
 
-impl Movers {
+impl ActiveMigrations {
     /// Marks a process as migrating until the result is dropped. If it is already migrating, blocks if
     /// `waits` is set and fails otherwise.
-    pub(super) fn begin(&self, pid: u32, waits: bool) -> Result<Moving<'_>, Refusal> {
+    pub(super) fn begin(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let mut pids = lock(&self.pids);
         while !pids.insert(pid) {
             if !waits {
@@ -29,18 +29,18 @@ impl Movers {
             }
             pids = self.changed.wait(pids).unwrap_or_else(PoisonError::into_inner);
         }
-        Ok(Moving { movers: self, pid })
+        Ok(MigrationGuard { movers: self, pid })
     }
 
     /// The same for a further member of a group. The wait is bounded, because the other move may need a member that the caller has.
-    pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<Moving<'_>, Refusal> {
+    pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self
             .changed
             .wait_timeout_while(lock(&self.pids), time, |pids| pids.contains(&pid));
         let (mut pids, _) = waited.unwrap_or_else(PoisonError::into_inner);
         match pids.insert(pid) {
-            true => Ok(Moving { movers: self, pid }),
+            true => Ok(MigrationGuard { movers: self, pid }),
             false => Err(Refusal::temporary("it is being moved already")),
         }
     }
@@ -48,12 +48,12 @@ impl Movers {
 
 /// Guard that marks a process as migrating.
 #[derive(Debug)]
-pub(super) struct Moving<'a> {
-    movers: &'a Movers,
+pub(super) struct MigrationGuard<'a> {
+    movers: &'a ActiveMigrations,
     pid: u32,
 }
 
-impl Drop for Moving<'_> {
+impl Drop for MigrationGuard<'_> {
     fn drop(&mut self) {
         lock(&self.movers.pids).remove(&self.pid);
         self.movers.changed.notify_all();

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::migration::PIECES_MAX;
+use afield_link::migration::CHUNKS_IN_FLIGHT_MAX;
 use afield_link::stream::Writer;
 use afield_rpc::endpoint::{Pending, Remote};
 
@@ -20,15 +20,15 @@ const GROUP: usize = 8;
 
 /// Memory chunks received from a node and not yet consumed, by pid.
 #[derive(Debug, Default)]
-pub(crate) struct Memories(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
+pub(crate) struct ReceivedChunks(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
 
-impl Memories {
+impl ReceivedChunks {
     /// Queues a received memory chunk, or discards it if the migration was aborted.
-    pub(crate) fn take_in(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
+    pub(crate) fn push(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let mut memories = lock(&self.0);
         let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
         match wanted {
-            Some(pieces) if pieces.len() >= PIECES_MAX => Err(SessionError::Violation(format!(
+            Some(pieces) if pieces.len() >= CHUNKS_IN_FLIGHT_MAX => Err(SessionError::Violation(format!(
                 "received more memory of process {pid} than requested"
             ))),
             Some(pieces) => {
@@ -44,38 +44,38 @@ impl Memories {
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.
-pub(super) struct Pieces<'a> {
+pub(super) struct MemoryReader<'a> {
     session: &'a Session,
     pid: u32,
     /// Outstanding chunk requests. Each reply arrives after the chunk that it describes.
-    asked: VecDeque<Answer<u32>>,
+    pending: VecDeque<Answer<u32>>,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> MemoryReader<'a> {
     pub(super) fn new(session: &'a Session, pid: u32) -> Self {
         lock(&session.memory.0).insert(pid, VecDeque::new());
         Self {
             session,
             pid,
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 
     /// Returns the next memory chunk, or `None` after the last.
     pub(super) fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
         let (session, pid) = (self.session, self.pid);
-        while self.asked.len() < PIECES_MAX {
+        while self.pending.len() < CHUNKS_IN_FLIGHT_MAX {
             let asked = session.node.begin_pages(pid);
-            self.asked
+            self.pending
                 .push_back(asked.map_err(|error| format!("node {}: {error}", session.name))?);
         }
-        let Some(answer) = self.asked.pop_front() else {
+        let Some(answer) = self.pending.pop_front() else {
             return Ok(None);
         };
         let length = told(&session.name, answer.wait())?;
         if length == 0 {
             // Drain the other outstanding requests, which return no data either.
-            for answer in self.asked.drain(..) {
+            for answer in self.pending.drain(..) {
                 told(&session.name, answer.wait())?;
             }
             return Ok(None);
@@ -93,28 +93,28 @@ impl<'a> Pieces<'a> {
     }
 }
 
-impl Drop for Pieces<'_> {
+impl Drop for MemoryReader<'_> {
     fn drop(&mut self) {
         lock(&self.session.memory.0).remove(&self.pid);
     }
 }
 
 /// Writes a migrating guest's memory to its target node.
-pub(super) struct Places<'a> {
+pub(super) struct MemoryWriter<'a> {
     session: &'a Session,
     pid: u32,
     /// Number of chunks sent since the last acknowledgement request.
-    unasked: usize,
-    asked: VecDeque<Answer<()>>,
+    unacknowledged: usize,
+    pending: VecDeque<Answer<()>>,
 }
 
-impl<'a> Places<'a> {
+impl<'a> MemoryWriter<'a> {
     pub(super) fn new(session: &'a Session, pid: u32) -> Self {
         Self {
             session,
             pid,
-            unasked: 0,
-            asked: VecDeque::new(),
+            unacknowledged: 0,
+            pending: VecDeque::new(),
         }
     }
 
@@ -125,30 +125,30 @@ impl<'a> Places<'a> {
             .writer
             .write_frame(Kind::Memory, self.pid.into(), &[piece]);
         sent.map_err(|error| format!("node {}: {error}", self.session.name))?;
-        self.unasked += 1;
-        if self.unasked == GROUP {
-            self.ask()?;
+        self.unacknowledged += 1;
+        if self.unacknowledged == GROUP {
+            self.request_ack()?;
         }
-        if self.asked.len() == PIECES_MAX / GROUP
-            && let Some(first) = self.asked.pop_front()
+        if self.pending.len() == CHUNKS_IN_FLIGHT_MAX / GROUP
+            && let Some(first) = self.pending.pop_front()
         {
             told(&self.session.name, first.wait())?;
         }
         Ok(())
     }
 
-    fn ask(&mut self) -> Result<(), String> {
+    fn request_ack(&mut self) -> Result<(), String> {
         let asked = self.session.node.begin_filled(self.pid);
-        self.asked
+        self.pending
             .push_back(asked.map_err(|error| format!("node {}: {error}", self.session.name))?);
-        self.unasked = 0;
+        self.unacknowledged = 0;
         Ok(())
     }
 
     /// Waits until the node has written all chunks into the guest's memory.
     pub(super) fn finish(&mut self) -> Result<(), String> {
-        self.ask()?;
-        for answer in self.asked.drain(..) {
+        self.request_ack()?;
+        for answer in self.pending.drain(..) {
             told(&self.session.name, answer.wait())?;
         }
         Ok(())

@@ -41,18 +41,18 @@ use self::native::Natives;
 use self::native::process::refuse_foreign;
 use self::node::Node;
 use crate::Agent;
-use crate::placement::return_supervisor::Guardian;
+use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 pub(super) use guest::deputy::News;
-pub(super) use home::{BeforeItRuns, FailedCall};
-pub(super) use retry::Patience;
+pub(super) use home::{BeforeResume, FailedCall};
+pub(super) use retry::RetryPolicy;
 
 /// The name that stands for home in a [`Moved`].
 pub(crate) const HOME: &str = "home";
 
 /// Maximum number of migrations in a process's history.
-const MOVES_KEPT: usize = 16;
+const HISTORY_MAX: usize = 16;
 
 /// Progress callback for a migration. Returning an error aborts the migration.
 pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
@@ -68,11 +68,11 @@ pub(crate) enum Why<'a> {
     Call(&'a str),
     /// The guest's job mostly waits for home. The given supervisor sends CPU-bound programs back to the node;
     /// it is `None` if the job already has one.
-    Waits(Loss, Option<&'a Guardian>),
+    Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
 impl<'a> Why<'a> {
-    fn guardian(self, agent: &'a Agent) -> Option<(&'a Agent, &'a Guardian)> {
+    fn guardian(self, agent: &'a Agent) -> Option<(&'a Agent, &'a ReturnSupervisor)> {
         match self {
             Self::Waits(_, guardian) => Some((agent, guardian?)),
             _ => None,
@@ -98,7 +98,7 @@ impl<'a> Why<'a> {
 pub(crate) enum Destination<'a, 'b> {
     /// A place, its name as the user gave it, and the environment for ssh.
     Node(&'a Place, &'a str, &'a [Vec<u8>]),
-    Home(Why<'a>, Option<&'a mut BeforeItRuns<'b>>),
+    Home(Why<'a>, Option<&'a mut BeforeResume<'b>>),
 }
 
 impl Agent {
@@ -108,7 +108,7 @@ impl Agent {
         pid: u32,
         (place, name): (&Place, &str),
         environment: &[Vec<u8>],
-        how: (Patience, &mut Watcher<'_>),
+        how: (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
         self.migrate(pid, Destination::Node(place, name, environment), false, how)
     }
@@ -118,7 +118,7 @@ impl Agent {
         self: &Arc<Self>,
         pid: u32,
         why: Why<'_>,
-        how: (Patience, &mut Watcher<'_>),
+        how: (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
         self.migrate(pid, Destination::Home(why, None), false, how)
     }
@@ -130,7 +130,7 @@ impl Agent {
         pid: u32,
         mut to: Destination<'_, '_>,
         force: bool,
-        (patience, watcher): (Patience, &mut Watcher<'_>),
+        (patience, watcher): (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
         let mut driver = Driver {
             pid,
@@ -189,14 +189,14 @@ impl Agent {
         &self,
         driver: &mut Driver<'_, '_>,
         why: Why<'_>,
-        hook: Option<&mut BeforeItRuns<'_>>,
+        hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, Refusal> {
-        let (deputy, source) =
-            self.find_guest(driver.pid)
-                .ok_or_else(|| match afield_home_sys::proc::start_of(driver.pid) {
-                    Some(_) => "it is at home",
-                    None => "there is no such process",
-                })?;
+        let (deputy, source) = self.find_guest(driver.pid).ok_or_else(|| {
+            match afield_home_sys::proc::start_time(driver.pid) {
+                Some(_) => "it is at home",
+                None => "there is no such process",
+            }
+        })?;
         driver.run(
             &mut Guests::new(&source, None, &deputy)?,
             &mut Home::new(self, (&source, &deputy), why, hook),
@@ -213,7 +213,7 @@ impl Agent {
 impl DeputyEntry {
     fn remember_move(&self, moved: &Moved) {
         let (last, count) = &mut lock(&self.status).moves;
-        if last.len() >= MOVES_KEPT {
+        if last.len() >= HISTORY_MAX {
             last.pop_front();
         }
         last.push_back(moved.clone());
@@ -230,7 +230,7 @@ pub(crate) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) 
 }
 
 /// Flattens a node's reply about a departing guest into a value or a printable `Refusal`.
-fn told_of_guest<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
+fn flatten_refusal<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
     match result {
         Ok(result) => result.map_err(|refusal| Refusal {
             why: presentable(&refusal.why),

@@ -11,7 +11,7 @@ use afield_link::wire::plain_error;
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::driver::{Failure, Sink, Snapshot, Target};
-use super::memory::Places;
+use super::memory::MemoryWriter;
 use super::removed::leads_to;
 use super::told;
 use crate::process::deputies::DeputyEntry;
@@ -36,7 +36,9 @@ impl<'a> Node<'a> {
     /// Fills in what home's kernel keeps for a native process and a deputy alike. Returns the working directory if no path leads there.
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, String> {
         let pid = guest.spawn.pid;
-        self.session.tell_of_mounts().map_err(|error| error.to_string())?;
+        self.session
+            .announce_mounts()
+            .map_err(|error| error.to_string())?;
         let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
         let status =
             afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(failed("its status"))?;
@@ -53,7 +55,7 @@ impl<'a> Node<'a> {
         let directory = directory.map_err(|errno| format!("its working directory: {errno}"))?;
         let path = std::fs::read_link(&place).map_err(failed("its working directory"))?;
         let there = leads_to(&path, &directory);
-        guest.spawn.directory = without_mark(path.into_os_string().into_vec());
+        guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         guest.spawn.cpus = afield_image::affinity::restriction(pid as i32);
         Ok((!there).then_some(directory))
@@ -104,7 +106,7 @@ impl Target for Node<'_> {
         pid: u32,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let mut places = Places::new(self.session, pid);
+        let mut places = MemoryWriter::new(self.session, pid);
         read(&mut |piece| places.put(piece))?;
         places.finish()
     }
@@ -136,7 +138,7 @@ impl Session {
     fn adopt_privileges(&self, pid: u32) {
         let of = |pid: u32| Privileges::of(pid as i32).ok();
         if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {
-            self.files.mix();
+            self.files.set_mixed_credentials();
             self.files.rights_changed(pid);
             // If the link is gone, the session ends and reports that.
             let _ = self.node.rights_differ();
@@ -145,7 +147,7 @@ impl Session {
 }
 
 /// Strips the ` (deleted)` suffix that the kernel appends to the path of an unlinked file.
-fn without_mark(mut path: Vec<u8>) -> Vec<u8> {
+fn strip_deleted_suffix(mut path: Vec<u8>) -> Vec<u8> {
     const MARK: &[u8] = b" (deleted)";
     if path.ends_with(MARK) {
         path.truncate(path.len() - MARK.len());

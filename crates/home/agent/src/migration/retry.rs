@@ -22,13 +22,13 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Deadline and exponential backoff for retrying a migration.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,
     pause: Duration,
 }
 
-impl Patience {
+impl RetryPolicy {
     fn new(time: Duration) -> Self {
         Self {
             time,
@@ -86,13 +86,13 @@ mod tests {
             Ok(())
         };
         let busy = || Refusal::temporary("busy");
-        let mut patience = Patience::for_one();
+        let mut patience = RetryPolicy::for_one();
         assert_eq!(patience.wait(busy(), &mut watcher), Ok(()));
         let lasting = Refusal::new("never");
         assert_eq!(patience.wait(lasting.clone(), &mut watcher), Err(lasting));
-        assert_eq!(Patience::none().wait(busy(), &mut watcher), Err(busy()));
+        assert_eq!(RetryPolicy::none().wait(busy(), &mut watcher), Err(busy()));
         assert_eq!(told, 1);
-        let mut over = Patience {
+        let mut over = RetryPolicy {
             until: Instant::now(),
             ..patience
         };
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(refusal.why, "gave up after 30 s: busy");
         assert!(!refusal.is_temporary);
         let has_left = || Err("gone".to_owned());
-        let refusal = Patience::for_one().wait(busy(), &mut |_| has_left());
+        let refusal = RetryPolicy::for_one().wait(busy(), &mut |_| has_left());
         assert_eq!(refusal, Err("gone".into()));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
 
-use afield_home_sys::proc::start_of;
+use afield_home_sys::proc::start_time;
 use afield_home_sys::thread::lock;
 use afield_proto::reports::{Explained, Moved};
 
@@ -26,7 +26,7 @@ struct Process {
 impl Process {
     /// Returns whether `pid` still refers to this process.
     fn is_there(&self, pid: u32) -> bool {
-        self.started.is_some() && self.started == start_of(pid)
+        self.started.is_some() && self.started == start_time(pid)
     }
 }
 
@@ -51,7 +51,7 @@ impl Returned {
             all.retain(|pid, process| process.is_there(*pid));
         }
         if all.len() < PROCESSES_MAX {
-            let started = start_of(explained.pid);
+            let started = start_time(explained.pid);
             let process = Process {
                 started,
                 explained,

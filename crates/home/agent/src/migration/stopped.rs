@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use afield_abi::state::process as rows;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
-use afield_image::Held;
+use afield_image::StoppedProcess;
 use afield_image::sys::ptrace::{self, Resume};
 use afield_link::migration::Refusal;
 
@@ -43,7 +43,7 @@ impl Awake {
         lock(&deputy.status).held = true;
         session.node.hold(pid).map_err(|error| error.to_string())?;
         let ((keep, kept), (report, attached)) = (channel(), channel());
-        let trace = move || match Held::stop(pid as i32) {
+        let trace = move || match StoppedProcess::stop(pid as i32) {
             Ok(held) => {
                 drop(report);
                 run(pid, &held, &kept);
@@ -109,7 +109,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 }
 
 /// Resumes the deputy's threads from every stop until `kept` is disconnected, and then detaches from them.
-fn run(pid: u32, held: &Held, kept: &Receiver<()>) {
+fn run(pid: u32, held: &StoppedProcess, kept: &Receiver<()>) {
     let mut traced: HashSet<i32> = held.threads.iter().map(|thread| thread.outer).collect();
     // A ptrace request fails only for a thread that was killed, whose exit is reported next.
     for &tid in &traced {
@@ -128,7 +128,7 @@ fn run(pid: u32, held: &Held, kept: &Receiver<()>) {
         }
         let mut created = Vec::new();
         traced.retain(|&tid| {
-            let status = match ptrace::look(tid) {
+            let status = match ptrace::try_wait(tid) {
                 Ok(Some(status)) if libc::WIFSTOPPED(status) => status,
                 other => return matches!(other, Ok(None)),
             };

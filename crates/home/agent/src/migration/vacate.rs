@@ -10,14 +10,14 @@ use std::time::Duration;
 use afield_deputy::terminal;
 use afield_home_sys::proc;
 use afield_home_sys::thread::{lock, spawn};
-use afield_link::control::Openness;
+use afield_link::control::Availability;
 use afield_proto::messages::ToDeputy;
 use afield_proto::place::Place;
 use afield_proto::reports::Progress;
 use afield_rpc::Answer;
 use tracing::debug;
 
-use super::{HOME, Patience, Why};
+use super::{HOME, RetryPolicy, Why};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
@@ -40,7 +40,7 @@ impl fmt::Debug for KnownNodes {
 }
 
 /// A node that can accept evacuated guests.
-struct Refuge {
+struct Destination {
     place: Place,
     name: String,
     free_cpus: f64,
@@ -103,7 +103,7 @@ impl Agent {
         let mut outcomes: BTreeMap<u32, Outcome> = BTreeMap::new();
         let mut refuges = match session.deputies.count() {
             0 => return,
-            _ => self.refuges(session),
+            _ => self.destinations(session),
         };
         for round in 0..ROUNDS_MAX {
             let mut deputies = session.all_deputies();
@@ -126,8 +126,8 @@ impl Agent {
                     .iter_mut()
                     .max_by(|one, other| one.free_cpus.total_cmp(&other.free_cpus));
                 let patience = || match round {
-                    0 => Patience::none(),
-                    _ => Patience::for_each(),
+                    0 => RetryPolicy::none(),
+                    _ => RetryPolicy::for_each(),
                 };
                 match self.evacuate(deputy.pid, best, patience) {
                     Ok(to) => {
@@ -144,7 +144,7 @@ impl Agent {
             }
         }
         for (job, outcome) in outcomes {
-            self.tell_job(job, &outcome.text(&session.name));
+            self.notify_job(job, &outcome.text(&session.name));
         }
     }
 
@@ -152,8 +152,8 @@ impl Agent {
     fn evacuate(
         self: &Arc<Self>,
         pid: u32,
-        refuge: Option<&mut Refuge>,
-        patience: impl Fn() -> Patience,
+        refuge: Option<&mut Destination>,
+        patience: impl Fn() -> RetryPolicy,
     ) -> Result<String, String> {
         let Some(refuge) = refuge else {
             return self.rescue_home(pid, patience());
@@ -172,13 +172,13 @@ impl Agent {
     }
 
     /// Brings a guest home. Does not wait for the end of a [pause](super), because other guests have to leave too.
-    fn rescue_home(self: &Arc<Self>, pid: u32, patience: Patience) -> Result<String, String> {
+    fn rescue_home(self: &Arc<Self>, pid: u32, patience: RetryPolicy) -> Result<String, String> {
         let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
         let work = move || {
             let mut is_copied = false;
             let mut watcher = |progress| {
                 if let (true, Progress::Waiting(why)) = (is_copied, &progress) {
-                    agent.tell_job(pid, &format!("process {pid}: {why}"));
+                    agent.notify_job(pid, &format!("process {pid}: {why}"));
                 }
                 is_copied = matches!(progress, Progress::Copying(_));
                 Ok(())
@@ -202,7 +202,7 @@ impl Agent {
 
     /// Returns the possible destinations for a session's guests: nodes in use, and reachable configured
     /// nodes.
-    fn refuges(self: &Arc<Self>, session: &Arc<Session>) -> Vec<Refuge> {
+    fn destinations(self: &Arc<Self>, session: &Arc<Session>) -> Vec<Destination> {
         let mut left = None;
         let mut nodes: Vec<(Place, String)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
@@ -234,8 +234,8 @@ impl Agent {
             let load = state
                 .load
                 .ok()
-                .filter(|load| load.openness != Openness::Draining)?;
-            Some(Refuge {
+                .filter(|load| load.openness != Availability::Draining)?;
+            Some(Destination {
                 place,
                 name,
                 free_cpus: f64::from(load.cpus) - load.busy - f64::from(load.guests),
@@ -245,19 +245,21 @@ impl Agent {
     }
 
     /// Prints a line on a job's terminal, if it has one.
-    pub(crate) fn tell_job(&self, job: u32, text: &str) {
+    pub(crate) fn notify_job(&self, job: u32, text: &str) {
         let of = |session: &Arc<Session>| Some((session.deputy(job)?, Arc::clone(session)));
         let found: Option<(Arc<DeputyEntry>, Arc<Session>)> = self.sessions().iter().find_map(of);
         match found {
             Some((root, session)) => {
-                if let Err(error) = session.tell(&root, 0, &ToDeputy::Contact(text.to_owned()), None) {
+                if let Err(error) =
+                    session.send_message(&root, 0, &ToDeputy::TerminalNotice(text.to_owned()), None)
+                {
                     session.end(&error);
                 }
             }
             // The job has migrated home, so it has no deputy to print the message.
             None => {
                 if let Some(path) = terminal_of(job) {
-                    terminal::say_on(&path, text);
+                    terminal::print_to(&path, text);
                 }
             }
         }

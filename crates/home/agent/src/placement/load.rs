@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
-use afield_proto::text::without_numbers;
+use afield_proto::text::strip_os_error_codes;
 
 use crate::Agent;
 use crate::listener::STACK_BYTES;
 use crate::session::Session;
 
 /// Maximum number of nodes queried concurrently.
-const AT_A_TIME: usize = 64;
+const CONCURRENT_QUERIES_MAX: usize = 64;
 
 impl Agent {
     /// Queries the given nodes, opening sessions as needed. A node that does not reply within `time_max` is
@@ -39,7 +39,7 @@ impl Agent {
         let count = nodes.len();
         let work = Arc::new((nodes, environment, AtomicUsize::new(0)));
         let (said, heard) = mpsc::channel();
-        for _ in 0..count.min(AT_A_TIME) {
+        for _ in 0..count.min(CONCURRENT_QUERIES_MAX) {
             let (agent, work, said) = (Arc::clone(self), Arc::clone(&work), said.clone());
             let ask = move || {
                 let (nodes, environment, next) = &*work;
@@ -73,7 +73,7 @@ impl Agent {
             platform: None,
         };
         match session {
-            Err(error) => state.load = Err(without_numbers(&error.to_string())),
+            Err(error) => state.load = Err(strip_os_error_codes(&error.to_string())),
             Ok(session) => {
                 state.load = session.load();
                 state.platform = Some(Platform::of(&session.welcome));

@@ -22,7 +22,7 @@ impl Agent {
     /// waiting for home.
     pub(crate) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
         // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
-        if !request.may_begin_here || request.stay || self.supervisor_above(pid).is_some() {
+        if !request.may_start_at_home || request.stay || self.supervisor_above(pid).is_some() {
             return None;
         }
         let node = &request.place_name;

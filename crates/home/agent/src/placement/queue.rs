@@ -10,29 +10,29 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
-use afield_link::control::Openness;
+use afield_link::control::Availability;
 use afield_link::machine::CpuTimes;
 use afield_proto::channel::{self, ChannelError};
 use afield_proto::messages::Answer;
 use afield_proto::place::Place;
 use afield_proto::queue::{Change, Position, Queued, Turn, Wish};
-use afield_sched::{Line, RunQueues};
+use afield_sched::{QueueKind, RunQueues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::{Agent, now_ms};
 
 /// Interval between load polls while jobs are queued.
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time to wait for the nodes' replies in one load poll.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum age of the previous CPU time sample from which home's load is computed.
-const HOME_LOOK_AGE_MAX: Duration = Duration::from_secs(3);
+const HOME_SAMPLE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Queueing time after which home runs one job at a time even if other work keeps it busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum idle fraction at which a CPU counts as free.
 const CPU_PART_MIN: f64 = 0.6;
@@ -50,7 +50,7 @@ struct Job {
 
 /// A dispatched job, tracked until its first process exits.
 #[derive(Debug)]
-struct Begun {
+struct DispatchedJob {
     process: OwnedFd,
     /// The node on which the job runs; `None` for home.
     place: Option<Place>,
@@ -58,7 +58,7 @@ struct Begun {
 
 /// The job queue and its dispatcher.
 #[derive(Debug, Default)]
-pub struct Waiting {
+pub struct JobQueue {
     queues: RunQueues<Arc<Job>>,
     dispatcher: Mutex<Dispatcher>,
     changed: Condvar,
@@ -69,8 +69,8 @@ pub struct Waiting {
 
 #[derive(Debug, Default)]
 struct Dispatcher {
-    begun: Vec<Begun>,
-    looked: Option<Instant>,
+    begun: Vec<DispatchedJob>,
+    last_polled: Option<Instant>,
     home_times: Option<CpuTimes>,
 }
 
@@ -83,12 +83,12 @@ impl Agent {
         socket: &UnixStream,
     ) -> Result<(), ChannelError> {
         let line = match wish.nodes.is_empty() {
-            true => Line::Home,
-            false => Line::Any,
+            true => QueueKind::Home,
+            false => QueueKind::Any,
         };
-        let waiting = &self.waiting;
+        let waiting = &self.job_queue;
         if waiting.queues.list(line, |_, _| ()).len() >= WAITING_MAX {
-            return say(socket, Turn::Removed);
+            return send_status(socket, Turn::Removed);
         }
         let priority = wish.priority;
         let job = Arc::new(Job {
@@ -102,7 +102,7 @@ impl Agent {
         waiting.queues.push(line, priority, Arc::clone(&job));
         let served = self.await_turn(&job, line, socket);
         waiting.queues.remove(|other| Arc::ptr_eq(other, &job));
-        waiting.tell_change();
+        waiting.notify_change();
         let mut state = lock(&self.state);
         state.starting -= 1;
         state.used_ms = now_ms();
@@ -112,23 +112,23 @@ impl Agent {
     fn await_turn(
         self: &Arc<Self>,
         job: &Arc<Job>,
-        line: Line,
+        line: QueueKind,
         socket: &UnixStream,
     ) -> Result<(), ChannelError> {
         let mut said = None;
         loop {
             self.dispatch();
             let turn = lock(&job.turn).clone().unwrap_or_else(|| {
-                let order = self.waiting.queues.list(line, |other, _| other.pid);
+                let order = self.job_queue.queues.list(line, |other, _| other.pid);
                 let before = order.iter().position(|pid| *pid == job.pid).unwrap_or(0);
                 Turn::Waits(Position {
                     before: before as u32,
                     length: order.len() as u32,
-                    trouble: self.waiting.trouble_of(&job.wish),
+                    trouble: self.job_queue.trouble_of(&job.wish),
                 })
             });
             if said.as_ref() != Some(&turn) {
-                say(socket, turn.clone())?;
+                send_status(socket, turn.clone())?;
                 if !matches!(turn, Turn::Waits(..)) {
                     return Ok(());
                 }
@@ -137,25 +137,25 @@ impl Agent {
             if has_gone(socket) {
                 return Ok(());
             }
-            self.waiting.await_change(LOOK_PERIOD);
+            self.job_queue.await_change(POLL_INTERVAL);
         }
     }
 
     /// Assigns queued jobs to machines with free capacity. Returns immediately if another thread is
     /// dispatching.
     fn dispatch(self: &Arc<Self>) {
-        let waiting = &self.waiting;
+        let waiting = &self.job_queue;
         let Ok(mut dispatcher) = waiting.dispatcher.try_lock() else {
             return;
         };
-        let is_early = |at: Instant| at.elapsed() < LOOK_PERIOD / 2;
-        if waiting.queues.is_empty() || dispatcher.looked.is_some_and(is_early) {
+        let is_early = |at: Instant| at.elapsed() < POLL_INTERVAL / 2;
+        if waiting.queues.is_empty() || dispatcher.last_polled.is_some_and(is_early) {
             return;
         }
         dispatcher.begun.retain(|begun| !has_ended(&begun.process));
         let mut nodes: Vec<(Place, String)> = Vec::new();
         let mut environment = Vec::new();
-        for job in waiting.queues.list(Line::Any, |job, _| Arc::clone(job)) {
+        for job in waiting.queues.list(QueueKind::Any, |job, _| Arc::clone(job)) {
             for (place, name) in &job.wish.nodes {
                 if nodes.iter().all(|(other, _)| other != place) {
                     nodes.push((place.clone(), name.clone()));
@@ -172,7 +172,7 @@ impl Agent {
         let mut closed = Vec::new();
         for (node, state) in nodes.into_iter().zip(states) {
             match state.load {
-                Ok(load) if load.openness == Openness::Open => {
+                Ok(load) if load.openness == Availability::Open => {
                     let ours = load.guests.max(dispatcher.begun_at(Some(&node.0)));
                     rooms.push((
                         load.speed,
@@ -180,7 +180,7 @@ impl Agent {
                         node,
                     ));
                 }
-                Ok(load) if load.openness == Openness::Draining => {
+                Ok(load) if load.openness == Availability::Draining => {
                     closed.push((node.0, format!("node {} is shutting down", node.1)));
                 }
                 Ok(_) => {}
@@ -199,26 +199,26 @@ impl Agent {
                 room -= 1.0;
             }
         }
-        let mut room = dispatcher.room_at_home();
-        if dispatcher.begun_at(None) == 0 && self.longest_wait() >= PATIENCE {
+        let mut room = dispatcher.free_cpus_at_home();
+        if dispatcher.begun_at(None) == 0 && self.longest_wait() >= STARVATION_TIMEOUT {
             room = room.max(1.0);
         }
         while room >= CPU_PART_MIN
-            && let Some(job) = waiting.queues.take_for_home(|job| job.wish.home_helps)
+            && let Some(job) = waiting.queues.take_for_home(|job| job.wish.may_run_at_home)
         {
             dispatcher.begin(&job, None);
             room -= 1.0;
         }
-        dispatcher.looked = Some(Instant::now());
+        dispatcher.last_polled = Some(Instant::now());
         drop(dispatcher);
-        waiting.tell_change();
+        waiting.notify_change();
     }
 
     /// Returns how long the next job eligible for home has been queued.
     fn longest_wait(&self) -> Duration {
-        let queues = &self.waiting.queues;
-        let since = |line| queues.list(line, |job, _| (job.wish.home_helps, job.since_ms));
-        let mut jobs = since(Line::Home).into_iter().chain(since(Line::Any));
+        let queues = &self.job_queue.queues;
+        let since = |line| queues.list(line, |job, _| (job.wish.may_run_at_home, job.since_ms));
+        let mut jobs = since(QueueKind::Home).into_iter().chain(since(QueueKind::Any));
         let next = jobs.find(|(home_helps, _)| *home_helps);
         next.map_or(Duration::ZERO, |(_, since_ms)| {
             Duration::from_millis(now_ms().saturating_sub(since_ms))
@@ -228,7 +228,7 @@ impl Agent {
     /// Applies `change` to the job with this pid and returns the queue, home-only jobs first. Returns `None`
     /// if the job to change is not queued.
     pub(crate) fn change_queue(&self, pid: u32, change: Change) -> Option<Vec<Queued>> {
-        let queues = &self.waiting.queues;
+        let queues = &self.job_queue.queues;
         let found = match change {
             Change::Show => true,
             Change::Priority(priority) => queues.set_priority(priority, |job| job.pid == pid),
@@ -240,7 +240,7 @@ impl Agent {
                 !removed.is_empty()
             }
         };
-        self.waiting.tell_change();
+        self.job_queue.notify_change();
         let show = |needs_home| {
             move |job: &Arc<Job>, priority| Queued {
                 pid: job.pid,
@@ -250,16 +250,16 @@ impl Agent {
                 since_ms: job.since_ms,
             }
         };
-        let mut all = queues.list(Line::Home, show(true));
-        all.extend(queues.list(Line::Any, show(false)));
+        let mut all = queues.list(QueueKind::Home, show(true));
+        all.extend(queues.list(QueueKind::Any, show(false)));
         found.then_some(all)
     }
 }
 
-impl Waiting {
+impl JobQueue {
     /// Returns why a job cannot start anywhere, regardless of free capacity.
     fn trouble_of(&self, wish: &Wish) -> Option<String> {
-        if wish.home_helps || wish.nodes.is_empty() {
+        if wish.may_run_at_home || wish.nodes.is_empty() {
             return None;
         }
         let closed = lock(&self.closed);
@@ -271,7 +271,7 @@ impl Waiting {
         all.map(|all| all.join("; "))
     }
 
-    fn tell_change(&self) {
+    fn notify_change(&self) {
         *lock(&self.changes) += 1;
         self.changed.notify_all();
     }
@@ -298,31 +298,35 @@ impl Dispatcher {
         // A process that has already exited occupies no CPU.
         if let Some(process) = process {
             let place = node.as_ref().map(|(place, _)| place.clone());
-            self.begun.push(Begun { process, place });
+            self.begun.push(DispatchedJob { process, place });
         }
         *lock(&job.turn) = Some(Turn::Begin(node));
     }
 
     /// Estimates the number of free CPUs at home from the normal-priority CPU time since the last sample and
     /// the jobs dispatched here.
-    fn room_at_home(&mut self) -> f64 {
+    fn free_cpus_at_home(&mut self) -> f64 {
         let cpus = std::thread::available_parallelism().map_or(1, |count| count.get()) as f64;
         let now = CpuTimes::now();
         let before = std::mem::replace(&mut self.home_times, now);
         // An old sample says nothing about the current load, so wait for the next poll.
         let (Some(before), Some(now)) = (
-            before.filter(|before| before.at.elapsed() < HOME_LOOK_AGE_MAX),
+            before.filter(|before| before.at.elapsed() < HOME_SAMPLE_AGE_MAX),
             now,
         ) else {
             return 0.0;
         };
         let span = (now.at - before.at).as_secs_f64().max(0.001);
-        let busy = now.urgent.saturating_sub(before.urgent).as_secs_f64() / span;
+        let busy = now
+            .busy_without_nice
+            .saturating_sub(before.busy_without_nice)
+            .as_secs_f64()
+            / span;
         cpus - busy.max(f64::from(self.begun_at(None)))
     }
 }
 
-fn say(socket: &UnixStream, turn: Turn) -> Result<(), ChannelError> {
+fn send_status(socket: &UnixStream, turn: Turn) -> Result<(), ChannelError> {
     channel::send_control(socket.as_fd(), 0, &Answer::Turn(turn), None)
 }
 
@@ -354,10 +358,10 @@ mod tests {
             priority: 0,
             command: "true".to_owned(),
             nodes: vec![(Place::Embedded, "one".to_owned())],
-            home_helps,
+            may_run_at_home: home_helps,
             environment: Vec::new(),
         };
-        let waiting = Waiting::default();
+        let waiting = JobQueue::default();
         assert_eq!(waiting.trouble_of(&wish(false)), None);
         lock(&waiting.closed).push((Place::Embedded, "node one is shutting down".to_owned()));
         let trouble = waiting.trouble_of(&wish(false));

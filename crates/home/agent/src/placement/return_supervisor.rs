@@ -22,8 +22,8 @@ use afield_image::sys::memory;
 use afield_proto::channel;
 use afield_proto::messages::{ParentSupervisor, RunRequest};
 use afield_proto::place::Place;
-use afield_sched::Homeward;
-use afield_supervisor::returned::{self, Instruction, Returned};
+use afield_sched::ReturnPolicy;
+use afield_supervisor::returned::{self, Returned, SupervisorArgs};
 use afield_supervisor::{FILTER_FLAGS, filter_bytes, random};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
@@ -31,11 +31,11 @@ use crate::session::Session;
 use crate::{Agent, listener};
 
 /// Polling interval while waiting for a new session's first round-trip time.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The agent's connection to the supervisor of a job that migrates home.
 #[derive(Debug)]
-pub(crate) struct Guardian {
+pub(crate) struct ReturnSupervisor {
     /// The supervisor's pid.
     pid: u32,
     channel: UnixStream,
@@ -52,33 +52,33 @@ impl Agent {
             && request.parent.is_none()
             // Existing children would end up belonging to a different process than the job.
             && request.spawn.childless
-            && Scope::here() == Scope::Descendants
+            && Scope::current() == Scope::Descendants
             && self.supervisor_above(pid).is_none()
             && is_far(session)
     }
 
     /// Starts a supervisor, with the job's environment, for a job that returns home from `place`.
-    pub(crate) fn start_guardian(
+    pub(crate) fn start_return_supervisor(
         &self,
         (place, name): (&Place, &str),
         environment: &[Vec<u8>],
-    ) -> io::Result<Guardian> {
+    ) -> io::Result<ReturnSupervisor> {
         let pass = random().map_err(io::Error::other)?;
         let pins = &self.options.pins;
-        let instruction = Instruction {
+        let instruction = SupervisorArgs {
             place: place.clone(),
             place_name: name.to_owned(),
             runtime: self.options.runtime.path().as_os_str().as_bytes().to_vec(),
             profiles: self.options.profiles.as_os_str().as_bytes().to_vec(),
             pins: (pins.stay.clone(), pins.go.clone()),
-            pass,
+            bypass_token: pass,
         };
         let instruction = instruction.encode().map_err(io::Error::other)?;
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0("afield")
-            .arg(returned::WORD)
+            .arg(returned::SUBCOMMAND)
             .arg(std::ffi::OsStr::from_bytes(instruction.as_bytes()))
             .env_clear()
             .current_dir("/")
@@ -103,7 +103,7 @@ impl Agent {
         let _ = std::thread::Builder::new()
             .stack_size(listener::STACK_BYTES)
             .spawn(move || child.wait());
-        Ok(Guardian {
+        Ok(ReturnSupervisor {
             pid,
             channel: ours,
             pass,
@@ -114,18 +114,18 @@ impl Agent {
 /// Returns whether a node's latency is high enough for jobs to migrate home automatically. For a new session,
 /// waits as long as a nearby node would take to yield a measurement.
 fn is_far(session: &Session) -> bool {
-    let deadline = Instant::now() + Homeward::ROUND_TRIP_MIN;
+    let deadline = Instant::now() + ReturnPolicy::ROUND_TRIP_MIN;
     loop {
         match session.writer.status().map(|status| status.round_trip) {
             None => return false,
-            Some(Some((_, least))) => return least >= Homeward::ROUND_TRIP_MIN,
+            Some(Some((_, least))) => return least >= ReturnPolicy::ROUND_TRIP_MIN,
             Some(None) if Instant::now() >= deadline => return true,
-            Some(None) => std::thread::sleep(LOOK),
+            Some(None) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-impl Guardian {
+impl ReturnSupervisor {
     /// Wraps the channel to a supervisor that is the parent of the job's first process.
     pub(crate) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
         Self {
@@ -137,10 +137,10 @@ impl Guardian {
 
     /// Places a process being restored at home under this supervisor. On failure, the programs it executes
     /// stay at home.
-    pub(crate) fn take(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
+    pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {
-                self.note_guarded(agent, pid);
+                self.record_supervised(agent, pid);
                 let returned = Returned {
                     pid,
                     command: command.to_owned(),
@@ -155,10 +155,10 @@ impl Guardian {
         }
     }
 
-    fn note_guarded(&self, agent: &Agent, pid: u32) {
-        let guarded = &mut lock(&agent.state).guarded;
-        guarded.retain(|(pid, started), _| proc::start_of(*pid) == Some(*started));
-        if let Some(started) = proc::start_of(pid) {
+    fn record_supervised(&self, agent: &Agent, pid: u32) {
+        let guarded = &mut lock(&agent.state).supervised;
+        guarded.retain(|(pid, started), _| proc::start_time(*pid) == Some(*started));
+        if let Some(started) = proc::start_time(pid) {
             guarded.insert((pid, started), self.pid);
         }
     }

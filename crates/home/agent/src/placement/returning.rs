@@ -1,8 +1,8 @@
 //! Migrates jobs home that spend most of their time waiting for home.
 //!
 //! A thread monitors each job on a high-latency node: its round trips, which are [counted](afield_proto::trips)
-//! anyway, and its CPU time. [`Homeward`] decides when the job would finish sooner at home. The processes
-//! that spawn others ([`makers`]) then migrate, starting with the one that waits most. Other programs stay
+//! anyway, and its CPU time. [`ReturnPolicy`] decides when the job would finish sooner at home. The processes
+//! that spawn others ([`spawners`]) then migrate, starting with the one that waits most. Other programs stay
 //! until they exit, since they may have recorded values that differ at home, such as device numbers.
 //!
 //! Programs that the job executes later start at home, and a [supervisor](super::return_supervisor) sends the
@@ -18,22 +18,22 @@ use afield_home_sys::ptrace_scope::Scope;
 use afield_home_sys::thread::lock;
 use afield_proto::place::Place;
 use afield_proto::trips::{Cause, Count};
-use afield_sched::{Burden, Done, Homeward, Loss, Program, Starts};
+use afield_sched::{HomeStarts, JobCounters, Loss, MigrationSize, Program, ReturnPolicy};
 use afield_supervisor::local_starts;
 
-use super::return_supervisor::Guardian;
+use super::return_supervisor::ReturnSupervisor;
 use super::spread::Supervisor;
-use crate::migration::{Patience, Watcher, Why};
+use crate::migration::{RetryPolicy, Watcher, Why};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::stats::explain::Job;
 use crate::{Agent, listener};
 
 /// Sampling interval for a job that mostly waits for home.
-const LOOK_FIRST: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum sampling interval, reached while a job is CPU-bound.
-const LOOK_LAST: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Number of thread wakeups in a ping's round trip. On a busy machine, each waits for a CPU.
 const WAKES: u32 = 4;
@@ -52,10 +52,10 @@ const SURE_AFTER: Duration = Duration::from_secs(1);
 
 /// Number of forks after which a program is expected to keep forking, like a shell. Other programs may start
 /// a single helper, for example to compress their output.
-const MADE_MIN: u32 = 2;
+const FORKS_MIN: u32 = 2;
 
 /// A job to monitor, and the node that its user chose.
-pub(crate) struct Sent {
+pub(crate) struct MonitoredJob {
     pub(crate) job: Arc<Job>,
     pub(crate) place: Place,
     pub(crate) name: String,
@@ -66,22 +66,22 @@ pub(crate) struct Sent {
     pub(crate) returns: u32,
     /// The supervisor for processes that migrate home. It is set from the start if it is the parent of the
     /// job's first process.
-    pub(crate) guardian: Option<Guardian>,
+    pub(crate) return_supervisor: Option<ReturnSupervisor>,
 }
 
 impl Agent {
     /// Spawns a thread that monitors a job until none of its processes remains on the node.
-    pub(crate) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: Sent) {
-        let may_come = match Scope::here() {
+    pub(crate) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: MonitoredJob) {
+        let may_come = match Scope::current() {
             Scope::All => true,
-            Scope::Descendants => sent.guardian.is_some() || self.supervisor_of(&sent.job).is_some(),
+            Scope::Descendants => sent.return_supervisor.is_some() || self.supervisor_of(&sent.job).is_some(),
             Scope::Nobody => false,
         };
         if matches!(sent.place, Place::Embedded) || !may_come {
             return;
         }
         let (agent, session) = (Arc::clone(self), Arc::clone(session));
-        let work = move || Follower::new(&agent, &session, sent).follow();
+        let work = move || JobMonitor::new(&agent, &session, sent).follow();
         let started = std::thread::Builder::new()
             .name("returning".to_owned())
             .stack_size(listener::STACK_BYTES)
@@ -101,32 +101,32 @@ impl Agent {
 #[derive(Debug, Default)]
 struct Trips {
     /// The previous raw sample.
-    last: Done,
+    last: JobCounters,
     home: u64,
-    lack: u64,
+    misses: u64,
 }
 
 impl Trips {
     /// Adds the increase since the previous sample. A sample may be lower: a guest that migrates takes its
     /// counts along, and one that exits during sampling is counted twice.
-    fn add(&mut self, counted: Done) -> Done {
+    fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);
-        self.lack += counted.lack_trips.saturating_sub(last.lack_trips);
-        Done {
+        self.misses += counted.miss_trips.saturating_sub(last.miss_trips);
+        JobCounters {
             home_trips: self.home,
-            lack_trips: self.lack,
+            miss_trips: self.misses,
             cpu: counted.cpu,
         }
     }
 }
 
-struct Follower<'a> {
+struct JobMonitor<'a> {
     agent: &'a Arc<Agent>,
     session: &'a Arc<Session>,
-    sent: Sent,
+    sent: MonitoredJob,
     began: Instant,
-    homeward: Homeward,
+    homeward: ReturnPolicy,
     /// Time of the last sample, and each guest's CPU time then.
     uses: (Duration, HashMap<u32, Duration>),
     trips: Trips,
@@ -135,7 +135,7 @@ struct Follower<'a> {
     /// Time of the last link sample, and the total bytes transferred by then.
     carried: (Duration, u64),
     /// Smoothed scheduling delay of this thread after a sleep.
-    late: Duration,
+    wakeup_delay: Duration,
     /// Highest round-trip time observed. The final value alone, which depends on the load at that moment,
     /// would not reflect the time lost.
     round_trip_max: Duration,
@@ -143,54 +143,54 @@ struct Follower<'a> {
     has_left: bool,
 }
 
-impl<'a> Follower<'a> {
-    fn new(agent: &'a Arc<Agent>, session: &'a Arc<Session>, sent: Sent) -> Self {
+impl<'a> JobMonitor<'a> {
+    fn new(agent: &'a Arc<Agent>, session: &'a Arc<Session>, sent: MonitoredJob) -> Self {
         Self {
             agent,
             session,
-            homeward: Homeward::new(Duration::ZERO, sent.returns),
+            homeward: ReturnPolicy::new(Duration::ZERO, sent.returns),
             sent,
             began: Instant::now(),
             uses: Default::default(),
             trips: Trips::default(),
             rate: RATE_MIN,
             carried: Default::default(),
-            late: Duration::ZERO,
+            wakeup_delay: Duration::ZERO,
             round_trip_max: Duration::ZERO,
             has_left: false,
         }
     }
 
     fn follow(mut self) {
-        let mut pause = LOOK_FIRST;
-        self.sent.job.follow();
+        let mut pause = SAMPLE_INTERVAL_MIN;
+        self.sent.job.set_monitor();
         loop {
             let slept = Instant::now();
             std::thread::park_timeout(pause);
-            self.late = (self.late + slept.elapsed().saturating_sub(pause)) / 2;
+            self.wakeup_delay = (self.wakeup_delay + slept.elapsed().saturating_sub(pause)) / 2;
             let guests = self.guests();
             if self.session.is_over() {
                 return;
             }
-            let Some(round_trip) = self.look_at_link() else {
+            let Some(round_trip) = self.sample_link() else {
                 return;
             };
             self.round_trip_max = self.round_trip_max.max(round_trip);
             let now = self.began.elapsed();
             let mut done = self.trips.add(self.sent.job.done(&guests));
-            pause = match self.homeward.may_wait(now, &done, round_trip) {
-                true => LOOK_FIRST,
-                false => (pause * 2).min(LOOK_LAST),
+            pause = match self.homeward.may_be_latency_bound(now, &done, round_trip) {
+                true => SAMPLE_INTERVAL_MIN,
+                false => (pause * 2).min(SAMPLE_INTERVAL_MAX),
             };
-            let mut burden = Burden {
+            let mut burden = MigrationSize {
                 processes: guests.len() as u32,
                 memory: 0,
                 rate: self.rate,
             };
             let mut computing = Vec::new();
             let leaves = !self.has_left && !self.has_first();
-            if !guests.is_empty() && (leaves || pause == LOOK_FIRST) {
-                (burden.memory, computing) = self.look_at_guests(&guests, &mut done);
+            if !guests.is_empty() && (leaves || pause == SAMPLE_INTERVAL_MIN) {
+                (burden.memory, computing) = self.sample_guests(&guests, &mut done);
             }
             if leaves {
                 self.has_left = true;
@@ -199,10 +199,10 @@ impl<'a> Follower<'a> {
             if guests.is_empty() {
                 return;
             }
-            let Some(loss) = self.homeward.look(now, done, round_trip, &burden) else {
+            let Some(loss) = self.homeward.sample(now, done, round_trip, &burden) else {
                 continue;
             };
-            let mut coming = makers(&guests);
+            let mut coming = spawners(&guests);
             coming.retain(|guest| !computing.contains(&guest.pid));
             if coming.is_empty() {
                 self.homeward.stayed(now, done);
@@ -235,13 +235,13 @@ impl<'a> Follower<'a> {
     }
 
     /// Records that the job's next run should start at home, if this run lost time by running on the node.
-    fn note_loss(&self, done: &Done, time: Duration) {
+    fn note_loss(&self, done: &JobCounters, time: Duration) {
         let lost = done.lost(time, self.round_trip_max);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
             return;
         };
         let (job, name) = (self.sent.job.pid, &self.sent.name);
-        let note = |starts: &mut Starts| starts.note(program, name, lost);
+        let note = |starts: &mut HomeStarts| starts.note(program, name, lost);
         if let Err(error) = local_starts::change(&self.agent.options.profiles, note) {
             tracing::info!(job, "the next similar job also starts on {name}: {error}");
             return;
@@ -265,7 +265,7 @@ impl<'a> Follower<'a> {
     /// Returns the link's current round-trip time, which includes machine load. The value is capped unless
     /// the link is known to have high latency, zero if not yet measured, and `None` if the link measures
     /// none.
-    fn look_at_link(&mut self) -> Option<Duration> {
+    fn sample_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;
         let now = self.began.elapsed();
         let bytes = status.traffic.bytes_in + status.traffic.bytes_out;
@@ -275,23 +275,23 @@ impl<'a> Follower<'a> {
             self.rate = self.rate.max((bytes - bytes_before) as f64 / seconds);
         }
         let (now, least) = status.round_trip.unwrap_or_default();
-        let least = least.saturating_sub(self.late * WAKES);
+        let least = least.saturating_sub(self.wakeup_delay * WAKES);
         // Early measurements may overestimate the latency.
-        let is_sure = self.began.elapsed() > SURE_AFTER || least > 2 * Homeward::ROUND_TRIP_MIN;
-        Some(match least >= Homeward::ROUND_TRIP_MIN && is_sure {
+        let is_sure = self.began.elapsed() > SURE_AFTER || least > 2 * ReturnPolicy::ROUND_TRIP_MIN;
+        Some(match least >= ReturnPolicy::ROUND_TRIP_MIN && is_sure {
             true => now,
-            false => least.min(Homeward::ROUND_TRIP_MIN / 2),
+            false => least.min(ReturnPolicy::ROUND_TRIP_MIN / 2),
         })
     }
 
     /// Adds the running guests' CPU time to `done`. Returns their resident memory in bytes and the pids of
     /// those currently CPU-bound.
-    fn look_at_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut Done) -> (u64, Vec<u32>) {
+    fn sample_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut JobCounters) -> (u64, Vec<u32>) {
         // If the query fails, the next sample retries it.
         let mut uses = self.session.node.uses().unwrap_or_default();
         uses.retain(|one| guests.iter().any(|guest| guest.pid == one.pid));
         let now = self.began.elapsed();
-        let cpu = |one: &afield_link::control::GuestUse| (one.pid, Duration::from_nanos(one.cpu_ns));
+        let cpu = |one: &afield_link::control::GuestUsage| (one.pid, Duration::from_nanos(one.cpu_ns));
         let used: HashMap<u32, Duration> = uses.iter().map(cpu).collect();
         done.cpu = used.values().copied().fold(done.cpu, Duration::saturating_add);
         let (then, before) = std::mem::replace(&mut self.uses, (now, used));
@@ -311,10 +311,10 @@ impl<'a> Follower<'a> {
         loss: Loss,
         round_trip: Duration,
     ) -> Result<(), String> {
-        if self.sent.guardian.is_none() && self.agent.supervisor_of(&self.sent.job).is_none() {
+        if self.sent.return_supervisor.is_none() && self.agent.supervisor_of(&self.sent.job).is_none() {
             let place = (&self.sent.place, self.sent.name.as_str());
-            let started = self.agent.start_guardian(place, &self.sent.environment);
-            self.sent.guardian = Some(started.map_err(|error| error.to_string())?);
+            let started = self.agent.start_return_supervisor(place, &self.sent.environment);
+            self.sent.return_supervisor = Some(started.map_err(|error| error.to_string())?);
         }
         let supervisor = self.sent.job.supervisor.as_ref();
         let trips = |guest: &Arc<DeputyEntry>| {
@@ -335,11 +335,11 @@ impl<'a> Follower<'a> {
                 tracing::debug!(pid = guest.pid, "{progress:?}");
                 Ok(())
             };
-            let why = Why::Waits(loss, self.sent.guardian.as_ref());
-            let how: (_, &mut Watcher<'_>) = (Patience::for_each(), &mut watcher);
+            let why = Why::Waits(loss, self.sent.return_supervisor.as_ref());
+            let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut watcher);
             let brought = self.agent.bring_home(guest.pid, why, how);
             match (brought, supervisor) {
-                (Ok(_), Some(supervisor)) => supervisor.tell_returned(guest.pid),
+                (Ok(_), Some(supervisor)) => supervisor.report_returned(guest.pid),
                 (Err(why), _) if self.session.deputies.contains(guest) => {
                     left.push(format!("process {}: {why}", guest.pid));
                 }
@@ -354,8 +354,8 @@ impl<'a> Follower<'a> {
 }
 
 /// Returns the guests that fork repeatedly, and their ancestors.
-fn makers(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
-    let makes = |guest: &&Arc<DeputyEntry>| lock(&guest.status).made >= MADE_MIN;
+fn spawners(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
+    let makes = |guest: &&Arc<DeputyEntry>| lock(&guest.status).fork_count >= FORKS_MIN;
     let mut makers: Vec<_> = guests.iter().filter(makes).cloned().collect();
     let mut index = 0;
     while let Some(maker) = makers.get(index) {
@@ -370,8 +370,8 @@ fn makers(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
 
 impl Job {
     /// Sums the round trips of all the job's processes. The CPU time covers only those that have exited.
-    fn done(&self, guests: &[Arc<DeputyEntry>]) -> Done {
-        let (mut by_cause, cpu) = self.left();
+    fn done(&self, guests: &[Arc<DeputyEntry>]) -> JobCounters {
+        let (mut by_cause, cpu) = self.exited_totals();
         for guest in guests {
             for (sum, count) in by_cause.iter_mut().zip(lock(&guest.tally).by_cause()) {
                 *sum = sum.and(count);
@@ -382,9 +382,9 @@ impl Job {
             let wanted = causes.filter(|(cause, _)| wanted.contains(cause));
             wanted.map(|(_, count)| count.trips).sum()
         };
-        Done {
+        JobCounters {
             home_trips: trips(&[Cause::Change, Cause::HomeCall]),
-            lack_trips: trips(&[Cause::Miss, Cause::Revalidation]),
+            miss_trips: trips(&[Cause::Miss, Cause::Revalidation]),
             cpu,
         }
     }
@@ -400,9 +400,9 @@ mod tests {
 
     #[test]
     fn a_count_that_becomes_lower_takes_nothing_away() {
-        let counted = |home_trips, lack_trips| Done {
+        let counted = |home_trips, lack_trips| JobCounters {
             home_trips,
-            lack_trips,
+            miss_trips: lack_trips,
             cpu: Duration::ZERO,
         };
         let mut trips = Trips::default();
@@ -417,17 +417,17 @@ mod tests {
         let guest = |pid, parent, made| {
             let (channel, _) = UnixStream::pair().unwrap();
             let guest = DeputyEntry::new(pid, Arc::clone(&job), parent, channel.into(), Incoming::default());
-            lock(&guest.status).made = made;
+            lock(&guest.status).fork_count = made;
             Arc::new(guest)
         };
         let guests = [
             guest(1, None, 1),
-            guest(2, Some(1), MADE_MIN),
+            guest(2, Some(1), FORKS_MIN),
             guest(3, Some(2), 0),
-            guest(4, Some(1), MADE_MIN - 1),
+            guest(4, Some(1), FORKS_MIN - 1),
         ];
-        let pids: Vec<u32> = makers(&guests).iter().map(|guest| guest.pid).collect();
+        let pids: Vec<u32> = spawners(&guests).iter().map(|guest| guest.pid).collect();
         assert_eq!(pids, [2, 1]);
-        assert!(makers(&guests[2..]).is_empty());
+        assert!(spawners(&guests[2..]).is_empty());
     }
 }

@@ -13,7 +13,7 @@ use afield_link::frame::Kind;
 use afield_link::machine;
 use afield_link::wire::{self, Usage};
 use afield_proto::channel::{ChannelError, Outgoing};
-use afield_proto::messages::{Capacity, ToSupervisor, Used};
+use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
 use afield_supervisor::parent;
@@ -24,7 +24,7 @@ use crate::session::Session;
 use crate::{Agent, now_ms};
 
 /// Interval between checks of a session's state.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between queries of a node's load.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Sends the supervisor a message without blocking.
-    fn tell(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
+    fn send(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
         let mut outgoing = lock(&self.outgoing);
         if outgoing.pending_bytes() > PENDING_MAX {
             return Ok(());
@@ -68,12 +68,12 @@ impl Supervisor {
     }
 
     /// Reports an exiting program's resource usage to the supervisor.
-    pub fn tell_used(&self, deputy: &DeputyEntry, usage: &Usage) {
+    pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage) {
         let home = lock(&deputy.tally)
             .by_cause()
             .into_iter()
             .fold(Count::default(), Count::and);
-        let used = Used {
+        let used = RemoteUsage {
             pid: deputy.pid,
             cpu: Duration::from_micros(usage.user_us.saturating_add(usage.system_us)),
             memory_bytes: usage.resident_kib_max << 10,
@@ -82,30 +82,32 @@ impl Supervisor {
             executes: deputy.job_record.executes(),
         };
         // On error, the supervisor has exited or merely misses one sample.
-        let _ = self.tell(&ToSupervisor::Used(used));
+        let _ = self.send(&ToSupervisor::Used(used));
     }
 
     /// Reports that a program has hit an instruction that its node lacks.
     pub fn tell_missing_instruction(&self, pid: u32) {
-        let _ = self.tell(&ToSupervisor::MissingInstruction(pid));
+        let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
     /// Reports the usage that the ancestors of an exiting guest are to see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
-        let lineage = pids.map_while(|pid| Some((pid, proc::start_of(pid)?))).collect();
-        let _ = self.tell(&ToSupervisor::Charge { lineage, usage });
+        let lineage = pids
+            .map_while(|pid| Some((pid, proc::start_time(pid)?)))
+            .collect();
+        let _ = self.send(&ToSupervisor::Charge { lineage, usage });
     }
 
     /// Reports that a program shares memory or IPC objects.
     pub fn tell_shares(&self, pid: u32) {
-        let _ = self.tell(&ToSupervisor::Shares(pid));
+        let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
     /// Notifies the supervisor that a program has migrated home.
-    pub fn tell_returned(&self, pid: u32) {
-        let _ = self.tell(&ToSupervisor::Returned(pid));
+    pub fn report_returned(&self, pid: u32) {
+        let _ = self.send(&ToSupervisor::Returned(pid));
     }
 
     /// Returns the CPU time so far of each of the supervisor's programs on a node.
@@ -130,7 +132,7 @@ impl Supervisor {
     fn wait(&self, is_so: impl Fn() -> bool) -> bool {
         let limit = Timespec {
             tv_sec: 0,
-            tv_nsec: LOOK.subsec_nanos().into(),
+            tv_nsec: POLL_INTERVAL.subsec_nanos().into(),
         };
         while !is_so() {
             // The supervisor sends no more data, so a readable socket means EOF.
@@ -161,7 +163,7 @@ impl Requester for NodeRequest {
     fn show(&self, text: String) {
         let (index, state) = (self.index, Err(text));
         // `is_waiting` notices a supervisor that has gone.
-        let _ = self.supervisor.tell(&ToSupervisor::Node { index, state });
+        let _ = self.supervisor.send(&ToSupervisor::Node { index, state });
     }
 }
 
@@ -202,7 +204,7 @@ impl Agent {
             .is_some_and(|other| Arc::ptr_eq(other, &supervisor))
         {
             state.supervisors.remove(&pid);
-            state.guarded.retain(|_, supervisor| *supervisor != pid);
+            state.supervised.retain(|_, supervisor| *supervisor != pid);
         }
     }
 
@@ -215,7 +217,7 @@ impl Agent {
     pub(crate) fn supervisor_above(&self, pid: u32) -> Option<Arc<Supervisor>> {
         let (supervisors, guarded) = {
             let state = lock(&self.state);
-            (state.supervisors.clone(), state.guarded.clone())
+            (state.supervisors.clone(), state.supervised.clone())
         };
         let mut above = pid;
         for _ in 0..ANCESTORS_MAX {
@@ -223,7 +225,7 @@ impl Agent {
                 break;
             }
             if !guarded.is_empty()
-                && let Some(started) = proc::start_of(above)
+                && let Some(started) = proc::start_time(above)
                 && let Some(guardian) = guarded.get(&(above, started))
                 && let Some(supervisor) = supervisors.get(guardian)
             {
@@ -239,7 +241,7 @@ impl Agent {
 
     /// Resolves a pid given by the user. A shell knows a supervised job by its supervisor's pid, which is
     /// mapped to the job's first process.
-    pub(crate) fn meant(&self, pid: u32) -> u32 {
+    pub(crate) fn resolve_pid(&self, pid: u32) -> u32 {
         let program = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
         if program(&pid.to_string()) != program("self") {
             return pid;
@@ -262,7 +264,7 @@ impl Agent {
         name: &str,
         environment: &[Vec<u8>],
     ) {
-        let tell = |state| supervisor.tell(&ToSupervisor::Node { index, state });
+        let tell = |state| supervisor.send(&ToSupervisor::Node { index, state });
         let mut pause = PAUSE_FIRST;
         loop {
             let began = Instant::now();
@@ -299,12 +301,12 @@ impl Agent {
                         load = session.load().ok().or(load);
                         let computing = supervisor.computing(&session);
                         if !computing.is_empty()
-                            && supervisor.tell(&ToSupervisor::Computing(computing)).is_err()
+                            && supervisor.send(&ToSupervisor::CpuTimes(computing)).is_err()
                         {
                             return;
                         }
                     }
-                    session.why_over()
+                    session.close_message()
                 }
             };
             if tell(Err(why)).is_err() {

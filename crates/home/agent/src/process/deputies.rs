@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use afield_export::files::Occupied;
+use afield_export::files::WorkingDirectoryPin;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::Usage;
@@ -20,7 +20,7 @@ use serde::Serialize;
 use super::group_signals::pending;
 use super::spares::Owner;
 use crate::files::prefetch;
-use crate::files::write_protection::Executed;
+use crate::files::write_protection::WriteGuard;
 use crate::migration::News;
 use crate::now_ms;
 use crate::stats::explain::Job;
@@ -41,7 +41,7 @@ pub struct DeputyEntry {
     /// Pid of the parent process, if that is a deputy.
     pub parent: Option<u32>,
     /// Pid of the deputy that forked this one, as its child or sibling.
-    pub maker: Option<u32>,
+    pub forked_by: Option<u32>,
     /// Start or fork time, in milliseconds since the Unix epoch.
     started_ms: AtomicU64,
     /// Whether to report unsupported system calls to the user.
@@ -49,10 +49,10 @@ pub struct DeputyEntry {
     channel: OwnedFd,
     outgoing: Mutex<Outgoing>,
     /// Number of one-way commands sent to the deputy, and how many of them it is known to have executed.
-    orders: AtomicU64,
-    carried_out: AtomicU64,
+    commands_sent: AtomicU64,
+    commands_confirmed: AtomicU64,
     /// Sequence numbers of one-way commands for which a confirmation was requested and has not arrived.
-    asked_about: Mutex<VecDeque<u64>>,
+    pending_confirmations: Mutex<VecDeque<u64>>,
     /// Receive buffer of the deputy's channel, normally read by the session's event loop.
     pub incoming: Mutex<Incoming>,
     /// The deputy's mutable state.
@@ -79,11 +79,11 @@ pub struct EntryStatus {
     /// Command-line arguments, joined by spaces.
     pub command: String,
     /// The guest's program and its startup as observed by home, for prefetching.
-    pub program: prefetch::Executed,
+    pub program: prefetch::ProgramTracker,
     /// Deputies pre-forked for the guest's next children.
     pub spares: Owner,
     /// Number of children that the program has forked.
-    pub made: u32,
+    pub fork_count: u32,
     /// The guest has executed its program.
     pub started: bool,
     /// The guest has dumped core, and the deputy is doing the same.
@@ -103,7 +103,7 @@ pub struct EntryStatus {
     /// The thread that runs it meanwhile.
     pub runner: Option<crate::migration::stopped::Runner>,
     /// Guard that protects the guest's executable from writes.
-    pub executes: Option<Arc<Executed>>,
+    pub executes: Option<Arc<WriteGuard>>,
     /// The process has `SECBIT_NOROOT` set, so uid 0 grants it no capabilities.
     pub no_root: bool,
     /// The nice value last sent to the node.
@@ -111,11 +111,11 @@ pub struct EntryStatus {
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
     /// During a migration, the `lock_files` entries that belong to the source node.
-    pub left_lock_files: HashSet<(u64, u32)>,
+    pub source_lock_files: HashSet<(u64, u32)>,
     /// The guest's working directory and, initially, its ancestors.
-    pub directory: Vec<Occupied>,
+    pub directory: Vec<WorkingDirectoryPin>,
     /// Signals forwarded to the node before the deputy dequeued them.
-    pub foretold: HashSet<i32>,
+    pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
     /// Handles of the shared objects that have been sent to the deputy.
@@ -125,9 +125,9 @@ pub struct EntryStatus {
     /// Resource usage of children that have exited but are not yet reaped, by pid.
     pub ended_children: HashMap<u32, Usage>,
     /// Unsupported system calls already reported to the job's user.
-    pub told: HashSet<u32>,
+    pub reported_calls: HashSet<u32>,
     /// Notices from the node already shown to the job's user.
-    pub noticed: HashSet<String>,
+    pub shown_notices: HashSet<String>,
     /// The guest does not migrate home for system calls that only work there.
     pub stays: bool,
     /// The guest is migrating home to dump core.
@@ -135,7 +135,7 @@ pub struct EntryStatus {
     /// The session whose request for another CPU is being handled.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
-    pub news: Option<News>,
+    pub buffered_messages: Option<News>,
     /// The guest's most recent migrations, oldest first, and the total number of migrations.
     pub moves: (VecDeque<Moved>, u32),
 }
@@ -168,14 +168,14 @@ impl DeputyEntry {
             job: job.pid,
             job_record: job,
             parent,
-            maker: None,
+            forked_by: None,
             started_ms: AtomicU64::new(now_ms()),
             verbose: false,
             channel,
             outgoing: Mutex::default(),
-            orders: AtomicU64::new(0),
-            carried_out: AtomicU64::new(0),
-            asked_about: Mutex::default(),
+            commands_sent: AtomicU64::new(0),
+            commands_confirmed: AtomicU64::new(0),
+            pending_confirmations: Mutex::default(),
             incoming: Mutex::new(incoming),
             status: Mutex::default(),
             tally: Mutex::default(),
@@ -192,7 +192,7 @@ impl DeputyEntry {
         let job = Arc::clone(&maker.job_record);
         Self {
             verbose: maker.verbose,
-            maker: Some(maker.pid),
+            forked_by: Some(maker.pid),
             ..Self::new(pid, job, parent, channel, Incoming::default())
         }
     }
@@ -233,7 +233,7 @@ impl DeputyEntry {
         descriptor: Option<OwnedFd>,
     ) -> Result<bool, SendError> {
         if id == 0 {
-            self.orders.fetch_add(1, Ordering::AcqRel);
+            self.commands_sent.fetch_add(1, Ordering::AcqRel);
         }
         let mut outgoing = lock(&self.outgoing);
         match outgoing.send(self.channel.as_fd(), kind, id, payload, descriptor) {
@@ -251,15 +251,15 @@ impl DeputyEntry {
 
     /// Returns the sequence number of the last one-way command, unless the deputy is known to have executed
     /// it.
-    pub fn last_owed(&self) -> Option<u64> {
-        let last = self.orders.load(Ordering::Acquire);
-        (last > self.carried_out.load(Ordering::Acquire)).then_some(last)
+    pub fn last_unconfirmed(&self) -> Option<u64> {
+        let last = self.commands_sent.load(Ordering::Acquire);
+        (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
     /// Records a confirmation request for the command `order`. Returns `true` if it is new, in which case the
     /// caller must send it.
-    pub fn asks_about(&self, order: u64) -> bool {
-        let mut asked = lock(&self.asked_about);
+    pub fn request_confirmation(&self, order: u64) -> bool {
+        let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);
         if is_new {
             asked.push_back(order);
@@ -269,26 +269,26 @@ impl DeputyEntry {
 
     /// Records the deputy's reply to the oldest confirmation request. Returns that command's number; all
     /// earlier commands are confirmed too.
-    pub fn has_carried_out(&self) -> Option<u64> {
-        let order = lock(&self.asked_about).pop_front()?;
-        self.carried_out.fetch_max(order, Ordering::AcqRel);
+    pub fn confirm(&self) -> Option<u64> {
+        let order = lock(&self.pending_confirmations).pop_front()?;
+        self.commands_confirmed.fetch_max(order, Ordering::AcqRel);
         Some(order)
     }
 
-    /// Holds back outgoing frames until the [first message](Self::tell_first) is sent, because the process
+    /// Holds back outgoing frames until the [first message](Self::send_first_message) is sent, because the process
     /// has not executed afield yet.
     pub fn hold(&self) {
         lock(&self.outgoing).hold();
     }
 
     /// Sends the deputy's initial message, before any held frames.
-    pub fn tell_first<T: Serialize>(&self, message: &T) -> Result<(), ChannelError> {
+    pub fn send_first_message<T: Serialize>(&self, message: &T) -> Result<(), ChannelError> {
         let payload = afield_link::wire::encode(message)?;
         lock(&self.outgoing).send_first(self.channel.as_fd(), Kind::Control, 0, &payload)
     }
 
     /// Sends a control message to the deputy.
-    pub fn tell<T: Serialize>(
+    pub fn send_message<T: Serialize>(
         &self,
         id: u64,
         message: &T,
@@ -322,7 +322,7 @@ impl DeputyEntry {
     }
 
     /// Records that the events dequeued by the deputy have been forwarded to the node.
-    pub fn has_told(&self) {
+    pub fn events_forwarded(&self) {
         if let Some(count) = self.announced.get() {
             let _ = rustix::io::read(count, &mut [0; 8]);
         }
@@ -330,10 +330,10 @@ impl DeputyEntry {
 
     /// Returns whether a signal or readiness event for the guest has yet to be forwarded to the node, whether
     /// it is still in home's kernel or already dequeued by the deputy.
-    pub fn has_news(&self) -> bool {
+    pub fn has_pending_events(&self) -> bool {
         // A signal wakes the main thread before the sender continues. If the thread sleeps again, it has
         // dequeued all signals.
-        let has_pending = !self.waits() && pending(self.pid).is_some_and(|signals| signals != 0);
+        let has_pending = !self.is_polling() && pending(self.pid).is_some_and(|signals| signals != 0);
         // The deputy increments `announced` before it dequeues anything, so check that last.
         let has = |descriptor: &OnceLock<OwnedFd>| {
             descriptor
@@ -345,7 +345,7 @@ impl DeputyEntry {
 
     /// Returns whether the deputy's main thread is sleeping in a poll; `false` if the kernel does not report
     /// it.
-    fn waits(&self) -> bool {
+    fn is_polling(&self) -> bool {
         let mut bytes = [0u8; 64];
         let read = |file: &File| file.read_at(&mut bytes, 0).ok();
         match self.wchan.as_ref().and_then(read).map(|count| &bytes[..count]) {
@@ -382,7 +382,7 @@ impl DeputyEntry {
     }
 
     /// Reads from `/proc` whether the deputy is stopped, and its nice value.
-    pub fn look(&self) -> Option<(bool, i8)> {
+    pub fn read_state(&self) -> Option<(bool, i8)> {
         let mut bytes = [0u8; 512];
         let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
         let text = &bytes[..count];

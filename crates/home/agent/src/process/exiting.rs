@@ -23,19 +23,19 @@ const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
 /// Interval between checks for stopped deputies, which are not waited for.
-const STOPPED_LOOK: Duration = Duration::from_millis(50);
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The deputy exits and startups that a session's next request must wait for.
 #[derive(Debug, Default)]
 pub struct Exiting {
     /// Fast-path flag, set if any exit or startup may be pending.
     any: AtomicBool,
-    known: Mutex<Known>,
+    pending: Mutex<PendingChanges>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct PendingChanges {
     /// Pidfds of the deputies that were asked to exit, by pid.
     ending: HashMap<u32, OwnedFd>,
     /// Maps each child that its parent's deputy was asked to reap to that parent.
@@ -44,7 +44,7 @@ struct Known {
     settling: HashMap<u32, u32>,
 }
 
-impl Known {
+impl PendingChanges {
     fn is_unsettled(&self) -> bool {
         !self.awaited.is_empty() || !self.settling.is_empty()
     }
@@ -52,13 +52,13 @@ impl Known {
 
 impl Exiting {
     /// Records that the deputy of a guest's child is about to be asked to exit.
-    pub fn ends(&self, pid: u32) {
+    pub fn expect_exit(&self, pid: u32) {
         let Some(process) =
             Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
         else {
             return;
         };
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.pending);
         known
             .ending
             .retain(|_, process| !process::ends_within(process, Duration::ZERO));
@@ -67,34 +67,34 @@ impl Exiting {
     }
 
     /// Records that the deputy `parent` is about to be asked to reap `pid`.
-    pub fn is_awaited(&self, parent: u32, pid: u32) {
-        lock(&self.known).awaited.insert(pid, parent);
+    pub fn expect_reap(&self, parent: u32, pid: u32) {
+        lock(&self.pending).awaited.insert(pid, parent);
         self.any.store(true, Ordering::Release);
     }
 
     /// Records that the deputy `pid` has been reaped.
-    pub fn is_gone(&self, pid: u32) {
-        if lock(&self.known).awaited.remove(&pid).is_some() {
+    pub fn reaped(&self, pid: u32) {
+        if lock(&self.pending).awaited.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
 
     /// Records that the pre-forked deputy `pid` is about to be assigned to a child of `parent`.
-    pub fn is_settling(&self, parent: u32, pid: u32) {
-        lock(&self.known).settling.insert(pid, parent);
+    pub fn expect_activation(&self, parent: u32, pid: u32) {
+        lock(&self.pending).settling.insert(pid, parent);
         self.any.store(true, Ordering::Release);
     }
 
     /// Records that a pre-forked deputy has received all the state that the child inherits.
-    pub fn has_settled(&self, pid: u32) {
-        if lock(&self.known).settling.remove(&pid).is_some() {
+    pub fn activated(&self, pid: u32) {
+        if lock(&self.pending).settling.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
 
     /// Drops the pending operations on the children of a deputy that is gone.
     pub fn parent_is_gone(&self, pid: u32) {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);
         known.settling.retain(|_, parent| *parent != pid);
         drop(known);
@@ -108,9 +108,9 @@ impl Exiting {
         }
         let deadline = Instant::now() + EXIT_TIME_MAX;
         let left = || deadline.saturating_duration_since(Instant::now());
-        let ending = std::mem::take(&mut lock(&self.known).ending);
+        let ending = std::mem::take(&mut lock(&self.pending).ending);
         for (pid, process) in &ending {
-            while !process::ends_within(process, STOPPED_LOOK.min(left())) {
+            while !process::ends_within(process, STOPPED_POLL_INTERVAL.min(left())) {
                 if proc::is_stopped(*pid) {
                     break;
                 }
@@ -120,11 +120,13 @@ impl Exiting {
                 }
             }
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.pending);
         while known.is_unsettled() && !left().is_zero() {
             let (after, result) = self
                 .changed
-                .wait_timeout_while(known, STOPPED_LOOK.min(left()), |known| known.is_unsettled())
+                .wait_timeout_while(known, STOPPED_POLL_INTERVAL.min(left()), |known| {
+                    known.is_unsettled()
+                })
                 .unwrap_or_else(PoisonError::into_inner);
             known = after;
             if result.timed_out() {
@@ -151,7 +153,7 @@ mod tests {
         let exiting = Exiting::default();
         exiting.settle();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        exiting.ends(child.id());
+        exiting.expect_exit(child.id());
         // Closing stdin makes the child exit.
         drop(child.stdin.take());
         exiting.settle();
@@ -161,13 +163,13 @@ mod tests {
     #[test]
     fn who_is_waited_for_is_gone_after_that() {
         let exiting = Exiting::default();
-        exiting.is_awaited(1, 2);
-        exiting.is_gone(2);
+        exiting.expect_reap(1, 2);
+        exiting.reaped(2);
         exiting.settle();
-        exiting.is_awaited(1, 2);
+        exiting.expect_reap(1, 2);
         exiting.parent_is_gone(1);
         exiting.settle();
-        assert!(lock(&exiting.known).awaited.is_empty());
+        assert!(lock(&exiting.pending).awaited.is_empty());
     }
 
     #[test]
@@ -178,8 +180,8 @@ mod tests {
         while !proc::is_stopped(child.id()) {
             std::thread::yield_now();
         }
-        exiting.ends(child.id());
-        exiting.is_awaited(child.id(), 2);
+        exiting.expect_exit(child.id());
+        exiting.expect_reap(child.id(), 2);
         exiting.settle();
         assert!(child.try_wait().unwrap().is_none());
         child.kill().unwrap();

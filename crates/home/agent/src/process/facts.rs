@@ -36,7 +36,7 @@ pub struct Facts {
 #[derive(Debug, Default)]
 struct Watched {
     /// A guest has queried a value that cannot be watched.
-    doubtful: bool,
+    unwatchable: bool,
     /// The host and domain name files with their contents, for processes in the agent's UTS namespace.
     names: Vec<(File, String)>,
     /// Pidfds of the guests' parents, by pid.
@@ -47,7 +47,7 @@ struct Watched {
 
 impl Facts {
     /// Starts watching the value that a system call queries. Called before the deputy executes the call.
-    pub fn asked(&self, pid: u32, number: u32, arguments: [u64; 6]) {
+    pub fn watch_call(&self, pid: u32, number: u32, arguments: [u64; 6]) {
         let watch = match number {
             nr::UNAME => Watched::names,
             nr::GETPPID => Watched::parent,
@@ -56,7 +56,7 @@ impl Facts {
         };
         let mut watched = lock(&self.watched);
         if watch(&mut watched, pid, arguments[1] as u32).is_none() {
-            watched.doubtful = true;
+            watched.unwatchable = true;
         }
         self.any.store(true, Ordering::Release);
     }
@@ -72,7 +72,7 @@ impl Facts {
             .map(|((_, resource), limit)| ((child, *resource), *limit))
             .collect();
         watched.limits.extend(of_child);
-        watched.doubtful |= watched.limits.len() > WATCHED_MAX;
+        watched.unwatchable |= watched.limits.len() > WATCHED_MAX;
     }
 
     /// Appends an invalidation to `changes` if a watched value has changed.
@@ -82,7 +82,7 @@ impl Facts {
         }
         let mut watched = lock(&self.watched);
         // If the invalidation does not fit, it is sent with the next frame.
-        if watched.has_changed() && invalidation::append_facts(changes).is_ok() {
+        if watched.has_changed() && invalidation::append_process_info_stale(changes).is_ok() {
             *watched = Watched::default();
             self.any.store(false, Ordering::Release);
         }
@@ -122,7 +122,7 @@ impl Watched {
     }
 
     fn has_changed(&mut self) -> bool {
-        let mut is_same = !self.doubtful;
+        let mut is_same = !self.unwatchable;
         self.limits
             .retain(|(pid, resource), known| match read_limit(*pid, *resource) {
                 Ok(limit) => {
@@ -178,7 +178,7 @@ mod tests {
     fn says(facts: &Facts) -> bool {
         let mut changes = Vec::new();
         facts.piggyback(&mut changes);
-        invalidation::decode(&changes).unwrap().facts
+        invalidation::decode(&changes).unwrap().process_info_stale
     }
 
     /// Spawns a process that runs until its stdin is closed.
@@ -194,7 +194,7 @@ mod tests {
         let mut child = waiting();
         let resource = libc::RLIMIT_NPROC;
         let limit = read_limit(child.id(), resource).unwrap();
-        facts.asked(child.id(), nr::PRLIMIT64, [0, resource.into(), 0, 1, 0, 0]);
+        facts.watch_call(child.id(), nr::PRLIMIT64, [0, resource.into(), 0, 1, 0, 0]);
         assert!(!says(&facts) && !says(&facts));
         let text = format!("--nproc={}:", limit.0.min(1 << 20) - 1);
         let set = Command::new("prlimit")
@@ -222,8 +222,8 @@ mod tests {
             &mut line,
         )
         .unwrap();
-        facts.asked(line.trim().parse().unwrap(), nr::GETPPID, [0; 6]);
-        facts.asked(std::process::id(), nr::UNAME, [0; 6]);
+        facts.watch_call(line.trim().parse().unwrap(), nr::GETPPID, [0; 6]);
+        facts.watch_call(std::process::id(), nr::UNAME, [0; 6]);
         assert!(!says(&facts));
         drop(parent.stdin.take());
         parent.wait().unwrap();
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn what_cannot_be_watched_is_doubted() {
         let facts = Facts::default();
-        facts.asked(u32::MAX >> 1, nr::GETPPID, [0; 6]);
+        facts.watch_call(u32::MAX >> 1, nr::GETPPID, [0; 6]);
         assert!(says(&facts) && !says(&facts));
     }
 }

@@ -26,14 +26,14 @@ impl Session {
             bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
         };
         let (signal, code) = (word(0), word(8));
-        if self.is_for_home(deputy, signal)? {
+        if self.handle_signal_if_unreachable(deputy, signal)? {
             return Ok(());
         }
         if !FATAL.contains(&signal) {
             return Ok(self.node.signal(deputy.pid, info)?);
         }
         // Already forwarded. The kernel also merges multiple pending instances of a signal.
-        if lock(&deputy.status).foretold.remove(&signal) {
+        if lock(&deputy.status).early_signals.remove(&signal) {
             return Ok(());
         }
         if code == BY_THE_KERNEL {
@@ -41,7 +41,7 @@ impl Session {
                 let is_told = {
                     let mut status = lock(&other.status);
                     // For a migrating guest, the signal is buffered when its deputy reports it.
-                    status.news.is_none() && status.foretold.insert(signal)
+                    status.buffered_messages.is_none() && status.early_signals.insert(signal)
                 };
                 if is_told {
                     self.node.signal(other.pid, info.clone())?;

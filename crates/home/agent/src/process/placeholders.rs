@@ -6,21 +6,24 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use afield_link::message::{self, Passed};
+use afield_link::message::{self, PassedDescriptor};
 use afield_link::migration::Refusal;
 use afield_link::wire::WireError;
 
 /// Tracks whether placeholders for a node's descriptors may be queued in sockets at home.
 #[derive(Debug, Default)]
-pub(crate) struct StandIns {
+pub(crate) struct Placeholders {
     were_sent: AtomicBool,
 }
 
-impl StandIns {
+impl Placeholders {
     /// Checks a guest's outgoing messages for placeholder descriptors.
     pub(crate) fn note(&self, data: &[u8]) -> Result<(), WireError> {
         let (_, objects) = message::decode_outgoing(data)?;
-        if objects.iter().any(|object| matches!(object, Passed::InFlight(_))) {
+        if objects
+            .iter()
+            .any(|object| matches!(object, PassedDescriptor::InFlight(_)))
+        {
             self.were_sent.store(true, Ordering::Release);
         }
         Ok(())

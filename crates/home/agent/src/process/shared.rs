@@ -57,7 +57,7 @@ impl Session {
         self.streams.hold(handle, Holder::Agent);
         self.pending
             .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
-        self.tell(deputy, id, &ToDeputy::Share { handle }, None)
+        self.send_message(deputy, id, &ToDeputy::Share { handle }, None)
     }
 
     /// Stores the duplicate descriptor that a deputy has sent for sharing.
@@ -107,6 +107,6 @@ impl Session {
         };
         lock(&deputy.status).lent.insert(handle);
         self.streams.hold(handle, Holder::Guest(deputy.pid));
-        self.tell(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
+        self.send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
     }
 }

@@ -125,7 +125,7 @@ impl Session {
             let before = of_owner.asked_last.replace(Instant::now());
             of_owner.window = (of_owner.window * 2).min(WINDOW_MAX);
             let is_seldom = before.is_some_and(|before| before.elapsed() >= IDLE_MAX);
-            (status.made == 0, !is_seldom || of_owner.window > 0)
+            (status.fork_count == 0, !is_seldom || of_owner.window > 0)
         };
         if is_first && let Some(parent) = owner.parent.and_then(|parent| self.deputy(parent)) {
             lock(&parent.status).spares.deep = true;
@@ -164,7 +164,7 @@ impl Session {
         own.sort_unstable_by_key(|spare| spare.number);
         let (missing, round, deep) = {
             let status = &mut *lock(&owner.status);
-            if status.spares.never || status.ending || status.news.is_some() {
+            if status.spares.never || status.ending || status.buffered_messages.is_some() {
                 return Ok(());
             }
             let of_owner = &mut status.spares;
@@ -176,7 +176,7 @@ impl Session {
             (missing, of_owner.round, of_owner.deep)
         };
         for _ in 0..missing {
-            self.tell(owner, round, &ToDeputy::Prepare, None)?;
+            self.send_message(owner, round, &ToDeputy::Prepare, None)?;
         }
         if depth < DEPTH_MAX {
             let with_own = if deep { own.len() } else { 1 };
@@ -254,9 +254,9 @@ impl Session {
         self.streams.forked_at_once(parent.pid, pid);
         self.enter_child(&parent, &child)?;
         // `Begin` must reach the deputy before any request for the guest and before any later signal.
-        self.tell(&child, 0, &ToDeputy::Begin, None)?;
-        self.exiting.is_settling(parent.pid, pid);
-        self.tell(&parent, 0, &ToDeputy::Activate { pid }, None)?;
+        self.send_message(&child, 0, &ToDeputy::Begin, None)?;
+        self.exiting.expect_activation(parent.pid, pid);
+        self.send_message(&parent, 0, &ToDeputy::Activate { pid }, None)?;
         self.want_spares(&parent)?;
         self.want_spares(&child)
     }
@@ -275,7 +275,7 @@ impl Session {
         self.forget_spares(&mut spares, pid)?;
         let owner = spares.get(&parent).map(|owner| Arc::clone(&owner.deputy));
         if let Some(owner) = owner.or_else(|| self.deputy(parent)) {
-            self.tell(&owner, 0, &ToDeputy::EndSpare { pid }, None)?;
+            self.send_message(&owner, 0, &ToDeputy::EndSpare { pid }, None)?;
         }
         drop(spare);
         Ok(true)
@@ -294,7 +294,7 @@ impl Session {
             status.spares.asked = 0;
         }
         self.node.spares_end(owner.pid)?;
-        self.tell(owner, 0, &ToDeputy::EndSpares, None)
+        self.send_message(owner, 0, &ToDeputy::EndSpares, None)
     }
 
     /// Terminates a guest's pre-forked deputies if they would conflict with its system call.

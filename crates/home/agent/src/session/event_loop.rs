@@ -28,7 +28,7 @@ const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum time to spend notifying deputies that the session has ended.
-pub(crate) const FAREWELL_MAX: Duration = Duration::from_secs(2);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between checks that every guest still has a deputy.
 const OWNERS_PERIOD: Duration = Duration::from_secs(15);
@@ -37,7 +37,7 @@ const EVENTS: usize = 64;
 
 impl Session {
     /// Runs the event loop until the session ends.
-    pub(crate) fn listen(self: &Arc<Self>) {
+    pub(crate) fn run_event_loop(self: &Arc<Self>) {
         let mut watched = Instant::now();
         let mut trimmed = Instant::now();
         let mut owned = Instant::now();
@@ -47,9 +47,9 @@ impl Session {
                 0 => TRIM_PERIOD,
                 _ => WATCH_PERIOD,
             };
-            let result = self.listen_once(period).and_then(|()| {
+            let result = self.poll_once(period).and_then(|()| {
                 if self.streams.is_unfinished() {
-                    self.hear_streams()?;
+                    self.handle_stream_events()?;
                 }
                 if watched.elapsed() >= WATCH_PERIOD {
                     watched = Instant::now();
@@ -63,7 +63,7 @@ impl Session {
             let result = result.and_then(|()| match owned.elapsed() >= OWNERS_PERIOD {
                 true => {
                     owned = Instant::now();
-                    self.check_owners()
+                    self.kill_orphans()
                 }
                 false => Ok(()),
             });
@@ -75,10 +75,10 @@ impl Session {
                 self.end(&error);
             }
         }
-        self.say_farewell();
+        self.shut_down();
     }
 
-    fn listen_once(self: &Arc<Self>, period: Duration) -> Result<(), SessionError> {
+    fn poll_once(self: &Arc<Self>, period: Duration) -> Result<(), SessionError> {
         let mut events = [const { MaybeUninit::uninit() }; EVENTS];
         for ready in self.poller.wait(&mut events, period)? {
             let Ready::Deputy {
@@ -87,7 +87,7 @@ impl Session {
                 writable,
             } = ready
             else {
-                self.hear_streams()?;
+                self.handle_stream_events()?;
                 continue;
             };
             // The deputy may have been removed since the wait returned.
@@ -102,7 +102,7 @@ impl Session {
                 }
             }
             if readable {
-                self.hear(&deputy)?;
+                self.read_deputy(&deputy)?;
             }
         }
         Ok(())
@@ -115,7 +115,7 @@ impl Session {
     }
 
     /// Reads and handles pending messages from a deputy.
-    fn hear(self: &Arc<Self>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+    fn read_deputy(self: &Arc<Self>, deputy: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         let mut incoming = lock(&deputy.incoming);
         if deputy.listener() != self.number {
             // The guest is migrating or has migrated.
@@ -124,7 +124,7 @@ impl Session {
         let received = match incoming.receive(deputy.channel(), false) {
             Ok(received) => received,
             Err(ChannelError::Io(_)) => Received::End,
-            Err(error) => return self.distrust(deputy, &error),
+            Err(error) => return self.drop_deputy(deputy, &error),
         };
         if received == Received::End {
             drop(incoming);
@@ -132,29 +132,29 @@ impl Session {
                 return Ok(());
             }
             self.unregister_this(deputy);
-            return self.bury(deputy);
+            return self.handle_deputy_death(deputy);
         }
         loop {
             let frame = match incoming.next_frame() {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return Ok(()),
-                Err(error) => return self.distrust(deputy, &error),
+                Err(error) => return self.drop_deputy(deputy, &error),
             };
             match frame.kind {
                 Kind::CallReply | Kind::HandleReply => self.pass_reply(deputy, &frame)?,
                 Kind::Control => {
                     let message: FromDeputy = match wire::decode(&frame.payload) {
                         Ok(message) => message,
-                        Err(error) => return self.distrust(deputy, &error.into()),
+                        Err(error) => return self.drop_deputy(deputy, &error.into()),
                     };
                     let descriptor = match message.has_descriptor() {
                         true => match incoming.take_descriptor() {
                             Ok(descriptor) => Some(descriptor),
-                            Err(error) => return self.distrust(deputy, &error),
+                            Err(error) => return self.drop_deputy(deputy, &error),
                         },
                         false => None,
                     };
-                    self.hear_message(deputy, frame.id, message, descriptor)?;
+                    self.handle_message(deputy, frame.id, message, descriptor)?;
                 }
                 kind => tracing::warn!(pid = deputy.pid, ?kind, "unexpected frame from a deputy"),
             }
@@ -162,10 +162,10 @@ impl Session {
     }
 
     /// Drops a deputy that sent invalid data, which indicates tampering.
-    fn distrust(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
+    fn drop_deputy(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
         tracing::warn!(pid = deputy.pid, %error, "dropping a deputy");
         self.unregister_this(deputy);
-        self.bury(deputy)
+        self.handle_deputy_death(deputy)
     }
 
     fn pass_reply(&self, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<(), SessionError> {
@@ -187,7 +187,7 @@ impl Session {
             self.files.rights_changed(deputy.pid);
         }
         if let Operation::Call(nr::PRLIMIT64 | nr::SETRLIMIT) = operation {
-            self.streams.look_at_outputs(deputy.pid);
+            self.streams.recheck_outputs(deputy.pid);
         }
         self.pending.remove(frame.id);
         deputy.count_answer(operation, frame.payload.len());
@@ -195,7 +195,7 @@ impl Session {
         Ok(self.writer.write_frame(frame.kind, frame.id, &[&frame.payload])?)
     }
 
-    pub(crate) fn hear_message(
+    pub(crate) fn handle_message(
         self: &Arc<Self>,
         deputy: &Arc<DeputyEntry>,
         id: u64,
@@ -203,7 +203,7 @@ impl Session {
         descriptor: Option<std::os::fd::OwnedFd>,
     ) -> Result<(), SessionError> {
         let pid = deputy.pid;
-        let message = match &mut lock(&deputy.status).news {
+        let message = match &mut lock(&deputy.status).buffered_messages {
             Some(news) => match news.keep(message) {
                 Some(message) => message,
                 None => return Ok(()),
@@ -213,21 +213,21 @@ impl Session {
         match message {
             FromDeputy::Forked(result) => return self.forked(deputy, id, result, descriptor),
             FromDeputy::Spare(result) => self.spare_made(deputy, id, result, descriptor)?,
-            FromDeputy::Settled { pid: child } => {
-                self.exiting.has_settled(child);
+            FromDeputy::Activated { pid: child } => {
+                self.exiting.activated(child);
                 self.node.settled(pid, child)?;
             }
             FromDeputy::Signal(info) => self.pass_signal(deputy, info)?,
-            FromDeputy::Announces => deputy.set_announced(descriptor),
-            FromDeputy::Watches => deputy.set_watching(descriptor),
-            FromDeputy::Told => {
-                deputy.has_told();
+            FromDeputy::EventCounter => deputy.set_announced(descriptor),
+            FromDeputy::EpollCreated => deputy.set_watching(descriptor),
+            FromDeputy::EventsFlushed => {
+                deputy.events_forwarded();
                 // Stream updates may have been waiting for this.
                 if self.streams.is_unfinished() {
-                    self.tell_streams()?;
+                    self.send_stream_updates()?;
                 }
             }
-            FromDeputy::Released => {
+            FromDeputy::Continued => {
                 let is_held = {
                     let mut status = lock(&deputy.status);
                     status.stopping = false;
@@ -238,7 +238,11 @@ impl Session {
                     self.node.release(pid)?;
                 }
             }
-            FromDeputy::Ready { handle, events, look } => {
+            FromDeputy::Ready {
+                handle,
+                events,
+                sequence: look,
+            } => {
                 self.node.ready(pid, handle, events, look)?;
             }
             FromDeputy::Shared(result) => self.keep_shared(deputy, id, result, descriptor)?,
@@ -247,16 +251,16 @@ impl Session {
                 self.streams.connected(pid, handle, local.map(canonical), own);
             }
             FromDeputy::Inherited { handle } => self.streams.inherited(pid, handle),
-            FromDeputy::Done => self.streams.is_done(deputy),
+            FromDeputy::Done => self.streams.confirm(deputy),
             FromDeputy::Locked(result) => self.finish_lock(id, result)?,
             FromDeputy::Unlocked => self.finish_unlock(id)?,
-            FromDeputy::Reach { node } => {
-                let way = self.files.way_at_hand(node);
-                self.tell(deputy, 0, &ToDeputy::Reached(way.is_some()), way)?;
+            FromDeputy::RequestPathFd { node } => {
+                let way = self.files.cached_path_descriptor(node);
+                self.send_message(deputy, 0, &ToDeputy::PathFd(way.is_some()), way)?;
             }
             FromDeputy::Reaped { pid } => {
                 deputy.count_child(pid);
-                self.exiting.is_gone(pid);
+                self.exiting.reaped(pid);
             }
             // The thread that migrates the guest home reads this reply itself.
             FromDeputy::Prepared(_) => {}
@@ -293,7 +297,7 @@ impl Session {
                 let child = Arc::new(DeputyEntry::of_child(parent, pid, of, channel));
                 self.enter_child(parent, &child)?;
                 if let (true, Some(of)) = (sibling, of.and_then(|of| self.deputy(of))) {
-                    self.tell(&of, 0, &ToDeputy::Born { pid }, None)?;
+                    self.send_message(&of, 0, &ToDeputy::SiblingForked { pid }, None)?;
                 }
                 made = Some(child);
                 Ok(pid)
@@ -319,7 +323,7 @@ impl Session {
             let mut status = lock(&child.status);
             status.started = true;
             let mut parents = lock(&parent.status);
-            parents.made = parents.made.saturating_add(1);
+            parents.fork_count = parents.fork_count.saturating_add(1);
             status.command = parents.command.clone();
             status.program = parents.program.clone();
             status.directory = parents.directory.clone();
@@ -328,7 +332,7 @@ impl Session {
             status.stays = parents.stays;
             status.spares.inherit(&parents.spares);
         }
-        self.files.unusual().inherit(parent.pid, child.pid);
+        self.files.capability_overrides().inherit(parent.pid, child.pid);
         self.facts.forked(parent.pid, child.pid);
         // If the session has ended, the reason need not be reported.
         self.register(child).map(drop)
@@ -341,11 +345,15 @@ impl Session {
             {
                 let status = lock(&deputy.status);
                 // A deputy that was asked to stop itself reports when it continues.
-                if status.stopping || status.runs_while_stopped || !status.started || status.news.is_some() {
+                if status.stopping
+                    || status.runs_while_stopped
+                    || !status.started
+                    || status.buffered_messages.is_some()
+                {
                     continue;
                 }
             }
-            let Some((stopped, nice)) = deputy.look() else {
+            let Some((stopped, nice)) = deputy.read_state() else {
                 continue;
             };
             let (other_nice, other_stop) = {
@@ -363,7 +371,7 @@ impl Session {
             }
             // The stop reaches the guest late, so it may have printed since the previous poll.
             if stopped {
-                self.streams.await_not(pid);
+                self.streams.stop_awaiting(pid);
             }
             if other_stop {
                 match stopped {
@@ -377,7 +385,7 @@ impl Session {
 
     /// Kills guests that have no deputy. This is a safety net, since each deputy's death is normally reported
     /// at once.
-    pub(crate) fn check_owners(self: &Arc<Self>) -> Result<(), SessionError> {
+    pub(crate) fn kill_orphans(self: &Arc<Self>) -> Result<(), SessionError> {
         let session = Arc::downgrade(self);
         let asked = self.node.guests_then(move |guests| {
             let (Some(session), Ok(guests)) = (session.upgrade(), guests) else {
@@ -400,8 +408,8 @@ impl Session {
     /// Cleans up an ended session in the order that a kernel uses at process exit, so that no partial state
     /// is visible. File requests in progress complete first, then files are closed and their locks released,
     /// and finally the deputies exit.
-    fn say_farewell(&self) {
-        let deadline = Instant::now() + FAREWELL_MAX;
+    fn shut_down(&self) {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         self.serving.wait_idle(deadline);
         // Closing the files releases locks, which waiting requests must not acquire.
         self.pending.interrupt_lock_waits();

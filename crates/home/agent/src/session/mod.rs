@@ -25,13 +25,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use afield_coordination::events;
 use afield_dial::nodes::Connection;
 use afield_export::coherence::Coherence;
-use afield_export::files::prefetch::Generosity;
+use afield_export::files::prefetch::PrefetchBudget;
 use afield_export::files::{FileService, status_reply};
 use afield_home_sys::thread::lock;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
-use afield_link::shared_reader::Turns;
+use afield_link::shared_reader::SharedReader;
 use afield_link::stream::{LinkError, Writer};
 use afield_link::sys::Area;
 use afield_link::wire::{CallReply, DESCRIPTORS_MAX, HandleReply, Inherited, Welcome, plain_error};
@@ -54,19 +54,19 @@ use self::pending::{ActiveFileRequests, PendingRequests};
 use self::poller::Poller;
 pub use self::poller::Ready;
 use crate::Agent;
-use crate::connect::reachability::Contact;
+use crate::connect::reachability::Reachability;
 use crate::coordination::Journal;
 use crate::files::unlocks::Unlocks;
-use crate::files::write_protection::Programs;
-use crate::migration::memory::Memories;
+use crate::files::write_protection::ProtectedPrograms;
+use crate::migration::memory::ReceivedChunks;
 use crate::process::deputies::{DeputyEntry, SendError};
 use crate::process::exiting::Exiting;
 use crate::process::facts::Facts;
-use crate::process::placeholders::StandIns;
+use crate::process::placeholders::Placeholders;
 use crate::process::shared::SharedObjects;
 use crate::process::spares::Spares;
 use crate::stats::explain::{EndedJobs, Job};
-use streams::{Streams, Teller};
+use streams::{LinkPiggyback, Streams};
 
 /// The reason why a session ended.
 #[derive(Debug, Error)]
@@ -97,7 +97,7 @@ pub enum SessionError {
     Io(#[from] std::io::Error),
     /// The node closed the session, for the given reason.
     #[error("{0}")]
-    Farewell(String),
+    ClosedByNode(String),
     /// The agent is shutting down.
     #[error("the agent was stopped")]
     Stopped,
@@ -112,7 +112,7 @@ pub enum SessionError {
 impl SessionError {
     /// Returns whether the error only means that sending has failed. Earlier frames from the node, such as a
     /// guest's exit, must still be read, so only the reader decides when and why the session ends.
-    fn is_of_sending(&self) -> bool {
+    fn is_send_failure(&self) -> bool {
         matches!(
             self,
             Self::Link(LinkError::Unsendable) | Self::Call(CallError::Connection(_))
@@ -174,7 +174,7 @@ pub struct Session {
     pub(crate) calls: Arc<Endpoint<Writer>>,
     /// RPC client for the node's interface.
     pub node: NodeClient<Remote<Writer>>,
-    pub turns: Turns,
+    pub turns: SharedReader,
     mounts: AnnouncedMounts,
     /// The service that exports home's files to the node.
     pub files: FileService,
@@ -184,16 +184,16 @@ pub struct Session {
     /// Unique number of this session within the agent.
     pub(crate) number: u64,
     /// Memory chunks received for guests that are migrating away.
-    pub(crate) memory: Memories,
+    pub(crate) memory: ReceivedChunks,
     /// Descriptors held at home that guests pass to each other.
     pub(crate) shared: SharedObjects,
     /// Read-ahead and write-behind state of the streams that guests use without round trips.
     pub(crate) streams: Arc<Streams>,
-    pub(crate) stand_ins: StandIns,
+    pub(crate) stand_ins: Placeholders,
     /// Watches the parent pids, resource limits and host names that the node has cached.
     pub(crate) facts: Arc<Facts>,
     /// Write protection for the executables of running guests.
-    pub(crate) executed: Programs,
+    pub(crate) executed: ProtectedPrograms,
     /// Deputies that have yet to exit after their guests.
     pub(crate) exiting: Exiting,
     /// Deputies pre-forked for future guests.
@@ -206,7 +206,7 @@ pub struct Session {
     pub(crate) journal: Arc<Journal>,
     load_cache: LoadCache,
     /// Tracks whether the node is reachable.
-    pub(crate) contact: Contact,
+    pub(crate) contact: Reachability,
     /// The agent that owns this session.
     pub(crate) agent: OnceLock<Weak<Agent>>,
     end_state: EndState,
@@ -227,14 +227,14 @@ impl Session {
         runtime: RuntimeDir,
         connection: Connection,
         embedded: Option<Embedded>,
-        (coherence, generosity): (Option<&Arc<Coherence>>, Generosity),
+        (coherence, generosity): (Option<&Arc<Coherence>>, PrefetchBudget),
         journal: Arc<Journal>,
     ) -> Result<Self, SessionError> {
         let Connection {
             reader,
             writer,
             welcome,
-            told,
+            announced_mounts: told,
         } = connection;
         let calls = Endpoint::new(
             writer.clone(),
@@ -244,14 +244,14 @@ impl Session {
         )?;
         let poller = Poller::new()?;
         // An embedded node needs no content store, since the files are local.
-        let tells_contents = welcome.keeps_contents && embedded.is_none();
+        let tells_contents = welcome.caches_contents && embedded.is_none();
         if embedded.is_none() {
             // For a remote node, file contents travel in frames, whose buffers are worth reusing.
             afield_link::sys::keep_freed_memory();
         }
-        let siblings = generosity != Generosity::NONE;
+        let siblings = generosity != PrefetchBudget::NONE;
         let generosity = match embedded {
-            Some(_) => Generosity::NONE,
+            Some(_) => PrefetchBudget::NONE,
             None => generosity,
         };
         let (embedded_pid, area, fd_channel) = match embedded {
@@ -267,15 +267,15 @@ impl Session {
                 area.as_ref().map(|area| Area::map(area.as_fd())).transpose()?,
                 fd_channel.clone(),
             )
-            .telling_contents(tells_contents)
-            .answering_early(generosity, siblings);
-        files.hear_of_mounts(told.told_apart(welcome.file_systems), told.names());
+            .with_content_cache(tells_contents)
+            .with_prefetch(generosity, siblings);
+        files.update_mounts(told.separate_devices(welcome.file_systems), told.names());
         let streams = Arc::new(Streams::new(fd_channel)?);
-        for source in streams.calls() {
+        for source in streams.event_fds() {
             poller.add_streams(source)?;
         }
         let facts = Arc::new(Facts::default());
-        writer.set_piggyback(Arc::new(Teller {
+        writer.set_piggyback(Arc::new(LinkPiggyback {
             facts: Arc::clone(&facts),
             files: files.coherence().map(|session| session.piggyback()),
             streams: Arc::clone(&streams),
@@ -283,7 +283,7 @@ impl Session {
         if let Some(session) = files.coherence() {
             let teller = writer.clone();
             // Errors surface on the next regular frame write.
-            session.set_teller(move || drop(teller.write_ahead()));
+            session.set_notifier(move || drop(teller.try_flush_piggyback()));
         }
         Ok(Self {
             name,
@@ -294,27 +294,27 @@ impl Session {
             writer,
             node: NodeClient::new(calls.remote(0)),
             calls,
-            turns: Turns::new(reader)?,
+            turns: SharedReader::new(reader)?,
             mounts: AnnouncedMounts::new(told),
             files,
             poller,
             deputies: DeputyTable::default(),
             pending: PendingRequests::default(),
             number: SESSION_NEXT.fetch_add(1, Ordering::Relaxed),
-            memory: Memories::default(),
+            memory: ReceivedChunks::default(),
             shared: SharedObjects::default(),
             streams,
-            stand_ins: StandIns::default(),
+            stand_ins: Placeholders::default(),
             facts,
             exiting: Exiting::default(),
             spares: Spares::default(),
             unlocks: Unlocks::default(),
-            executed: Programs::default(),
+            executed: ProtectedPrograms::default(),
             killed: KilledDeputies::default(),
             ended_jobs: EndedJobs::default(),
             journal,
             load_cache: LoadCache::default(),
-            contact: Contact::default(),
+            contact: Reachability::default(),
             agent: OnceLock::new(),
             end_state: EndState::default(),
             serving: ActiveFileRequests::default(),
@@ -348,7 +348,7 @@ impl Session {
         request.spawn.pid = pid;
         let handle_first = self.new_handles(DESCRIPTORS_MAX as u64);
         if request.spawn.descriptors.len() > DESCRIPTORS_MAX {
-            let _ = entry.tell(0, &ToDeputy::Refused("too many descriptors".to_owned()), None);
+            let _ = entry.send_message(0, &ToDeputy::Refused("too many descriptors".to_owned()), None);
             return Ok(());
         }
         for descriptor in &mut request.spawn.descriptors {
@@ -360,21 +360,21 @@ impl Session {
             && let Err(errno) = self.files.begin_start(pid, directory, &request.spawn.directory)
         {
             let why = format!("working directory: {}", plain_error(errno));
-            let _ = entry.tell(0, &ToDeputy::Refused(why), None);
+            let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
             return Ok(());
         }
-        match self.begin_ahead(&request.spawn) {
+        match self.prefetch_for_spawn(&request.spawn) {
             Ok(program) => lock(&entry.status).program = program,
             // The job learns the reason like any other, during or after its registration.
             Err(error) => self.end(&error),
         }
-        entry.tell(0, &ToDeputy::Accepted { handle_first }, None)?;
+        entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
         if let Some(why) = self.register(&entry)? {
             self.files.end_start(pid);
-            let _ = entry.tell(0, &ToDeputy::Gone(self.gone(&why)), None);
+            let _ = entry.send_message(0, &ToDeputy::SessionEnded(self.gone(&why)), None);
             return Ok(());
         }
-        self.tell_of_mounts()?;
+        self.announce_mounts()?;
         let (session, deputy) = (Arc::downgrade(self), Arc::clone(&entry));
         request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         request.spawn.cpus = afield_image::affinity::restriction(pid as i32);
@@ -389,7 +389,7 @@ impl Session {
         match began {
             Err(error @ CallError::TooLarge(_)) => {
                 self.unregister(pid);
-                let _ = entry.tell(
+                let _ = entry.send_message(
                     0,
                     &ToDeputy::Refused(format!("the job is too large: {error}")),
                     None,
@@ -403,16 +403,16 @@ impl Session {
                 if !self.deputies.contains(&entry) {
                     self.node.kill(pid)?;
                 }
-                self.tell_of_silence(&entry)
+                self.notify_if_unreachable(&entry)
             }
         }
     }
 
     /// Sends home's mount points to the node if they have changed.
-    pub(crate) fn tell_of_mounts(&self) -> Result<(), SessionError> {
+    pub(crate) fn announce_mounts(&self) -> Result<(), SessionError> {
         self.mounts.update(|mounts| {
             self.files
-                .hear_of_mounts(mounts.told_apart(self.welcome.file_systems), mounts.names());
+                .update_mounts(mounts.separate_devices(self.welcome.file_systems), mounts.names());
             Ok(self.node.mounts(mounts.points())?)
         })
     }
@@ -440,7 +440,7 @@ impl Session {
             self.journal.record(events::Kind::Start, entry.pid, text);
             if let Some(old) = &old {
                 self.ended_jobs
-                    .keep_tally(old, deputies.iter().map(|other| other.job));
+                    .merge_tally(old, deputies.iter().map(|other| other.job));
             }
             old
         };
@@ -448,7 +448,7 @@ impl Session {
         if let Some(old) = old {
             // The pid was reused before EOF was seen on its previous owner's channel.
             self.poller.remove(&old);
-            self.bury(&old)?;
+            self.handle_deputy_death(&old)?;
         }
         self.poller.add(entry)?;
         if self.deputies.count() == 1 {
@@ -476,7 +476,7 @@ impl Session {
     }
 
     /// Removes the deputy of a guest that has migrated to another node.
-    pub(crate) fn let_go(&self, entry: &DeputyEntry) {
+    pub(crate) fn remove_migrated(&self, entry: &DeputyEntry) {
         self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
     }
@@ -509,9 +509,9 @@ impl Session {
         self.streams.left(pid);
         self.journal
             .record(events::Kind::End, pid, format!("on {}", self.name));
-        self.files.unusual().forget(pid);
+        self.files.capability_overrides().forget(pid);
         self.ended_jobs
-            .keep_tally(&entry, deputies.iter().map(|other| other.job));
+            .merge_tally(&entry, deputies.iter().map(|other| other.job));
         Some(entry)
     }
 
@@ -582,14 +582,14 @@ impl Session {
     }
 
     /// Sends a control message to a deputy.
-    pub fn tell(
+    pub fn send_message(
         &self,
         entry: &DeputyEntry,
         id: u64,
         message: &ToDeputy,
         descriptor: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
-        if !entry.tell(id, message, descriptor)? {
+        if !entry.send_message(id, message, descriptor)? {
             // Fails only if the channel is no longer watched.
             let _ = self.poller.watch_writable(entry, true);
         }
@@ -597,7 +597,7 @@ impl Session {
     }
 
     /// Cleans up after a dead deputy: kills its guest and fails its outstanding requests.
-    pub fn bury(&self, entry: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+    pub fn handle_deputy_death(&self, entry: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         // The deputy may have died before it could undo a cancelled fork.
         for child in self.all_deputies() {
             if child.parent == Some(entry.pid) && lock(&child.status).hidden {
@@ -642,7 +642,7 @@ impl Session {
             result: (-i64::from(errno)).into(),
             ready: 0.into(),
             notes: 0.into(),
-            look: 0.into(),
+            poll_sequence: 0.into(),
         };
         self.streams.answered(id);
         Ok(self
@@ -667,7 +667,7 @@ impl Session {
     }
 
     /// Returns a user-readable reason why the session ended.
-    pub fn why_over(&self) -> String {
+    pub fn close_message(&self) -> String {
         let why = self.end_state.reason().map(|reason| reason.why);
         self.gone(&why.unwrap_or_default())
     }
@@ -675,7 +675,7 @@ impl Session {
     /// Ends the session unless it has already ended: closes the link and leaves the cleanup to the event
     /// loop. Send failures are ignored, because the readers will reach the end of the link.
     pub fn end(&self, error: &SessionError) {
-        if error.is_of_sending() {
+        if error.is_send_failure() {
             return;
         }
         let why = error.to_string();
@@ -705,9 +705,9 @@ impl Session {
         let message = match stopped && !started {
             // `Refused` keeps the deputy from retrying.
             true => ToDeputy::Refused(text),
-            false => ToDeputy::Gone(text),
+            false => ToDeputy::SessionEnded(text),
         };
-        let _ = self.tell(entry, 0, &message, None);
+        let _ = self.send_message(entry, 0, &message, None);
     }
 
     /// Returns whether the session has ended.

@@ -19,7 +19,7 @@ impl AnnouncedMounts {
     /// announcements keep their order and no job starts ahead of one.
     pub fn update<E>(&self, announce: impl FnOnce(&Told) -> Result<(), E>) -> Result<(), E> {
         let mut mounts = lock(&self.0);
-        if mounts.has_news() {
+        if mounts.poll_changes() {
             announce(&mounts)?;
         }
         Ok(())

@@ -10,7 +10,7 @@ use afield_proto::trips::Operation;
 use afield_rpc::Answer;
 
 use super::SessionError;
-use crate::files::record_locks::Waiting;
+use crate::files::record_locks::PendingLock;
 use crate::process::deputies::DeputyEntry;
 
 /// Maximum number of unanswered requests per session.
@@ -38,7 +38,7 @@ pub enum Outstanding {
         answer: Answer<Result<u32, i32>>,
     },
     /// A file request that waits for a lock or a deputy.
-    File(Waiting),
+    File(PendingLock),
     /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
     Share(Arc<DeputyEntry>, u64),
     /// A request to a deputy for a duplicate of the descriptor with this handle, to use as a stream.
@@ -114,16 +114,16 @@ impl PendingRequests {
                 | Outstanding::Stream(deputy, _),
             ) => Some(Arc::clone(deputy)),
             Some(Outstanding::File(waiting)) => match waiting {
-                Waiting::Record { deputy, .. } => Some(Arc::clone(deputy)),
-                Waiting::Beginning(cancelled) => {
+                PendingLock::Record { deputy, .. } => Some(Arc::clone(deputy)),
+                PendingLock::Beginning(cancelled) => {
                     *cancelled = true;
                     None
                 }
-                Waiting::Thread(_) => {
+                PendingLock::Thread(_) => {
                     waiting.interrupt();
                     None
                 }
-                Waiting::Flush { .. } | Waiting::Unlock(_) => None,
+                PendingLock::Flush { .. } | PendingLock::Unlock(_) => None,
             },
             Some(Outstanding::Fork { .. } | Outstanding::Homeward(_)) | None => None,
         })

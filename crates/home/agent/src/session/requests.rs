@@ -11,12 +11,12 @@ use afield_export::files::{FileService, is_record_lock};
 use afield_home_sys::thread::lock;
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
-use afield_link::message::{self, Passed};
+use afield_link::message::{self, PassedDescriptor};
 use afield_link::shared_reader::Next;
-use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, PassedMessage, Usage, WireError};
+use afield_link::wire::{self, CallHeader, DirectMessage, HandleHeader, HandleOp, Usage, WireError};
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::{Cause, Operation};
-use afield_streams::backlog::Passing;
+use afield_streams::backlog::Disposition;
 use rustix::process::Pid;
 use tracing::debug;
 use zerocopy::FromBytes;
@@ -25,13 +25,13 @@ use super::server::Server;
 use super::streams::{Cancelled, Exit};
 use super::{Outstanding, Session, SessionError};
 use crate::coordination::{CircuitEvent, CircuitMessage};
-use crate::files::record_locks::Waiting;
+use crate::files::record_locks::PendingLock;
 use crate::migration::home_calls;
 use crate::process::deputies::DeputyEntry;
 use crate::stats::file_trips::cause_of_file;
 
 /// Maximum number of distinct unsupported system calls reported per job.
-const TOLD_MAX: usize = 512;
+const REPORTED_CALLS_MAX: usize = 512;
 
 /// Maximum number of a node's notices shown per job.
 const NOTICES_MAX: usize = 16;
@@ -52,13 +52,13 @@ impl Session {
         reply.clear();
         let validity = self.files.begin();
         let outcome = self.files.handle(&request.payload, reply);
-        let validity = self.files.promised(&request.payload, validity);
+        let validity = self.files.update_validity(&request.payload, validity);
         self.serving.finish();
         self.count_file(&request, reply);
-        self.go_ahead(&request.payload, reply)?;
-        let (id, asker) = (request.id, asker_of(&request.payload));
+        self.prefetch_for_request(&request.payload, reply)?;
+        let (id, asker) = (request.id, requester_pid(&request.payload));
         if let Some((program, why)) = self.files.unusable_program(&request.payload, reply) {
-            self.tell_unusable(asker, &program, why)?;
+            self.report_unusable(asker, &program, why)?;
         }
         drop(request);
         self.finish_file(id, asker, outcome, validity, reply)
@@ -73,7 +73,7 @@ impl Session {
             }
             match frame
                 .map_err(SessionError::from)
-                .and_then(|frame| self.take(frame))
+                .and_then(|frame| self.handle_frame(frame))
             {
                 Ok(None) => Next::More,
                 Ok(Some(request)) => {
@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// Handles a frame as the link's exclusive reader. Returns file requests that may be served concurrently.
-    fn take(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
+    fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
             self.exiting.settle();
@@ -112,7 +112,13 @@ impl Session {
                 let outcome = self.files.handle(&frame.payload, &mut reply);
                 self.serving.finish();
                 self.count_file(&frame, &reply);
-                self.finish_file(frame.id, asker_of(&frame.payload), outcome, validity, &mut reply)?;
+                self.finish_file(
+                    frame.id,
+                    requester_pid(&frame.payload),
+                    outcome,
+                    validity,
+                    &mut reply,
+                )?;
             }
             Kind::Call => self.pass_call(&frame)?,
             Kind::Handle => self.pass_operation(&frame)?,
@@ -122,8 +128,8 @@ impl Session {
                     dispatch_home(&Server { session: self }, execution)?;
                 }
             }
-            Kind::Memory => self.memory.take_in(frame.id, frame.payload)?,
-            Kind::Passed => self.note_passed(&frame.payload)?,
+            Kind::Memory => self.memory.push(frame.id, frame.payload)?,
+            Kind::DirectMessages => self.note_passed(&frame.payload)?,
             Kind::Hello
             | Kind::Welcome
             | Kind::CallReply
@@ -131,7 +137,7 @@ impl Session {
             | Kind::HandleReply
             | Kind::Invalidate
             | Kind::Streams
-            | Kind::Early => {
+            | Kind::Prefetch => {
                 return Err(SessionError::Violation(format!("frame of kind {:?}", frame.kind)));
             }
         }
@@ -140,12 +146,12 @@ impl Session {
 
     /// Logs mailbox messages that guests have received without passing through home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
-        let messages = <[PassedMessage]>::ref_from_bytes(payload);
+        let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
-            self.journal.pass(CircuitMessage {
+            self.journal.push_message(CircuitMessage {
                 session: self.number,
                 end: message.end.get(),
-                event: CircuitEvent::Passed(message.bytes.get()),
+                event: CircuitEvent::MessageRead(message.bytes.get()),
             });
         }
         Ok(())
@@ -153,7 +159,7 @@ impl Session {
 
     /// Counts a file request as a round trip if a guest waits for it.
     fn count_file(&self, request: &Frame, reply: &[u8]) {
-        let Some(deputy) = self.deputy(asker_of(&request.payload)) else {
+        let Some(deputy) = self.deputy(requester_pid(&request.payload)) else {
             return;
         };
         if let Some((cause, operation)) = cause_of_file(&self.files, &request.payload, reply) {
@@ -179,7 +185,7 @@ impl Session {
         match opcode {
             Some(Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait) => self
                 .pending
-                .insert(frame.id, Outstanding::File(Waiting::Beginning(false))),
+                .insert(frame.id, Outstanding::File(PendingLock::Beginning(false))),
             _ => Ok(()),
         }
     }
@@ -200,9 +206,9 @@ impl Session {
         let operation = Operation::call(header.number.get());
         let passing = self.streams.pass_call(header, frame.id, &frame.payload);
         match passing {
-            Passing::Kept => return Ok(()),
-            Passing::TooMuch => return Err(flooded()),
-            Passing::Ended(writers) => return self.end_stream(frame.id, writers),
+            Disposition::Kept => return Ok(()),
+            Disposition::TooMuch => return Err(flooded()),
+            Disposition::Ended(writers) => return self.end_stream(frame.id, writers),
             _ => {}
         }
         deputy.count_home_call(operation, frame.payload.len());
@@ -211,7 +217,7 @@ impl Session {
         if changes_rights(header.number.get()) && !is_harmless(header.number.get(), first) {
             /// `SECBIT_NOROOT`.
             const NO_ROOT: u64 = 1;
-            self.files.mix();
+            self.files.set_mixed_credentials();
             if matches!(header.number.get(), nr::CAPSET | nr::PRCTL) {
                 self.node.rights_differ()?;
             }
@@ -222,7 +228,7 @@ impl Session {
         if let nr::GETXATTR | nr::LGETXATTR = header.number.get()
             && let node @ 1.. = header.arguments[4].get()
         {
-            self.go_through(node)?;
+            self.prefetch_acls(node)?;
         }
         if header.number.get() == nr::INOTIFY_ADD_WATCH {
             self.files.watch(header.arguments[2].get() as u32);
@@ -242,7 +248,7 @@ impl Session {
             }
         }
         let arguments = header.arguments.map(|argument| argument.get());
-        self.facts.asked(deputy.pid, header.number.get(), arguments);
+        self.facts.watch_call(deputy.pid, header.number.get(), arguments);
         self.pending
             .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
         self.deliver(&deputy, Kind::Call, frame.id, &frame.payload)
@@ -271,7 +277,7 @@ impl Session {
         match op {
             Some(HandleOp::Consume) => {
                 if self.streams.consume(handle, header.argument.get()) {
-                    self.tell_streams()?;
+                    self.send_stream_updates()?;
                 }
                 return Ok(());
             }
@@ -281,12 +287,12 @@ impl Session {
                 if let Some(writer) = &writer
                     && self.streams.awaits(handle, writer)
                 {
-                    self.tell(writer, handle, &ToDeputy::Finish, None)?;
+                    self.send_message(writer, handle, &ToDeputy::Barrier, None)?;
                 }
                 let writer = writer.map(|writer| writer.pid);
                 let appended = self.streams.append(handle, writer, data);
                 if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
-                    self.tell_streams()?;
+                    self.send_stream_updates()?;
                 }
                 return Ok(());
             }
@@ -308,22 +314,22 @@ impl Session {
         }
         // Count all unknown operations under one key, since each key takes memory.
         let operation = Operation::Object(op.map_or(0, |op| op as u32));
-        let mut passing = Passing::On;
+        let mut passing = Disposition::Forward;
         if let Some(op) = op.filter(|_| answered) {
             let gift = match op {
                 HandleOp::Send => {
                     self.stand_ins.note(data)?;
-                    self.streams.pass_gift(frame.id, &frame.payload, data)?
+                    self.streams.pass_descriptors(frame.id, &frame.payload, data)?
                 }
                 _ => None,
             };
             let pass = || self.streams.pass_operation(op, header, frame.id, &frame.payload);
             passing = gift.unwrap_or_else(pass);
             match passing {
-                Passing::Kept => return Ok(()),
-                Passing::TooMuch => return Err(flooded()),
-                Passing::Failed(libc::EPIPE) => return self.break_pipe(frame.id, &frame.payload),
-                Passing::Failed(errno) => return self.fail_operation(frame.id, errno),
+                Disposition::Kept => return Ok(()),
+                Disposition::TooMuch => return Err(flooded()),
+                Disposition::Failed(libc::EPIPE) => return self.break_pipe(frame.id, &frame.payload),
+                Disposition::Failed(errno) => return self.fail_operation(frame.id, errno),
                 _ => {}
             }
         }
@@ -340,7 +346,7 @@ impl Session {
             let (node, open) = (header.handle.get(), <[u8; 8]>::try_from(data));
             let is_open = open.is_ok();
             let file = match open {
-                Ok(open) => self.files.give_locked(u64::from_le_bytes(open), node),
+                Ok(open) => self.files.transfer_locked_file(u64::from_le_bytes(open), node),
                 Err(_) => self.files.path_descriptor(node),
             };
             return match file {
@@ -354,7 +360,7 @@ impl Session {
                         offset: header.offset.get(),
                         is_open,
                     };
-                    self.tell(&deputy, frame.id, &message, Some(descriptor))
+                    self.send_message(&deputy, frame.id, &message, Some(descriptor))
                 }
             };
         }
@@ -371,7 +377,7 @@ impl Session {
             }
             if op == Some(HandleOp::Send) {
                 for object in message::decode_outgoing(data)?.1 {
-                    if let Passed::Handle(handle) = object {
+                    if let PassedDescriptor::Handle(handle) = object {
                         self.lend(&deputy, handle)?;
                     }
                 }
@@ -382,7 +388,7 @@ impl Session {
         }
         if op == Some(HandleOp::Send) && !self.streams.is_empty() {
             for object in message::decode_outgoing(data)?.1 {
-                if let Passed::Handle(handle) = object {
+                if let PassedDescriptor::Handle(handle) = object {
                     self.streams.give_away(handle);
                 }
             }
@@ -393,7 +399,7 @@ impl Session {
         }
         self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
         match passing {
-            Passing::Begin => self.want_stream(&deputy, handle),
+            Disposition::Begin => self.want_stream(&deputy, handle),
             _ => Ok(()),
         }
     }
@@ -407,8 +413,8 @@ impl Session {
         let deputy = match self.pending.interrupt(id) {
             Some(deputy) => Some(deputy),
             None => match self.streams.cancel(id) {
-                Some(Cancelled::Kept(Kind::Call)) => return self.fail_call(id, libc::EINTR),
-                Some(Cancelled::Kept(_)) => return self.fail_operation(id, libc::EINTR),
+                Some(Cancelled::Deferred(Kind::Call)) => return self.fail_call(id, libc::EINTR),
+                Some(Cancelled::Deferred(_)) => return self.fail_operation(id, libc::EINTR),
                 // The request may have reached the deputy in the meantime.
                 Some(Cancelled::Passing) => self.pending.interrupt(id),
                 None => None,
@@ -438,7 +444,7 @@ impl Session {
     }
 
     /// Explains to the user why a program that runs natively cannot be executed on the node.
-    fn tell_unusable(&self, pid: u32, program: &Path, why: &str) -> Result<(), SessionError> {
+    fn report_unusable(&self, pid: u32, program: &Path, why: &str) -> Result<(), SessionError> {
         let program = wire::presentable(&program.to_string_lossy());
         let text = format!("execve: {program} {why}; `afield run --on home` runs it at home");
         self.notice_once(pid, text)
@@ -455,11 +461,11 @@ impl Session {
         };
         {
             let mut status = lock(&root.status);
-            if status.noticed.len() >= NOTICES_MAX || !status.noticed.insert(text.clone()) {
+            if status.shown_notices.len() >= NOTICES_MAX || !status.shown_notices.insert(text.clone()) {
                 return Ok(());
             }
         }
-        self.tell(&root, 0, &ToDeputy::Notice(text), None)
+        self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
     /// Sends a deputy the memory area shared with the embedded node, unless it already has it.
@@ -473,7 +479,7 @@ impl Session {
             return Ok(());
         }
         let copy = rustix::io::fcntl_dupfd_cloexec(area, 3)?;
-        self.tell(deputy, 0, &ToDeputy::Area, Some(copy))
+        self.send_message(deputy, 0, &ToDeputy::Area, Some(copy))
     }
 
     pub(crate) fn unfork(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
@@ -483,7 +489,7 @@ impl Session {
         let Some(child) = self.deputy(pid) else {
             return Ok(());
         };
-        if child.maker != Some(parent) {
+        if child.forked_by != Some(parent) {
             return Err(SessionError::Violation(format!(
                 "{pid} was not created by {parent}"
             )));
@@ -497,7 +503,7 @@ impl Session {
         let keeper = child.parent.unwrap_or(parent);
         match self.deputy(keeper).filter(|keeper| !lock(&keeper.status).ending) {
             // Keep the child's channel open until it is gone. Otherwise it would exit on its own, visibly.
-            Some(keeper) => self.tell(&keeper, 0, &ToDeputy::Unfork { pid }, None),
+            Some(keeper) => self.send_message(&keeper, 0, &ToDeputy::Unfork { pid }, None),
             // No parent remains that could observe the exit.
             None => {
                 self.unregister(pid);
@@ -507,7 +513,7 @@ impl Session {
     }
 
     pub(crate) fn exit(&self, exit: Exit) -> Result<(), SessionError> {
-        if self.streams.keep_exit(exit) {
+        if self.streams.defer_exit(exit) {
             return Ok(());
         }
         let Exit { pid, status, usage } = exit;
@@ -515,7 +521,7 @@ impl Session {
             // The deputy is already gone, but its parent may be waiting for the resource usage.
             let killed = self.killed.take(pid);
             return match killed {
-                Some((parent, children)) => self.tell_usage(parent, pid, usage, &children).map(drop),
+                Some((parent, children)) => self.send_usage(parent, pid, usage, &children).map(drop),
                 None => Ok(()),
             };
         };
@@ -530,25 +536,25 @@ impl Session {
         self.killed.take(pid);
         deputy.job_record.add_usage(&usage);
         if let Some(parent) = deputy.parent
-            && self.tell_usage(parent, pid, usage, &children)?
+            && self.send_usage(parent, pid, usage, &children)?
         {
-            self.exiting.ends(pid);
+            self.exiting.expect_exit(pid);
         }
         if deputy.pid == deputy.job
             && let Some(supervisor) = &deputy.job_record.supervisor
         {
-            supervisor.tell_used(&deputy, &usage);
+            supervisor.report_usage(&deputy, &usage);
             supervisor.charge(pid, usage, &children);
         }
         self.forget_spares_of(pid)?;
         // Release the guest's streams before its exit becomes visible.
         self.streams.left(pid);
-        self.tell(&deputy, 0, &ToDeputy::Exit { status }, None)
+        self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 
     /// Sends a child's resource usage to its parent's deputy, in any session. Returns `false` if the parent
     /// is not a guest of this node.
-    fn tell_usage(
+    fn send_usage(
         &self,
         parent: u32,
         pid: u32,
@@ -558,7 +564,7 @@ impl Session {
         usage.add(children);
         let tell = |session: &Self, parent: &DeputyEntry| {
             lock(&parent.status).ended_children.insert(pid, usage);
-            session.tell(parent, 0, &ToDeputy::ChildUsage { pid, usage }, None)
+            session.send_message(parent, 0, &ToDeputy::ChildUsage { pid, usage }, None)
         };
         if let Some(parent) = self.deputy(parent) {
             return tell(self, &parent).map(|()| true);
@@ -581,8 +587,8 @@ impl Session {
             return Ok(());
         };
         deputy.count_child(pid);
-        self.exiting.is_awaited(parent, pid);
-        self.tell(&deputy, 0, &ToDeputy::Reap { pid }, None)
+        self.exiting.expect_reap(parent, pid);
+        self.send_message(&deputy, 0, &ToDeputy::Reap { pid }, None)
     }
 
     pub(crate) fn unsupported(&self, pid: u32, call: u32, number: i32) -> Result<(), SessionError> {
@@ -591,12 +597,12 @@ impl Session {
         };
         {
             let mut status = lock(&root.status);
-            if status.told.len() >= TOLD_MAX || !status.told.insert(call) {
+            if status.reported_calls.len() >= REPORTED_CALLS_MAX || !status.reported_calls.insert(call) {
                 return Ok(());
             }
         }
         let text = self.refusal(pid, call, number);
-        self.tell(&root, 0, &ToDeputy::Notice(text), None)
+        self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
     /// Like [`unsupported`](Self::unsupported), reports a failed system call, but with the node's reason.
@@ -680,18 +686,18 @@ fn deputy_of(frame: &Frame) -> Option<u32> {
             .ok()
             .filter(|(header, _)| HandleOp::from_wire(header.op.get()) != Some(HandleOp::Append))
             .map(|(header, _)| header.pid.get()),
-        Kind::File => is_record_lock(&frame.payload).then(|| asker_of(&frame.payload)),
+        Kind::File => is_record_lock(&frame.payload).then(|| requester_pid(&frame.payload)),
         _ => None,
     }
 }
 
 /// Returns the pid that issued a file request, as reported by the node.
-pub(crate) fn asker_of(request: &[u8]) -> u32 {
+pub(crate) fn requester_pid(request: &[u8]) -> u32 {
     RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.pid)
 }
 
 /// Joins NUL-separated arguments with spaces.
-pub(crate) fn words_of(arguments: &[u8]) -> String {
+pub(crate) fn join_arguments(arguments: &[u8]) -> String {
     let arguments = arguments.strip_suffix(b"\0").unwrap_or(arguments);
     let line: Vec<u8> = arguments
         .iter()

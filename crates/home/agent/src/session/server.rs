@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
 use afield_link::control::{
-    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_TOLD, DescriptorChange, Held, Home, NAME_BYTES_MAX,
-    OPENED_TOLD, PROGRAM,
+    ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
+    NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM,
 };
 use afield_link::wire::{self, SpawnError, Usage};
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::Operation;
 use afield_rpc::{Answer, CallError};
 
-use super::requests::words_of;
+use super::requests::join_arguments;
 use super::streams::{Exit, Holder};
 use super::{Outstanding, Session, SessionError};
 use crate::coordination::{CircuitEvent, CircuitMessage};
@@ -49,7 +49,7 @@ impl Home for Server<'_> {
         let id = self.session.pending.insert_unnumbered(what)?;
         self.session.streams.forking(pid, id);
         let message = ToDeputy::Fork { exit_signal, sibling };
-        self.session.tell(&deputy, id, &message, None)
+        self.session.send_message(&deputy, id, &message, None)
     }
 
     fn forked(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
@@ -69,9 +69,9 @@ impl Home for Server<'_> {
         deputy.job_record.executed(pid);
         let no_root = {
             let mut status = lock(&deputy.status);
-            status.command = words_of(&arguments);
+            status.command = join_arguments(&arguments);
             status.program.executed();
-            status.made = 0;
+            status.fork_count = 0;
             status.executes = None;
             status.no_root
         };
@@ -80,13 +80,13 @@ impl Home for Server<'_> {
             arguments,
             capabilities: self.session.files.executes(pid, no_root),
         };
-        self.session.tell(&deputy, 0, &executed, None)
+        self.session.send_message(&deputy, 0, &executed, None)
     }
 
     fn name(&self, pid: u32, name: Vec<u8>) -> Result<(), SessionError> {
         bounded("name", &name, NAME_BYTES_MAX)?;
         match self.session.deputy(pid) {
-            Some(deputy) => self.session.tell(&deputy, 0, &ToDeputy::Name(name), None),
+            Some(deputy) => self.session.send_message(&deputy, 0, &ToDeputy::Name(name), None),
             None => Ok(()),
         }
     }
@@ -99,9 +99,10 @@ impl Home for Server<'_> {
             )));
         }
         match self.session.deputy(pid) {
-            Some(deputy) => self
-                .session
-                .tell(&deputy, 0, &ToDeputy::Ignores { signal, ignored }, None),
+            Some(deputy) => {
+                self.session
+                    .send_message(&deputy, 0, &ToDeputy::Ignores { signal, ignored }, None)
+            }
             None => Ok(()),
         }
     }
@@ -111,8 +112,9 @@ impl Home for Server<'_> {
         let Some(deputy) = self.session.deputy(pid) else {
             return Ok(());
         };
-        lock(&deputy.status).command = words_of(&arguments);
-        self.session.tell(&deputy, 0, &ToDeputy::Title(arguments), None)
+        lock(&deputy.status).command = join_arguments(&arguments);
+        self.session
+            .send_message(&deputy, 0, &ToDeputy::Title(arguments), None)
     }
 
     fn exit(&self, pid: u32, status: i32, usage: Usage) -> Result<(), SessionError> {
@@ -124,13 +126,13 @@ impl Home for Server<'_> {
     }
 
     fn opened(&self, nodes: Vec<u64>) -> Result<(), SessionError> {
-        if nodes.len() > OPENED_TOLD {
+        if nodes.len() > OPENED_REPORTED_MAX {
             return Err(SessionError::Violation(format!(
                 "too many opened files reported: {}",
                 nodes.len()
             )));
         }
-        self.session.files.opened_beside(&nodes);
+        self.session.files.record_prefetch_hits(&nodes);
         Ok(())
     }
 
@@ -144,7 +146,7 @@ impl Home for Server<'_> {
         match self.session.deputy(pid) {
             Some(deputy) => {
                 lock(&deputy.status).stopping = true;
-                self.session.tell(
+                self.session.send_message(
                     &deputy,
                     0,
                     &ToDeputy::Stop {
@@ -176,7 +178,9 @@ impl Home for Server<'_> {
 
     fn deserted(&self, pid: u32) -> Result<(), SessionError> {
         match self.session.deputy(pid) {
-            Some(deputy) => self.session.tell(&deputy, 0, &ToDeputy::Deserted, None),
+            Some(deputy) => self
+                .session
+                .send_message(&deputy, 0, &ToDeputy::ParentThreadExited, None),
             None => Ok(()),
         }
     }
@@ -191,12 +195,12 @@ impl Home for Server<'_> {
     }
 
     fn farewell(&self, why: String) -> Result<(), SessionError> {
-        Err(SessionError::Farewell(wire::presentable(&why)))
+        Err(SessionError::ClosedByNode(wire::presentable(&why)))
     }
 
     fn released(&self, handle: u64) -> Result<(), SessionError> {
         self.session.shared.remove(handle);
-        self.session.streams.let_go(handle, Holder::Agent);
+        self.session.streams.remove_holder(handle, Holder::Agent);
         Ok(())
     }
 
@@ -205,7 +209,7 @@ impl Home for Server<'_> {
     }
 
     fn give_up(&self, end: u64) -> Result<(), SessionError> {
-        self.pass(end, CircuitEvent::GivesUp)
+        self.pass(end, CircuitEvent::RecallRequested)
     }
 
     fn returned(&self, end: u64, state: Vec<u8>) -> Result<(), SessionError> {
@@ -219,7 +223,7 @@ impl Home for Server<'_> {
     }
 
     fn part(&self, way: u64) -> Result<(), SessionError> {
-        self.pass(way, CircuitEvent::Parted)
+        self.pass(way, CircuitEvent::PeerLost)
     }
 
     fn ping(&self) -> Result<(), SessionError> {
@@ -228,24 +232,28 @@ impl Home for Server<'_> {
 
     fn descriptors(&self, pid: u32, mut changes: Vec<DescriptorChange>) -> Result<(), SessionError> {
         let program = changes.iter().position(|change| change.number == PROGRAM);
-        let program = program.map(|place| changes.swap_remove(place).now);
+        let program = program.map(|place| changes.swap_remove(place).target);
         // The deputy may have exited meanwhile.
         if let (Some(program), Some(deputy)) = (program, self.session.deputy(pid)) {
             let program = match program {
-                Held::File(node) => self.session.files.way_at_hand(node),
+                DescriptorTarget::File(node) => self.session.files.cached_path_descriptor(node),
                 _ => None,
             };
-            let executed = program.and_then(|program| self.session.executed.keep(&program));
+            let executed = program.and_then(|program| self.session.executed.protect(&program));
             lock(&deputy.status).executes = executed;
         }
-        let most = DESCRIPTORS_TOLD as usize;
-        if changes.len() > most || changes.iter().any(|change| change.number >= DESCRIPTORS_TOLD) {
+        let most = DESCRIPTORS_REPORTED_MAX as usize;
+        if changes.len() > most
+            || changes
+                .iter()
+                .any(|change| change.number >= DESCRIPTORS_REPORTED_MAX)
+        {
             return Err(SessionError::Violation(format!("descriptors beyond {most}")));
         }
         match self.session.deputy(pid) {
             Some(deputy) => self
                 .session
-                .tell(&deputy, 0, &ToDeputy::Descriptors(changes), None),
+                .send_message(&deputy, 0, &ToDeputy::Descriptors(changes), None),
             None => Ok(()),
         }
     }
@@ -255,7 +263,9 @@ impl Server<'_> {
     /// Forwards the node's message about a delegated mailbox connection to the coordination thread.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
-        self.session.journal.pass(CircuitMessage { session, end, event });
+        self.session
+            .journal
+            .push_message(CircuitMessage { session, end, event });
         Ok(())
     }
 }
@@ -295,6 +305,6 @@ impl Session {
             status.started = true;
             status.ending |= result.is_err();
         }
-        self.tell(deputy, 0, &ToDeputy::Spawned(result), None)
+        self.send_message(deputy, 0, &ToDeputy::Spawned(result), None)
     }
 }

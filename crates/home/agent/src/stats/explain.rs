@@ -27,16 +27,16 @@ pub struct Job {
     /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
     pub supervisor: Option<Arc<Supervisor>>,
     started_ms: u64,
-    left: Mutex<Left>,
+    exited: Mutex<ExitedTotals>,
     /// A process other than the first one has executed a program.
     executes: AtomicBool,
     /// The thread that monitors the job's activity on its node.
-    follower: OnceLock<Thread>,
+    monitor: OnceLock<Thread>,
 }
 
 /// Accumulated statistics of a job's exited processes.
 #[derive(Debug, Default)]
-struct Left {
+struct ExitedTotals {
     tally: Tally,
     /// Number of exited processes.
     processes: u32,
@@ -55,15 +55,15 @@ impl Job {
             pid,
             supervisor,
             started_ms: now_ms(),
-            left: Mutex::default(),
+            exited: Mutex::default(),
             executes: AtomicBool::new(false),
-            follower: OnceLock::new(),
+            monitor: OnceLock::new(),
         })
     }
 
     /// Registers the calling thread as the job's monitor. It is unparked when the first process exits.
-    pub(crate) fn follow(&self) {
-        let _ = self.follower.set(std::thread::current());
+    pub(crate) fn set_monitor(&self) {
+        let _ = self.monitor.set(std::thread::current());
     }
 
     /// Records that a process of the job has executed a program on a node.
@@ -79,13 +79,13 @@ impl Job {
     /// Adds the CPU time of an exiting process to the job's total.
     pub(crate) fn add_usage(&self, usage: &Usage) {
         let used = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
-        let cpu = &mut lock(&self.left).cpu;
+        let cpu = &mut lock(&self.exited).cpu;
         *cpu = cpu.saturating_add(used);
     }
 
     /// Returns the round trips, by cause, and the CPU time of the job's exited processes.
-    pub(crate) fn left(&self) -> ([Count; 4], Duration) {
-        let left = lock(&self.left);
+    pub(crate) fn exited_totals(&self) -> ([Count; 4], Duration) {
+        let left = lock(&self.exited);
         (left.tally.by_cause(), left.cpu)
     }
 }
@@ -104,10 +104,10 @@ pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 impl EndedJobs {
     /// Adds a removed deputy's statistics to its job, and records the job as ended if it is not among `others`,
     /// the jobs of the remaining deputies. The caller holds the deputy table's lock.
-    pub(crate) fn keep_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
+    pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {
-            let mut left = lock(&job.left);
+            let mut left = lock(&job.exited);
             left.tally.merge(&lock(&entry.tally));
             let moves = entry.moves();
             let status = lock(&entry.status);
@@ -116,7 +116,7 @@ impl EndedJobs {
                 left.command.clone_from(&status.command);
                 left.moves = moves;
                 // Wake the monitor now, since the next run of this job may start immediately.
-                if let Some(follower) = job.follower.get() {
+                if let Some(follower) = job.monitor.get() {
                     follower.unpark();
                 }
             }
@@ -160,7 +160,7 @@ impl Session {
                 (job, Some(ended_ms))
             }
         };
-        let left = lock(&job.left);
+        let left = lock(&job.exited);
         let mut all = left.tally.clone();
         let mut processes = left.processes;
         for other in same_job(job.pid) {

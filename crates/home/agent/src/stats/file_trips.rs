@@ -1,35 +1,35 @@
 //! Determines why a file request needed a round trip to home.
 
 use afield_abi::fuse::{
-    ACCESS_BEGINS, ACCESS_DIRECTORY, AccessRequest, EntryReply, FLUSH_BEHIND, FlushRequest, LOCK_BEHIND,
-    LockRequest, OPEN_PROMISED, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
+    ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
+    LockRequest, OPEN_ASYNC, Opcode, OpenRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
     WriteRequest, set_flag, write_flag,
 };
 use afield_export::files::FileService;
-use afield_proto::trips::{Cause, Facts, Operation, cause_of};
+use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
 /// Classifies a raw FUSE request, given its reply. Returns `None` if no guest waits for it.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
     let opcode = Opcode::from_wire(header.opcode)?;
-    let mut facts = Facts::default();
+    let mut facts = RequestDetails::default();
     match opcode {
         Opcode::Lookup => {
             let entry = reply.get(size_of::<ReplyHeader>()..)?;
             let entry = EntryReply::read_from_prefix(entry).ok();
-            facts.known = entry.is_some_and(|(entry, _)| files.is_known_again(entry.node));
+            facts.known = entry.is_some_and(|(entry, _)| files.was_already_known(entry.node));
         }
         Opcode::Open => {
             let (open, _) = OpenRequest::read_from_prefix(body).ok()?;
             let access = open.flags & libc::O_ACCMODE as u32;
             facts.writes = access != libc::O_RDONLY as u32 || open.flags & libc::O_TRUNC as u32 != 0;
-            facts.unawaited = open.open_flags & OPEN_PROMISED != 0;
+            facts.unawaited = open.open_flags & OPEN_ASYNC != 0;
         }
         Opcode::Access => {
             let (access, _) = AccessRequest::read_from_prefix(body).ok()?;
-            facts.moves = access.mask & ACCESS_DIRECTORY != 0;
-            facts.unawaited = access.mask & ACCESS_BEGINS != 0;
+            facts.moves = access.mask & ACCESS_CHDIR != 0;
+            facts.unawaited = access.mask & ACCESS_JOB_START != 0;
         }
         Opcode::SetAttributes => {
             let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
@@ -37,11 +37,11 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
         }
         Opcode::Flush => {
             let (flush, _) = FlushRequest::read_from_prefix(body).ok()?;
-            facts.unawaited = flush.flags & FLUSH_BEHIND != 0;
+            facts.unawaited = flush.flags & FLUSH_ASYNC != 0;
         }
         Opcode::SetLock | Opcode::SetLockWait => {
             let (lock, _) = LockRequest::read_from_prefix(body).ok()?;
-            facts.unawaited = lock.flags & LOCK_BEHIND != 0;
+            facts.unawaited = lock.flags & LOCK_ASYNC != 0;
         }
         Opcode::Write => {
             let (write, _) = WriteRequest::read_from_prefix(body).ok()?;
@@ -52,7 +52,7 @@ pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Optio
     let cause = match cause_of(opcode, facts)? {
         // The file is uncacheable: home's kernel generates it on each access, as in `/proc`, or does not
         // report changes.
-        Cause::Miss | Cause::Revalidation if files.is_never_kept(header.node) => Cause::HomeCall,
+        Cause::Miss | Cause::Revalidation if files.is_uncacheable(header.node) => Cause::HomeCall,
         cause => cause,
     };
     Some((cause, Operation::File(header.opcode)))

@@ -13,7 +13,7 @@ const WARM_UP: u32 = 50;
 impl Session {
     /// Times `calls` sequential null RPCs.
     pub(crate) fn measure(&self, calls: u32) -> Result<Vec<Measured>, SessionError> {
-        stages::want();
+        stages::enable();
         let mut measured = Vec::with_capacity(calls as usize);
         for round in 0..calls + WARM_UP {
             let start = stages::now_ns();

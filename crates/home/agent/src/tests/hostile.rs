@@ -31,7 +31,7 @@ fn a_deputy_that_does_not_read_holds_up_nobody() {
 
 #[test]
 fn a_hostile_node_loses_its_session() {
-    let flood = |mut node: Node, stuck: Played| {
+    let flood = |mut node: Node, stuck: MockDeputy| {
         let data = vec![1u8; 4 << 20];
         let header = [0u8; size_of::<HandleHeader>()];
         for id in 0..200u64 {
@@ -110,8 +110,8 @@ fn a_hostile_node_loses_its_session() {
         ),
         (
             |node, pid| {
-                let now = afield_link::control::Held::File(1);
-                let change = |number| afield_link::control::DescriptorChange { number, now };
+                let now = afield_link::control::DescriptorTarget::File(1);
+                let change = |number| afield_link::control::DescriptorChange { number, target: now };
                 node.home
                     .descriptors(pid, vec![change(4095), change(4097)])
                     .unwrap();
@@ -131,7 +131,7 @@ fn a_hostile_node_loses_its_session() {
             |node, pid| {
                 let operations = afield_link::control::HOME_INTERFACE.operations;
                 let unsupported = operations.iter().position(|row| row.name == "unsupported");
-                let message = Envelope::Notice {
+                let message = Envelope::Notification {
                     binding: 0,
                     number: 77,
                     operation: unsupported.unwrap() as u16,
@@ -202,7 +202,7 @@ fn what_a_node_said_before_its_end_counts() {
         .exit(deputy.pid, libc::SIGKILL, Usage::default())
         .unwrap();
     node.writer.shutdown();
-    let message = deputy.told().1;
+    let message = deputy.next_message().1;
     assert!(
         matches!(
             message,
@@ -212,7 +212,7 @@ fn what_a_node_said_before_its_end_counts() {
         ),
         "{message:?}"
     );
-    assert!(matches!(deputy.told().1, ToDeputy::Gone(_)));
+    assert!(matches!(deputy.next_message().1, ToDeputy::SessionEnded(_)));
     assert!(node.session.is_over());
 }
 
@@ -228,8 +228,8 @@ fn the_end_of_the_link_is_told() {
     } = node;
     writer.shutdown();
     drop((reader, writer));
-    let (_, message) = deputy.told();
-    let ToDeputy::Gone(text) = message else {
+    let (_, message) = deputy.next_message();
+    let ToDeputy::SessionEnded(text) = message else {
         panic!("{message:?}");
     };
     assert_eq!(text, "node test is gone: the other side closed the link");
@@ -243,8 +243,8 @@ fn guests_without_deputies_are_ended() {
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_070);
     lock(&node.heard.1).extend([4_000_070, 4_000_071]);
-    node.session.check_owners().unwrap();
-    assert!(matches!(node.control(), Said::Kill(4_000_071)));
+    node.session.kill_orphans().unwrap();
+    assert!(matches!(node.control(), RecordedCall::Kill(4_000_071)));
     node.ping();
     node.call(1, deputy.pid);
     assert_eq!(deputy.frame().unwrap().id, 1);
@@ -254,7 +254,7 @@ fn guests_without_deputies_are_ended() {
 #[test]
 fn who_comes_too_late_is_told() {
     let coherence = Coherence::start().unwrap();
-    let generosity = Generosity {
+    let generosity = PrefetchBudget {
         answers_max: 100,
         bytes_max: 100_000,
     };
@@ -273,10 +273,10 @@ fn who_comes_too_late_is_told() {
     ) {
         session.end(&error);
     }
-    let mut deputy = Played::new(pid, ours);
+    let mut deputy = MockDeputy::new(pid, ours);
     loop {
-        match deputy.told().1 {
-            ToDeputy::Gone(_) => break,
+        match deputy.next_message().1 {
+            ToDeputy::SessionEnded(_) => break,
             ToDeputy::Accepted { .. } | ToDeputy::Notice(_) => {}
             other => panic!("{other:?}"),
         }

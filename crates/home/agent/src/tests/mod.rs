@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 
 use afield_export::mounts::Told;
 use afield_link::control::{
-    GuestUse, HOME_INTERFACE, HomeClient, Load, MailSocket, NODE_INTERFACE, Node as Asked, Statistics,
+    GuestUsage, HOME_INTERFACE, HomeClient, Load, MailSocket, NODE_INTERFACE, Node as Asked, Statistics,
     dispatch_node,
 };
 use afield_link::frame::{FILE_ID, Frame, Kind};
@@ -38,15 +38,15 @@ struct Node {
     writer: Writer,
     calls: Arc<Endpoint<Writer>>,
     home: HomeClient<Remote<Writer>>,
-    heard: Heard,
+    heard: RecordedCalls,
 }
 
 /// The mock node's queue of calls from home, and the pids of its guests.
 #[derive(Default)]
-struct Heard(Mutex<VecDeque<Said>>, Mutex<Vec<u32>>);
+struct RecordedCalls(Mutex<VecDeque<RecordedCall>>, Mutex<Vec<u32>>);
 
 #[derive(Debug)]
-enum Said {
+enum RecordedCall {
     Start(Box<Spawn>, Answer<Result<(), SpawnError>>),
     Signal(u32, Vec<u8>),
     Kill(u32),
@@ -54,70 +54,72 @@ enum Said {
     Other(String),
 }
 
-impl Heard {
-    fn add(&self, said: Said) -> Result<(), String> {
+impl RecordedCalls {
+    fn add(&self, said: RecordedCall) -> Result<(), String> {
         lock(&self.0).push_back(said);
         Ok(())
     }
 }
 
-impl Asked for Heard {
+impl Asked for RecordedCalls {
     type Fault = String;
 
     fn start(&self, spawn: Spawn, answer: Answer<Result<(), SpawnError>>) -> Result<(), String> {
-        self.add(Said::Start(Box::new(spawn), answer))
+        self.add(RecordedCall::Start(Box::new(spawn), answer))
     }
 
     fn mounts(&self, points: Vec<MountPoint>) -> Result<(), String> {
-        self.add(Said::Other(format!("mounts {points:?}")))
+        self.add(RecordedCall::Other(format!("mounts {points:?}")))
     }
 
     fn signal(&self, pid: u32, info: Vec<u8>) -> Result<(), String> {
-        self.add(Said::Signal(pid, info))
+        self.add(RecordedCall::Signal(pid, info))
     }
 
     fn kill(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Kill(pid))
+        self.add(RecordedCall::Kill(pid))
     }
 
     fn spare(&self, parent: u32, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("spare {parent} {pid}")))
+        self.add(RecordedCall::Other(format!("spare {parent} {pid}")))
     }
 
     fn spares_end(&self, parent: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("spares_end {parent}")))
+        self.add(RecordedCall::Other(format!("spares_end {parent}")))
     }
 
     fn recall_spares(&self, parent: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("recall_spares {parent}")))
+        self.add(RecordedCall::Other(format!("recall_spares {parent}")))
     }
 
     fn settled(&self, parent: u32, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("settled {parent} {pid}")))
+        self.add(RecordedCall::Other(format!("settled {parent} {pid}")))
     }
 
     fn hold(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("hold {pid}")))
+        self.add(RecordedCall::Other(format!("hold {pid}")))
     }
 
     fn keep_cpu(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("keep_cpu {pid}")))
+        self.add(RecordedCall::Other(format!("keep_cpu {pid}")))
     }
 
     fn dies(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("dies {pid}")))
+        self.add(RecordedCall::Other(format!("dies {pid}")))
     }
 
     fn release(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("release {pid}")))
+        self.add(RecordedCall::Other(format!("release {pid}")))
     }
 
     fn priority(&self, pid: u32, nice: i8) -> Result<(), String> {
-        self.add(Said::Other(format!("priority {pid} {nice}")))
+        self.add(RecordedCall::Other(format!("priority {pid} {nice}")))
     }
 
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("ready {pid} {handle} {events} {look}")))
+        self.add(RecordedCall::Other(format!(
+            "ready {pid} {handle} {events} {look}"
+        )))
     }
 
     fn guests(&self, answer: Answer<Vec<u32>>) -> Result<(), String> {
@@ -126,21 +128,21 @@ impl Asked for Heard {
 
     fn statistics(&self, _: bool, answer: Answer<Statistics>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("statistics".to_owned()))
+        self.add(RecordedCall::Other("statistics".to_owned()))
     }
 
     fn load(&self, answer: Answer<Load>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("load".to_owned()))
+        self.add(RecordedCall::Other("load".to_owned()))
     }
 
-    fn uses(&self, answer: Answer<Vec<GuestUse>>) -> Result<(), String> {
+    fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("uses".to_owned()))
+        self.add(RecordedCall::Other("uses".to_owned()))
     }
 
     fn rights_differ(&self) -> Result<(), String> {
-        self.add(Said::Other("rights_differ".to_owned()))
+        self.add(RecordedCall::Other("rights_differ".to_owned()))
     }
 
     fn shared(
@@ -149,81 +151,81 @@ impl Asked for Heard {
         _: Vec<u32>,
         _: Answer<Result<SharedDescriptors, Refusal>>,
     ) -> Result<(), String> {
-        self.add(Said::Other("shared".to_owned()))
+        self.add(RecordedCall::Other("shared".to_owned()))
     }
 
     fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("sharers".to_owned()))
+        self.add(RecordedCall::Other("sharers".to_owned()))
     }
 
     fn precopy(&self, _: u32, answer: Answer<Result<(MovedGuest, u64), Refusal>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("ahead".to_owned()))
+        self.add(RecordedCall::Other("ahead".to_owned()))
     }
 
     fn round(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("round".to_owned()))
+        self.add(RecordedCall::Other("round".to_owned()))
     }
 
     fn depart(&self, _: u32, _: bool, answer: Answer<Result<MovedGuest, Refusal>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("depart".to_owned()))
+        self.add(RecordedCall::Other("depart".to_owned()))
     }
 
     fn pages(&self, _: u32, answer: Answer<Result<u32, String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("pages".to_owned()))
+        self.add(RecordedCall::Other("pages".to_owned()))
     }
 
     fn stay(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("stay {pid}")))
+        self.add(RecordedCall::Other(format!("stay {pid}")))
     }
 
     fn departed(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("departed {pid}")))
+        self.add(RecordedCall::Other(format!("departed {pid}")))
     }
 
     fn arrive(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("arrive".to_owned()))
+        self.add(RecordedCall::Other("arrive".to_owned()))
     }
 
     fn prepare(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("prepare".to_owned()))
+        self.add(RecordedCall::Other("prepare".to_owned()))
     }
 
     fn renew(&self, _: MovedGuest, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("renew".to_owned()))
+        self.add(RecordedCall::Other("renew".to_owned()))
     }
 
     fn filled(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("filled".to_owned()))
+        self.add(RecordedCall::Other("filled".to_owned()))
     }
 
     fn complete(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
-        self.add(Said::Other("complete".to_owned()))
+        self.add(RecordedCall::Other("complete".to_owned()))
     }
 
     fn run(&self, pid: u32) -> Result<(), String> {
-        self.add(Said::Other(format!("run {pid}")))
+        self.add(RecordedCall::Other(format!("run {pid}")))
     }
 
     fn lend(&self, end: u64, _: MailSocket, _: u64) -> Result<(), String> {
-        self.add(Said::Other(format!("lend {end}")))
+        self.add(RecordedCall::Other(format!("lend {end}")))
     }
 
     fn mark(&self, way: u64, mark: u64) -> Result<(), String> {
-        self.add(Said::Other(format!("mark {way} {mark}")))
+        self.add(RecordedCall::Other(format!("mark {way} {mark}")))
     }
 
     fn introduce(&self, _: Answer<Result<Fingerprint, String>>) -> Result<(), String> {
-        self.add(Said::Other("introduce".to_owned()))
+        self.add(RecordedCall::Other("introduce".to_owned()))
     }
 
     fn listen(
@@ -232,7 +234,7 @@ impl Asked for Heard {
         _: Fingerprint,
         _: Answer<Result<(SocketAddr, Fingerprint), String>>,
     ) -> Result<(), String> {
-        self.add(Said::Other(format!("listen {way}")))
+        self.add(RecordedCall::Other(format!("listen {way}")))
     }
 
     fn reach(
@@ -242,15 +244,15 @@ impl Asked for Heard {
         _: Fingerprint,
         _: Answer<Result<(), String>>,
     ) -> Result<(), String> {
-        self.add(Said::Other(format!("reach {way}")))
+        self.add(RecordedCall::Other(format!("reach {way}")))
     }
 
     fn recall(&self, end: u64) -> Result<(), String> {
-        self.add(Said::Other(format!("recall {end}")))
+        self.add(RecordedCall::Other(format!("recall {end}")))
     }
 
     fn restore(&self, end: u64) -> Result<(), String> {
-        self.add(Said::Other(format!("restore {end}")))
+        self.add(RecordedCall::Other(format!("restore {end}")))
     }
 }
 
@@ -288,14 +290,14 @@ fn request(program: &str) -> RunRequest {
     };
     RunRequest {
         is_named: true,
-        world: 0,
+        sandbox: 0,
         place: Place::Embedded,
         instances: 1,
         place_name: "test".to_owned(),
         supervisor: None,
         verbose: true,
         stay: false,
-        may_begin_here: false,
+        may_start_at_home: false,
         may_have_parent: false,
         parent: None,
         directory: false,
@@ -305,10 +307,10 @@ fn request(program: &str) -> RunRequest {
 
 impl Node {
     fn new() -> Self {
-        Self::with((None, Generosity::NONE))
+        Self::with((None, PrefetchBudget::NONE))
     }
 
-    fn with(files: (Option<&Arc<Coherence>>, Generosity)) -> Self {
+    fn with(files: (Option<&Arc<Coherence>>, PrefetchBudget)) -> Self {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let (home_reader, home_writer) = split(Socket::Unix(ours)).unwrap();
         let (mut reader, writer) = split(Socket::Unix(theirs)).unwrap();
@@ -322,7 +324,7 @@ impl Node {
             refusal: None,
             name: "made up".to_owned(),
             cpus: 1,
-            keeps_contents: false,
+            caches_contents: false,
             file_systems: 1,
             interfaces: vec![NODE_INTERFACE.offer()],
         };
@@ -340,7 +342,7 @@ impl Node {
                 reader: home_reader,
                 writer: home_writer,
                 welcome,
-                told: Told::default(),
+                announced_mounts: Told::default(),
             },
             None,
             files,
@@ -353,24 +355,24 @@ impl Node {
             spawn("link", move || reading.read_link()).unwrap();
         }
         let listening = Arc::clone(&session);
-        spawn("switchboard", move || listening.listen()).unwrap();
+        spawn("switchboard", move || listening.run_event_loop()).unwrap();
         Self {
             session,
             reader,
             writer,
             home: HomeClient::new(calls.remote(0)),
             calls,
-            heard: Heard::default(),
+            heard: RecordedCalls::default(),
         }
     }
 
     /// Starts a job with a mock deputy.
-    fn start_job(&mut self, pid: u32) -> Played {
+    fn start_job(&mut self, pid: u32) -> MockDeputy {
         self.start_job_that(pid, Ok(()))
     }
 
     /// Starts a job for which the mock node reports `outcome`.
-    fn start_job_that(&mut self, pid: u32, outcome: Result<(), SpawnError>) -> Played {
+    fn start_job_that(&mut self, pid: u32, outcome: Result<(), SpawnError>) -> MockDeputy {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let request = request("/bin/x");
@@ -383,11 +385,11 @@ impl Node {
                 Incoming::default(),
             )
             .unwrap();
-        let mut played = Played::new(pid, ours);
-        let ToDeputy::Accepted { handle_first } = played.told().1 else {
+        let mut played = MockDeputy::new(pid, ours);
+        let ToDeputy::Accepted { handle_first } = played.next_message().1 else {
             panic!("not accepted");
         };
-        let Said::Start(spawn, answer) = self.control() else {
+        let RecordedCall::Start(spawn, answer) = self.control() else {
             panic!("no spawn");
         };
         assert_eq!(spawn.pid, pid);
@@ -396,7 +398,7 @@ impl Node {
             Inherited::Handle { handle, .. } if handle == handle_first
         ));
         answer.send(&outcome).unwrap();
-        assert!(matches!(played.told().1, ToDeputy::Spawned(told) if told == outcome));
+        assert!(matches!(played.next_message().1, ToDeputy::Spawned(told) if told == outcome));
         played
     }
 
@@ -434,7 +436,7 @@ impl Node {
     }
 
     /// Returns home's next call to the node.
-    fn control(&mut self) -> Said {
+    fn control(&mut self) -> RecordedCall {
         loop {
             if let Some(said) = lock(&self.heard.0).pop_front() {
                 return said;
@@ -468,7 +470,7 @@ impl Node {
             argument: 0.into(),
             size: 0.into(),
             flags: 0.into(),
-            area_place: 0.into(),
+            area_offset: 0.into(),
             area_length: 0.into(),
         };
         self.writer
@@ -485,13 +487,13 @@ impl Node {
     }
 
     /// Asserts that the session ends and the deputy is given a reason containing `why`.
-    fn expect_refusal(mut self, mut deputy: Played, why: &str) {
-        let mut message = deputy.told().1;
+    fn expect_refusal(mut self, mut deputy: MockDeputy, why: &str) {
+        let mut message = deputy.next_message().1;
         // The valid part of the input may have produced notices first.
         while matches!(message, ToDeputy::Notice(_)) {
-            message = deputy.told().1;
+            message = deputy.next_message().1;
         }
-        let ToDeputy::Gone(text) = message else {
+        let ToDeputy::SessionEnded(text) = message else {
             panic!("{message:?}");
         };
         assert!(text.contains(why), "{text}");
@@ -508,13 +510,13 @@ impl Node {
 type Fork = Pending<Result<u32, i32>, Remote<Writer>>;
 
 /// A mock deputy, driven by the test.
-struct Played {
+struct MockDeputy {
     pid: u32,
     channel: UnixStream,
     incoming: Incoming,
 }
 
-impl Played {
+impl MockDeputy {
     fn new(pid: u32, channel: UnixStream) -> Self {
         Self {
             pid,
@@ -527,13 +529,13 @@ impl Played {
         self.incoming.wait_frame(self.channel.as_fd())
     }
 
-    fn told(&mut self) -> (u64, ToDeputy) {
+    fn next_message(&mut self) -> (u64, ToDeputy) {
         let frame = self.frame().unwrap();
         assert_eq!(frame.kind, Kind::Control);
         (frame.id, wire::decode(&frame.payload).unwrap())
     }
 
-    fn tell(&mut self, id: u64, message: &FromDeputy) {
+    fn send_message(&mut self, id: u64, message: &FromDeputy) {
         channel::send_control(self.channel.as_fd(), id, message, None).unwrap();
     }
 
@@ -553,9 +555,9 @@ fn calls_and_signals_cross_in_order() {
         node.call(id, deputy.pid);
         let frame = deputy.frame().unwrap();
         assert_eq!((frame.kind, frame.id), (Kind::Call, id));
-        deputy.tell(0, &FromDeputy::Signal(vec![id as u8; 128]));
+        deputy.send_message(0, &FromDeputy::Signal(vec![id as u8; 128]));
         deputy.answer(Kind::CallReply, id, id as i64 * 3);
-        let Said::Signal(pid, info) = node.control() else {
+        let RecordedCall::Signal(pid, info) = node.control() else {
             panic!("no signal");
         };
         assert_eq!((pid, info), (deputy.pid, vec![id as u8; 128]));
@@ -582,7 +584,7 @@ fn everything_outstanding_is_answered_when_a_deputy_dies() {
     let mut fork = node.fork(pid);
     node.ping();
     drop(deputy);
-    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    assert!(matches!(node.control(), RecordedCall::Kill(killed) if killed == pid));
     let mut answered = Vec::new();
     for _ in 0..3 {
         let frame = node.frame();
@@ -596,10 +598,10 @@ fn everything_outstanding_is_answered_when_a_deputy_dies() {
     assert_eq!(fork.poll(), Some(Ok(Err(libc::ESRCH))));
     // Late requests are answered too, after a kill so that the guest does not resume.
     node.call(5, pid);
-    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    assert!(matches!(node.control(), RecordedCall::Kill(killed) if killed == pid));
     assert_eq!(node.result(Kind::CallReply, 5), -i64::from(libc::EINTR));
     node.operate(6 | FILE_ID, pid, HandleOp::Read, &[]);
-    assert!(matches!(node.control(), Said::Kill(killed) if killed == pid));
+    assert!(matches!(node.control(), RecordedCall::Kill(killed) if killed == pid));
     assert_eq!(
         node.result(Kind::HandleReply, 6 | FILE_ID),
         -i64::from(libc::EINTR)
@@ -615,28 +617,28 @@ fn forks_exits_and_usage() {
     let mut parent = node.start_job(4_000_003);
     let (childs, agents) = UnixStream::pair().unwrap();
     let fork = node.fork(parent.pid);
-    let (id, ToDeputy::Fork { exit_signal: 17, .. }) = parent.told() else {
+    let (id, ToDeputy::Fork { exit_signal: 17, .. }) = parent.next_message() else {
         panic!("no fork");
     };
     let message = FromDeputy::Forked(Ok(4_000_004));
     channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
     drop(agents);
     assert_eq!(node.wait(fork), Ok(4_000_004));
-    let mut child = Played::new(4_000_004, childs);
+    let mut child = MockDeputy::new(4_000_004, childs);
     assert_eq!(node.session.processes().len(), 2);
     let usage = Usage {
         user_us: 5,
         ..Usage::default()
     };
     node.home.exit(child.pid, 256, usage).unwrap();
-    let (_, message) = parent.told();
+    let (_, message) = parent.next_message();
     assert!(
         matches!(message, ToDeputy::ChildUsage { pid: 4_000_004, usage: told } if told == usage),
         "{message:?}"
     );
-    assert!(matches!(child.told().1, ToDeputy::Exit { status: 256 }));
+    assert!(matches!(child.next_message().1, ToDeputy::Exit { status: 256 }));
     drop(child);
-    parent.tell(0, &FromDeputy::Reaped { pid: 4_000_004 });
+    parent.send_message(0, &FromDeputy::Reaped { pid: 4_000_004 });
     // The child's usage is added to the parent's, and no `Kill` was sent for the child.
     node.ping();
     let total = |node: &Node| {
@@ -657,12 +659,12 @@ fn a_parent_is_told_to_wait() {
     let mut parent = node.start_job(4_000_010);
     let (childs, agents) = UnixStream::pair().unwrap();
     let fork = node.fork(parent.pid);
-    let (id, _) = parent.told();
+    let (id, _) = parent.next_message();
     let message = FromDeputy::Forked(Ok(4_000_011));
     channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
     drop(agents);
     assert_eq!(node.wait(fork), Ok(4_000_011));
-    let child = Played::new(4_000_011, childs);
+    let child = MockDeputy::new(4_000_011, childs);
     let usage = Usage {
         user_us: 5,
         ..Usage::default()
@@ -671,19 +673,22 @@ fn a_parent_is_told_to_wait() {
     node.home.reap(parent.pid, child.pid).unwrap();
     // Reaping an unknown grandchild has no effect.
     node.home.reap(child.pid, 4_000_012).unwrap();
-    assert!(matches!(parent.told().1, ToDeputy::ChildUsage { .. }));
-    assert!(matches!(parent.told().1, ToDeputy::Reap { pid: 4_000_011 }));
+    assert!(matches!(parent.next_message().1, ToDeputy::ChildUsage { .. }));
+    assert!(matches!(
+        parent.next_message().1,
+        ToDeputy::Reap { pid: 4_000_011 }
+    ));
     node.ping();
     let entry = node.session.deputy(parent.pid).unwrap();
     assert_eq!(lock(&entry.status).children_usage, usage);
-    parent.tell(0, &FromDeputy::Reaped { pid: child.pid });
+    parent.send_message(0, &FromDeputy::Reaped { pid: child.pid });
     node.call(1, parent.pid);
     assert_eq!(parent.frame().unwrap().kind, Kind::Call);
 }
 
 /// Makes the mock deputy `owner` pre-fork a deputy with this pid.
-fn prepare(node: &mut Node, owner: &mut Played, pid: u32) -> Played {
-    let (round, message) = owner.told();
+fn prepare(node: &mut Node, owner: &mut MockDeputy, pid: u32) -> MockDeputy {
+    let (round, message) = owner.next_message();
     assert!(matches!(message, ToDeputy::Prepare), "{message:?}");
     let (childs, agents) = UnixStream::pair().unwrap();
     childs.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -692,10 +697,10 @@ fn prepare(node: &mut Node, owner: &mut Played, pid: u32) -> Played {
     let said = node.control();
     let expected = format!("spare {} {pid}", owner.pid);
     assert!(
-        matches!(&said, Said::Other(text) if *text == expected),
+        matches!(&said, RecordedCall::Other(text) if *text == expected),
         "{said:?}"
     );
-    Played::new(pid, childs)
+    MockDeputy::new(pid, childs)
 }
 
 #[test]
@@ -712,31 +717,37 @@ fn a_spare_is_used_or_given_back() {
     let below = prepare(&mut node, &mut first, 4_000_083);
 
     node.home.forked(pid, first.pid).unwrap();
-    assert!(matches!(first.told().1, ToDeputy::Begin));
-    assert!(matches!(parent.told().1, ToDeputy::Activate { pid: 4_000_081 }));
-    parent.tell(0, &FromDeputy::Settled { pid: first.pid });
+    assert!(matches!(first.next_message().1, ToDeputy::Begin));
+    assert!(matches!(
+        parent.next_message().1,
+        ToDeputy::Activate { pid: 4_000_081 }
+    ));
+    parent.send_message(0, &FromDeputy::Activated { pid: first.pid });
     let said = node.control();
     assert!(
-        matches!(&said, Said::Other(text) if text == "settled 4000080 4000081"),
+        matches!(&said, RecordedCall::Other(text) if text == "settled 4000080 4000081"),
         "{said:?}"
     );
     assert_eq!(node.session.processes().len(), 2);
 
     node.home.unfork(pid, second.pid).unwrap();
-    assert!(matches!(parent.told().1, ToDeputy::EndSpare { pid: 4_000_082 }));
+    assert!(matches!(
+        parent.next_message().1,
+        ToDeputy::EndSpare { pid: 4_000_082 }
+    ));
     // A child forked with a nonexistent spare is killed.
     for (parent, gone) in [(pid, second.pid), (pid, 4_000_089)] {
         node.home.forked(parent, gone).unwrap();
-        assert!(matches!(node.control(), Said::Kill(killed) if killed == gone));
+        assert!(matches!(node.control(), RecordedCall::Kill(killed) if killed == gone));
     }
 
     // Spares are terminated before their parent waits for children.
     let child = node.session.deputy(first.pid).unwrap();
     node.session.end_spares(&child).unwrap();
-    assert!(matches!(first.told().1, ToDeputy::EndSpares));
+    assert!(matches!(first.next_message().1, ToDeputy::EndSpares));
     let said = node.control();
     assert!(
-        matches!(&said, Said::Other(text) if text == "spares_end 4000081"),
+        matches!(&said, RecordedCall::Other(text) if text == "spares_end 4000081"),
         "{said:?}"
     );
     drop(below);
@@ -751,17 +762,20 @@ fn a_fork_taken_back_keeps_its_channel_until_its_end() {
     let (childs, agents) = UnixStream::pair().unwrap();
     let pid = parent.pid;
     let fork = node.fork(pid);
-    let (id, _) = parent.told();
+    let (id, _) = parent.next_message();
     let message = FromDeputy::Forked(Ok(4_000_006));
     channel::send_control(parent.channel.as_fd(), id, &message, Some(agents.as_fd())).unwrap();
     drop(agents);
     assert_eq!(node.wait(fork), Ok(4_000_006));
     node.home.unfork(pid, 4_000_006).unwrap();
-    assert!(matches!(parent.told().1, ToDeputy::Unfork { pid: 4_000_006 }));
-    let mut child = Played::new(4_000_006, childs);
+    assert!(matches!(
+        parent.next_message().1,
+        ToDeputy::Unfork { pid: 4_000_006 }
+    ));
+    let mut child = MockDeputy::new(4_000_006, childs);
     assert_eq!(
         child.incoming.receive(child.channel.as_fd(), false).unwrap(),
-        channel::Received::Nothing
+        channel::Received::WouldBlock
     );
     assert_eq!(node.session.processes().len(), 1);
     drop(child);
@@ -779,7 +793,7 @@ fn a_program_that_cannot_be_executed_is_not_killed() {
     drop(deputy);
     let again = node.start_job(4_000_007);
     drop(again);
-    assert!(matches!(node.control(), Said::Kill(4_000_007)));
+    assert!(matches!(node.control(), RecordedCall::Kill(4_000_007)));
 }
 
 #[test]
@@ -792,7 +806,7 @@ fn refusals_are_told_once_each() {
     }
     node.call(1, deputy.pid);
     for why in ["one thing", "another [2J"] {
-        let (_, message) = deputy.told();
+        let (_, message) = deputy.next_message();
         let ToDeputy::Notice(text) = message else {
             panic!("{message:?}");
         };
@@ -810,7 +824,7 @@ fn unsupported_calls_are_told_once() {
         node.home.unsupported(deputy.pid, 101, libc::EPERM).unwrap();
     }
     node.call(1, deputy.pid);
-    let (_, message) = deputy.told();
+    let (_, message) = deputy.next_message();
     let ToDeputy::Notice(text) = message else {
         panic!("{message:?}");
     };

@@ -4,11 +4,11 @@ use std::io::{self, IsTerminal, Write};
 
 /// A progress line on the terminal, erased on drop.
 #[derive(Debug, Default)]
-pub struct Copying {
+pub struct CopyProgress {
     shown: bool,
 }
 
-impl Copying {
+impl CopyProgress {
     /// Updates the progress line if standard error is a terminal.
     pub fn show(&mut self, node: &str, sent: u64, total: u64) {
         let mut terminal = io::stderr();
@@ -24,7 +24,7 @@ impl Copying {
     }
 }
 
-impl Drop for Copying {
+impl Drop for CopyProgress {
     fn drop(&mut self) {
         if self.shown {
             let _ = write!(io::stderr(), "\r\x1b[K");

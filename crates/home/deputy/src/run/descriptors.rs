@@ -26,7 +26,7 @@ pub struct Inventory {
 }
 
 /// Open files by device and inode: the handle, or the guest's number if it is reopened by path, and this process's descriptor.
-type Seen = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
+type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
     /// Lists this process's descriptors, except close-on-exec ones, which belong to afield. Handles are
@@ -37,7 +37,7 @@ impl Inventory {
             .collect();
         numbers.sort_unstable();
         let mut inventory = Self::default();
-        let mut seen = Seen::new();
+        let mut seen = HandlesByInode::new();
         for number in numbers {
             let borrowed = process::borrow(number);
             let own = rustix::io::fcntl_getfd(borrowed).map(|flags| flags.contains(FdFlags::CLOEXEC));
@@ -54,7 +54,7 @@ impl Inventory {
     /// duplicate.
     pub fn of_copies(copies: &[(RawFd, OwnedFd)]) -> io::Result<Self> {
         let mut inventory = Self::default();
-        let mut seen = Seen::new();
+        let mut seen = HandlesByInode::new();
         for (number, copy) in copies {
             inventory.add(*number, copy.as_fd(), &mut seen)?;
         }
@@ -76,14 +76,19 @@ impl Inventory {
         &self.descriptors
     }
 
-    fn add(&mut self, number: RawFd, file: BorrowedFd<'_>, seen: &mut Seen) -> io::Result<()> {
-        let object = self.look(number, file, seen)?;
+    fn add(&mut self, number: RawFd, file: BorrowedFd<'_>, seen: &mut HandlesByInode) -> io::Result<()> {
+        let object = self.classify(number, file, seen)?;
         let number = number as u32;
         self.descriptors.push(Descriptor { number, object });
         Ok(())
     }
 
-    fn look(&mut self, number: RawFd, file: BorrowedFd<'_>, seen: &mut Seen) -> io::Result<Inherited> {
+    fn classify(
+        &mut self,
+        number: RawFd,
+        file: BorrowedFd<'_>,
+        seen: &mut HandlesByInode,
+    ) -> io::Result<Inherited> {
         let status = rustix::fs::fstat(file)?;
         let open_flags = rustix::fs::fcntl_getfl(file)?;
         let flags = open_flags.bits();
@@ -96,7 +101,7 @@ impl Inventory {
                 .iter()
                 .find(|(_, other)| process::same_open_file(*other, file.as_raw_fd()))
             {
-                return Ok(Inherited::Same { number: other as u32 });
+                return Ok(Inherited::Duplicate { number: other as u32 });
             }
             earlier.push((number as usize, file.as_raw_fd()));
             // Directories are not seekable on some file systems.

@@ -19,16 +19,16 @@ use afield_home_sys::{interrupt, process, signals};
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Spawn, SpawnError};
 use afield_proto::channel::{self, ChannelError, Incoming, Received};
-use afield_proto::messages::{Greeting, ParentSupervisor, Request, RunRequest, ToDeputy, WORLDS_MAX};
+use afield_proto::messages::{Greeting, ParentSupervisor, Request, RunRequest, SANDBOXES_MAX, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::start::{self, StartError};
-use afield_proto::text::without_numbers;
+use afield_proto::text::strip_os_error_codes;
 use rustix::fs::{Mode, OFlags};
 use thiserror::Error;
 
-use crate::{Deputy, Lead, Parts, Root, Terminal, out_of_the_way};
-use copying::Copying;
+use crate::{Deputy, DeputyConfig, MainLoop, RootJob, Terminal, move_to_high_fd};
+use copying::CopyProgress;
 use descriptors::Inventory;
 pub use descriptors::device_named;
 use program::ProgramError;
@@ -54,9 +54,9 @@ pub struct Job {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// Allows [`run`] to return `Instead::Here` if the job would run better at home.
-    pub may_begin_here: bool,
-    /// Allows `run` to return `Instead::Below` if the job needs a parent supervisor in order to migrate home.
+    /// Allows [`run`] to return `AlternativeStart::Here` if the job would run better at home.
+    pub may_start_at_home: bool,
+    /// Allows `run` to return `AlternativeStart::Supervised` if the job needs a parent supervisor in order to migrate home.
     pub may_have_parent: bool,
     /// The parent supervisor that lets this process migrate home, if any.
     pub parent: Option<Parent>,
@@ -70,11 +70,11 @@ pub struct Job {
 
 /// The alternative way to start a job that `run` did not start.
 #[derive(Debug, Clone)]
-pub enum Instead {
+pub enum AlternativeStart {
     /// Start at home. Carries the time that the job's last run lost on its node.
-    Here(Duration),
+    AtHome(Duration),
     /// Start on the given node, under a supervisor.
-    Below {
+    Supervised {
         /// The node to run on.
         place: Place,
         /// The node's user-visible name.
@@ -98,15 +98,15 @@ enum RunError {
     #[error("the running agent is afield {0}, this is {ours}: stop it with `afield agent stop`", ours = env!("CARGO_PKG_VERSION"))]
     Version(String),
     #[error("the job must be started differently")]
-    Instead(Instead),
+    Instead(AlternativeStart),
     #[error("{0}")]
     Refused(String),
     /// ssh needs to prompt the user.
     #[error("{0}")]
-    Asks(String),
+    NeedsPrompt(String),
     /// The session ended before the program was executed.
     #[error("{0}")]
-    Gone(String),
+    SessionEnded(String),
     #[error("working directory: {0}")]
     Directory(io::Error),
     #[error("descriptors: {0}")]
@@ -145,14 +145,14 @@ pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result
 /// executed, and 127 if it is not found.
 ///
 /// Returns, leaving the process unchanged, only if the job should start differently and the caller allows
-/// that ([`Job::may_begin_here`], [`Job::may_have_parent`]).
-pub fn run(job: &Job) -> Instead {
-    process::frugal_memory();
+/// that ([`Job::may_start_at_home`], [`Job::may_have_parent`]).
+pub fn run(job: &Job) -> AlternativeStart {
+    process::tune_allocator();
     let Err(error) = start_job(job);
     if let RunError::Instead(instead) = error {
         return instead;
     }
-    let line = format!("afield: {}\n", without_numbers(&error.to_string()));
+    let line = format!("afield: {}\n", strip_os_error_codes(&error.to_string()));
     let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
     process::exit(error.status())
 }
@@ -160,9 +160,9 @@ pub fn run(job: &Job) -> Instead {
 /// Like [`run`], but returns the error message, leaving the process unchanged, if the program was not
 /// executed.
 pub fn attempt(job: &Job) -> String {
-    process::frugal_memory();
+    process::tune_allocator();
     let Err(error) = start_job(job);
-    without_numbers(&error.to_string())
+    strip_os_error_codes(&error.to_string())
 }
 
 /// Starts the job and becomes its deputy. Returns only on error.
@@ -179,7 +179,7 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
         name: String::from_utf8_lossy(&name).into_owned(),
     };
     let mut result = attempt.make(&mut snapshot, program.clone(), command.clone());
-    if let (Err(RunError::Asks(_)), Place::Ssh(url)) = (&result, &job.place)
+    if let (Err(RunError::NeedsPrompt(_)), Place::Ssh(url)) = (&result, &job.place)
         && job.agent_arguments.is_some()
         && std::fs::File::open("/dev/tty").is_ok()
         && connect_on_terminal(url, &job.runtime.ssh_connection(url))
@@ -203,7 +203,7 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
 struct Snapshot {
     directory: Vec<u8>,
     /// A descriptor of the working directory, if it cannot be reached by its path.
-    way: Option<OwnedFd>,
+    directory_fd: Option<OwnedFd>,
     umask: u32,
     limits: Vec<(u64, u64)>,
     ignored: u64,
@@ -221,7 +221,7 @@ impl Snapshot {
         let (directory, way) = working_directory().map_err(|errno| RunError::Directory(errno.into()))?;
         Ok(Self {
             directory,
-            way,
+            directory_fd: way,
             umask: process::umask(),
             limits: (0..LIMITS).map(process::limit).collect(),
             ignored: signals::ignored(),
@@ -319,8 +319,8 @@ impl Attempt<'_> {
         let (mut attempts, mut world) = (1, 0);
         loop {
             match self.make_once(snapshot, world, program.clone(), arguments.clone()) {
-                Err(RunError::Gone(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
-                Err(RunError::Node { error, .. }) if error.pid_is_taken() && world + 1 < WORLDS_MAX => {
+                Err(RunError::SessionEnded(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
+                Err(RunError::Node { error, .. }) if error.pid_is_taken() && world + 1 < SANDBOXES_MAX => {
                     world += 1;
                 }
                 result => return result,
@@ -336,7 +336,7 @@ impl Attempt<'_> {
         arguments: Vec<Vec<u8>>,
     ) -> Result<std::convert::Infallible, RunError> {
         let (socket, runtime) = start::connect(&self.job.runtime, self.job.agent_arguments.as_deref())?;
-        let channel = out_of_the_way(socket);
+        let channel = move_to_high_fd(socket);
         let mut incoming = Incoming::default();
         self.greet(&channel, &mut incoming).map_err(before_acceptance)?;
         let title = Title::new(&program, &arguments);
@@ -345,24 +345,24 @@ impl Attempt<'_> {
             place_name: self.job.place_name.clone(),
             is_named: self.job.is_named,
             instances: self.job.instances,
-            world,
+            sandbox: world,
             supervisor: self.job.supervisor,
             verbose: self.job.verbose,
             stay: self.job.stay,
-            may_begin_here: self.job.may_begin_here,
+            may_start_at_home: self.job.may_start_at_home,
             may_have_parent: self.job.may_have_parent,
             parent: self.job.parent.as_ref().map(|parent| parent.supervisor),
-            directory: snapshot.way.is_some(),
+            directory: snapshot.directory_fd.is_some(),
             spawn: snapshot.spawn(program, arguments),
         }));
-        let way = snapshot.way.as_ref().map(AsFd::as_fd);
+        let way = snapshot.directory_fd.as_ref().map(AsFd::as_fd);
         channel::send_control(channel.as_fd(), 0, &request, way)
             .map_err(|error| before_acceptance(error.into()))?;
         if let Some(parent) = &self.job.parent {
             channel::send_control(channel.as_fd(), 0, &(), Some(parent.channel.as_fd()))
                 .map_err(|error| before_acceptance(error.into()))?;
         }
-        let mut copying = Copying::default();
+        let mut copying = CopyProgress::default();
         let mut is_queued = false;
         let answer = loop {
             let message = next(&channel, &mut incoming).map_err(|error| match is_queued {
@@ -386,13 +386,16 @@ impl Attempt<'_> {
         drop(copying);
         let handle_first = match answer {
             ToDeputy::Accepted { handle_first } => handle_first,
-            ToDeputy::Here => return Err(self.execute_here(snapshot, request)),
-            ToDeputy::BeginHere { lost } => return Err(RunError::Instead(Instead::Here(lost))),
-            ToDeputy::BeginBelow { place, place_name } => {
-                return Err(RunError::Instead(Instead::Below { place, place_name }));
+            ToDeputy::ExecDirectly => return Err(self.execute_here(snapshot, request)),
+            ToDeputy::StartAtHome { lost } => return Err(RunError::Instead(AlternativeStart::AtHome(lost))),
+            ToDeputy::StartSupervised { place, place_name } => {
+                return Err(RunError::Instead(AlternativeStart::Supervised {
+                    place,
+                    place_name,
+                }));
             }
             ToDeputy::Refused(why) => return Err(RunError::Refused(why)),
-            ToDeputy::Asks(why) => return Err(RunError::Asks(why)),
+            ToDeputy::NeedsPrompt(why) => return Err(RunError::NeedsPrompt(why)),
             _ => return Err(RunError::Answer),
         };
         // After the exec, signals belong to the guest. Until then they act as they would before any `execve`.
@@ -404,13 +407,13 @@ impl Attempt<'_> {
                     let _ = writeln!(std::io::stderr(), "afield: {text}");
                     continue;
                 }
-                Ok(ToDeputy::Contact(text)) => {
-                    crate::terminal::say(&text);
+                Ok(ToDeputy::TerminalNotice(text)) => {
+                    crate::terminal::print(&text);
                     continue;
                 }
                 Ok(ToDeputy::Spawned(result)) => result.map_err(|error| self.spawn_error(error)),
                 Ok(ToDeputy::Refused(why)) => Err(RunError::Refused(why)),
-                Ok(ToDeputy::Gone(why)) => Err(RunError::Gone(why)),
+                Ok(ToDeputy::SessionEnded(why)) => Err(RunError::SessionEnded(why)),
                 Ok(_) => Err(RunError::Answer),
                 Err(error) => Err(error),
             };
@@ -445,9 +448,9 @@ impl Attempt<'_> {
         handle_first: u64,
         title: Title,
     ) -> Result<std::convert::Infallible, RunError> {
-        snapshot.way = None;
+        snapshot.directory_fd = None;
         snapshot.environment = Vec::new();
-        Standing {
+        RootDeputySetup {
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),
@@ -466,7 +469,7 @@ impl Attempt<'_> {
         channel::send_control(channel.as_fd(), 0, &Greeting::ours(), None)?;
         let frame = incoming.wait_frame(channel.as_fd())?;
         let greeting: Greeting = wire::decode(&frame.payload)?;
-        if greeting.fits() {
+        if greeting.is_compatible() {
             Ok(())
         } else {
             Err(RunError::Version(greeting.version))
@@ -489,7 +492,7 @@ impl Attempt<'_> {
 }
 
 /// The state needed to become the root deputy of a job.
-struct Standing {
+struct RootDeputySetup {
     channel: OwnedFd,
     incoming: Incoming,
     inventory: Inventory,
@@ -501,7 +504,7 @@ struct Standing {
     dump_directory: PathBuf,
 }
 
-impl Standing {
+impl RootDeputySetup {
     /// Serves as the deputy until the guest terminates, then exits. Returns only if the deputy cannot be set
     /// up.
     fn serve(mut self) -> io::Result<std::convert::Infallible> {
@@ -511,20 +514,20 @@ impl Standing {
         // The guest may already be running, so keep any descriptors received with queued messages.
         let own = std::iter::once(self.channel.as_fd()).chain(self.incoming.descriptors());
         let (handles, stderr) = self.inventory.hand_over(self.handle_first, own);
-        let deputy = Deputy::new(Parts {
+        let deputy = Deputy::new(DeputyConfig {
             channel: self.channel,
             handles,
             ignored: self.ignored,
-            root: Some(Root {
+            root: Some(RootJob {
                 name: self.name,
                 stderr,
             }),
             terminal: self.terminal.map(Arc::new),
             dump_directory: Arc::new(self.dump_directory),
         })?;
-        deputy.tell_of_inherited();
-        let mut lead = Lead::new(self.incoming);
-        lead.show(&deputy, &self.title.name, &self.title.arguments);
+        deputy.report_inherited();
+        let mut lead = MainLoop::new(self.incoming);
+        lead.set_title(&deputy, &self.title.name, &self.title.arguments);
         lead.serve(deputy)
     }
 }
@@ -534,7 +537,7 @@ impl Standing {
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
-            RunError::Gone("the agent exited while the job was being submitted".to_owned())
+            RunError::SessionEnded("the agent exited while the job was being submitted".to_owned())
         }
         error => error,
     }
@@ -620,7 +623,7 @@ mod tests {
             ("a (os error 2", "a"),
             ("", ""),
         ] {
-            assert_eq!(without_numbers(text), plain);
+            assert_eq!(strip_os_error_codes(text), plain);
         }
     }
 }

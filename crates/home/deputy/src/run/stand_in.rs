@@ -16,16 +16,16 @@ use afield_proto::channel::Incoming;
 use serde::{Deserialize, Serialize};
 
 use super::descriptors::Inventory;
-use super::{Standing, Title};
-use crate::{Terminal, out_of_the_way};
+use super::{RootDeputySetup, Title};
+use crate::{Terminal, move_to_high_fd};
 
 /// The command-line word that selects this entry point. It is followed by the descriptor number of the
 /// channel to the agent.
-pub const WORD: &str = "stand-in";
+pub const SUBCOMMAND: &str = "stand-in";
 
 /// The agent's first message to a migrated process that is becoming a deputy.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct DeputyHandoff {
     /// The process's open descriptors.
     pub inventory: Inventory,
     /// The real handle that corresponds to handle 0 in `inventory`.
@@ -38,19 +38,19 @@ pub struct Order {
 }
 
 /// Serves as the deputy until the guest terminates. Returns only if setup fails.
-pub fn follow(words: &[OsString]) -> Result<Infallible, String> {
-    process::frugal_memory();
+pub fn main(words: &[OsString]) -> Result<Infallible, String> {
+    process::tune_allocator();
     let number = words.first().and_then(|word| word.to_str()?.parse().ok());
     let number = number
         .filter(|&number| process::is_open(number))
-        .ok_or_else(|| format!("`{WORD}` is for programs that are moved to nodes"))?;
-    let channel = out_of_the_way(process::adopt(number));
+        .ok_or_else(|| format!("`{SUBCOMMAND}` is for programs that are moved to nodes"))?;
+    let channel = move_to_high_fd(process::adopt(number));
     let mut incoming = Incoming::default();
     let frame = incoming
         .wait_frame(channel.as_fd())
         .map_err(|error| error.to_string())?;
-    let order: Order = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
-    let standing = Standing {
+    let order: DeputyHandoff = wire::decode(&frame.payload).map_err(|error| error.to_string())?;
+    let standing = RootDeputySetup {
         channel,
         incoming,
         inventory: order.inventory,
@@ -61,7 +61,7 @@ pub fn follow(words: &[OsString]) -> Result<Infallible, String> {
             arguments: order.arguments,
         },
         ignored: signals::ignored(),
-        terminal: Terminal::of_this_process().map(Terminal::for_lines),
+        terminal: Terminal::of_this_process().map(Terminal::with_canonical_mode),
         dump_directory: PathBuf::from(OsString::from_vec(order.runtime)),
     };
     standing.serve().map_err(|error| error.to_string())

@@ -9,7 +9,7 @@ const EINTR: i64 = -(libc::EINTR as i64);
 
 #[test]
 fn calls_are_made_in_the_deputy() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     assert_eq!(deputy.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));
     let id = deputy.call(nr::UNAME, [0; 6], &[output(0, 390)]);
     let (result, bytes) = deputy.call_answer(id);
@@ -29,7 +29,7 @@ fn calls_are_made_in_the_deputy() {
 
 #[test]
 fn a_child_is_waited_for_with_what_its_guest_used() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     let mut child = parent.fork();
     let usage = Usage {
         user_us: 1_500_000,
@@ -53,18 +53,18 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
     );
     // Other calls proceed while that one blocks.
     assert_eq!(parent.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));
-    parent.tell(
+    parent.send_message(
         &ToDeputy::ChildUsage {
             pid: child.pid,
             usage,
         },
         None,
     );
-    child.tell(&ToDeputy::Exit { status: 7 << 8 }, None);
+    child.send_message(&ToDeputy::Exit { status: 7 << 8 }, None);
     let mut signalled = false;
     let (result, bytes) = loop {
-        match parent.hear() {
-            Said::Call {
+        match parent.receive() {
+            DeputyFrame::Call {
                 id: answered,
                 result,
                 output,
@@ -72,11 +72,11 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
                 assert_eq!(answered, id);
                 break (result, output);
             }
-            Said::Message {
+            DeputyFrame::Message {
                 message: FromDeputy::Signal(_),
                 ..
             } => signalled = true,
-            Said::Message {
+            DeputyFrame::Message {
                 message: FromDeputy::Reaped { pid },
                 ..
             } => assert_eq!(pid, child.pid),
@@ -102,9 +102,9 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
 
 #[test]
 fn waitid_reports_and_leaves_alone() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     let mut child = parent.fork();
-    child.tell(&ToDeputy::Exit { status: 3 << 8 }, None);
+    child.send_message(&ToDeputy::Exit { status: 3 << 8 }, None);
     assert_eq!(parent.signal().0, libc::SIGCHLD);
     let all = libc::P_ALL as u64;
     let options = (libc::WEXITED | libc::WNOWAIT) as u64;
@@ -124,7 +124,7 @@ fn waitid_reports_and_leaves_alone() {
 /// A call gets exactly one reply, however the cancellation races with its start and end.
 #[test]
 fn cancelled_calls_are_answered_once() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let child = deputy.fork();
     for round in 0..4000u64 {
         let id = deputy.call(
@@ -149,7 +149,7 @@ fn cancelled_calls_are_answered_once() {
 
 #[test]
 fn many_calls_wait_at_once() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let child = deputy.fork();
     let arguments = [u64::from(child.pid), 0, 0, 0, 0, 0];
     let mut waiting: Vec<u64> = (0..100).map(|_| deputy.call(nr::WAIT4, arguments, &[])).collect();
@@ -157,8 +157,8 @@ fn many_calls_wait_at_once() {
         deputy.cancel(*id);
     }
     for _ in 0..50 {
-        match deputy.hear() {
-            Said::Call { id, result, .. } => {
+        match deputy.receive() {
+            DeputyFrame::Call { id, result, .. } => {
                 assert_eq!(result, EINTR);
                 let at = waiting.iter().position(|&wanted| wanted == id).unwrap();
                 waiting.remove(at);
@@ -169,7 +169,7 @@ fn many_calls_wait_at_once() {
     process::kill(child.pid, libc::SIGKILL).unwrap();
     let mut reaped = 0;
     while !waiting.is_empty() {
-        if let Said::Call { id, result, .. } = deputy.hear() {
+        if let DeputyFrame::Call { id, result, .. } = deputy.receive() {
             let at = waiting.iter().position(|&wanted| wanted == id).unwrap();
             waiting.remove(at);
             if result == i64::from(child.pid) {
@@ -184,7 +184,7 @@ fn many_calls_wait_at_once() {
 
 #[test]
 fn groups_and_limits_are_the_deputys() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
     assert_eq!(deputy.simple(nr::GETPGRP, [0; 6]), i64::from(deputy.pid));
     let limit: Vec<u8> = [5000u64, 6000].iter().flat_map(|n| n.to_le_bytes()).collect();

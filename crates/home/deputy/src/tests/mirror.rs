@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
 use afield_abi::syscalls::nr;
-use afield_link::control::{DescriptorChange, Held};
+use afield_link::control::{DescriptorChange, DescriptorTarget};
 
 use super::*;
 
-fn change(deputy: &mut Fake, changes: &[(u32, Held)]) {
+fn change(deputy: &mut FakeAgent, changes: &[(u32, DescriptorTarget)]) {
     let changes = changes.iter();
-    let changes = changes.map(|&(number, now)| DescriptorChange { number, now });
-    deputy.tell(&ToDeputy::Descriptors(changes.collect()), None);
+    let changes = changes.map(|&(number, now)| DescriptorChange { number, target: now });
+    deputy.send_message(&ToDeputy::Descriptors(changes.collect()), None);
 }
 
 /// Returns the link targets of the deputy's descriptors by number, excluding its internal ones.
-fn shown(deputy: &Fake) -> BTreeMap<i32, String> {
+fn shown(deputy: &FakeAgent) -> BTreeMap<i32, String> {
     let numbers = deputy.descriptors().into_keys().filter(|number| *number < 200);
     let name = |number| {
         let link = std::fs::read_link(format!("/proc/{}/fd/{number}", deputy.pid));
@@ -25,19 +25,19 @@ fn shown(deputy: &Fake) -> BTreeMap<i32, String> {
 }
 
 /// Expects the deputy to request inode `wanted`, and replies with an `O_PATH` descriptor of `path`.
-fn answer(deputy: &mut Fake, wanted: u64, path: Option<&str>) {
+fn answer(deputy: &mut FakeAgent, wanted: u64, path: Option<&str>) {
     match deputy.message() {
-        (_, FromDeputy::Reach { node }) => assert_eq!(node, wanted),
+        (_, FromDeputy::RequestPathFd { node }) => assert_eq!(node, wanted),
         other => panic!("instead of a question: {other:?}"),
     }
     let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
     let way = path.map(|path| rustix::fs::open(path, flags, rustix::fs::Mode::empty()).unwrap());
-    deputy.tell(&ToDeputy::Reached(way.is_some()), way.as_ref());
+    deputy.send_message(&ToDeputy::PathFd(way.is_some()), way.as_ref());
 }
 
 #[test]
 fn files_are_shown_where_the_guest_has_them() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     // Wait until the deputy has started and closed the descriptors inherited from the test.
     deputy.simple(nr::GETPPID, [0; 6]);
     // In tests the deputy's channel has a low number, which the mirror must not take over.
@@ -46,11 +46,11 @@ fn files_are_shown_where_the_guest_has_them() {
     change(
         &mut deputy,
         &[
-            (100, Held::File(7)),
-            (taken as u32, Held::File(8)),
-            (102, Held::File(9)),
-            (103, Held::Device(3)),
-            (104, Held::Device(99)),
+            (100, DescriptorTarget::File(7)),
+            (taken as u32, DescriptorTarget::File(8)),
+            (102, DescriptorTarget::File(9)),
+            (103, DescriptorTarget::Device(3)),
+            (104, DescriptorTarget::Device(99)),
         ],
     );
     answer(&mut deputy, 8, Some("/usr"));
@@ -64,7 +64,10 @@ fn files_are_shown_where_the_guest_has_them() {
     let wanted = all(&[(100, "/etc/passwd"), (103, "/dev/null")]);
     eventually("shown", || shown(&deputy) == wanted);
     // A file that was unavailable is requested again.
-    change(&mut deputy, &[(100, Held::Nothing), (101, Held::File(7))]);
+    change(
+        &mut deputy,
+        &[(100, DescriptorTarget::Nothing), (101, DescriptorTarget::File(7))],
+    );
     answer(&mut deputy, 7, Some("/etc/group"));
     answer(&mut deputy, 9, Some("/"));
     let wanted = all(&[(101, "/etc/group"), (102, "/"), (103, "/dev/null")]);
@@ -82,9 +85,9 @@ fn objects_are_moved_and_end_when_they_are_closed() {
         let link = std::fs::read_link(format!("/proc/self/fd/{}", object.as_raw_fd())).unwrap();
         link.into_os_string().into_string().unwrap()
     });
-    let mut deputy = Fake::start(&[&theirs.into(), &others.into()]);
+    let mut deputy = FakeAgent::start(&[&theirs.into(), &others.into()]);
     deputy.simple(nr::GETPPID, [0; 6]);
-    let named = |deputy: &Fake, number: i32| shown(deputy).remove(&number);
+    let named = |deputy: &FakeAgent, number: i32| shown(deputy).remove(&number);
     let first = shown(&deputy);
     let numbers = names.each_ref().map(|name| {
         let found = first.iter().find(|(_, shown)| *shown == name);
@@ -95,10 +98,10 @@ fn objects_are_moved_and_end_when_they_are_closed() {
     change(
         &mut deputy,
         &[
-            (one, Held::Object(2)),
-            (other, Held::Object(1)),
-            (150, Held::Object(1)),
-            (151, Held::Object(5)),
+            (one, DescriptorTarget::Object(2)),
+            (other, DescriptorTarget::Object(1)),
+            (150, DescriptorTarget::Object(1)),
+            (151, DescriptorTarget::Object(5)),
         ],
     );
     let places = [numbers[1], numbers[0], 150];

@@ -22,7 +22,7 @@ use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use zerocopy::IntoBytes;
 
-use super::{Deputy, Handles, Lead, Parts, Root};
+use super::{Deputy, DeputyConfig, Handles, MainLoop, RootJob};
 
 /// Environment variable that makes the test binary run as a deputy. Its value is the number of open files,
 /// which arrive first on the channel (standard input).
@@ -56,22 +56,22 @@ extern "C" fn become_deputy() {
     }
     keep.sort_unstable();
     process::close_all_but(&keep);
-    let deputy = Deputy::new(Parts {
+    let deputy = Deputy::new(DeputyConfig {
         channel,
         handles,
         ignored: 0,
-        root: std::env::var(STDERR).ok().map(|stderr| Root {
+        root: std::env::var(STDERR).ok().map(|stderr| RootJob {
             name: "job".to_owned(),
             stderr: stderr.parse().ok(),
         }),
         terminal: None,
         dump_directory: Arc::new("/tmp".into()),
     });
-    Lead::new(incoming).serve(deputy.unwrap())
+    MainLoop::new(incoming).serve(deputy.unwrap())
 }
 
 /// The agent's side of the connection to a deputy under test.
-struct Fake {
+struct FakeAgent {
     pid: u32,
     channel: OwnedFd,
     incoming: Incoming,
@@ -84,13 +84,13 @@ struct Fake {
 
 /// A decoded frame from a deputy.
 #[derive(Debug)]
-enum Said {
+enum DeputyFrame {
     Call { id: u64, result: i64, output: Vec<u8> },
     Operation { id: u64, result: i64, data: Vec<u8> },
     Message { id: u64, message: FromDeputy },
 }
 
-impl Fake {
+impl FakeAgent {
     /// Starts a deputy that has `objects` open as handles 1, 2, …
     fn start(objects: &[&OwnedFd]) -> Self {
         Self::start_with(objects, None)
@@ -109,7 +109,7 @@ impl Fake {
         ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut fake = Self::new(child.id(), ours.into(), true);
         for object in objects {
-            fake.tell(&ToDeputy::Prepare, Some(object));
+            fake.send_message(&ToDeputy::Prepare, Some(object));
         }
         fake
     }
@@ -129,7 +129,7 @@ impl Fake {
         channel::send(self.channel.as_fd(), kind, id, &[payload], None).unwrap();
     }
 
-    fn tell(&mut self, message: &ToDeputy, descriptor: Option<&OwnedFd>) -> u64 {
+    fn send_message(&mut self, message: &ToDeputy, descriptor: Option<&OwnedFd>) -> u64 {
         let id = self.new_id();
         let descriptor = descriptor.map(AsFd::as_fd);
         channel::send_control(self.channel.as_fd(), id, message, descriptor).unwrap();
@@ -183,7 +183,7 @@ impl Fake {
             argument: argument.into(),
             size: size.into(),
             flags: (flags as u32).into(),
-            area_place: place.into(),
+            area_offset: place.into(),
             area_length: length.into(),
         };
         let mut payload = header.as_bytes().to_vec();
@@ -199,23 +199,23 @@ impl Fake {
 
     /// Returns the deputy's next frame, skipping bookkeeping messages for signals and readiness. Asserts that
     /// signals were announced on the eventfd.
-    fn try_hear(&mut self) -> Result<Said, ChannelError> {
+    fn try_receive(&mut self) -> Result<DeputyFrame, ChannelError> {
         loop {
-            let said = self.try_hear_all()?;
+            let said = self.try_receive_unfiltered()?;
             match &said {
-                Said::Message {
-                    message: FromDeputy::Announces,
+                DeputyFrame::Message {
+                    message: FromDeputy::EventCounter,
                     ..
                 } => self.announced = Some(self.incoming.take_descriptor()?),
-                Said::Message {
-                    message: FromDeputy::Watches,
+                DeputyFrame::Message {
+                    message: FromDeputy::EpollCreated,
                     ..
                 } => drop(self.incoming.take_descriptor()?),
-                Said::Message {
-                    message: FromDeputy::Told,
+                DeputyFrame::Message {
+                    message: FromDeputy::EventsFlushed,
                     ..
                 } => assert!(self.take_announcement()),
-                Said::Message {
+                DeputyFrame::Message {
                     message: FromDeputy::Signal(_),
                     ..
                 } => {
@@ -233,12 +233,12 @@ impl Fake {
         rustix::io::read(self.announced.as_ref().unwrap(), &mut [0; 8]) == Ok(8)
     }
 
-    fn try_hear_all(&mut self) -> Result<Said, ChannelError> {
+    fn try_receive_unfiltered(&mut self) -> Result<DeputyFrame, ChannelError> {
         let Frame { kind, id, payload } = self.incoming.wait_frame(self.channel.as_fd())?;
         Ok(match kind {
             Kind::CallReply => {
                 let (head, rest) = wire::split::<CallReply>(&payload, "").unwrap();
-                Said::Call {
+                DeputyFrame::Call {
                     id,
                     result: head.result.get(),
                     output: rest.to_vec(),
@@ -246,43 +246,43 @@ impl Fake {
             }
             Kind::HandleReply => {
                 let (head, rest) = wire::split::<HandleReply>(&payload, "").unwrap();
-                Said::Operation {
+                DeputyFrame::Operation {
                     id,
                     result: head.result.get(),
                     data: rest.to_vec(),
                 }
             }
-            _ => Said::Message {
+            _ => DeputyFrame::Message {
                 id,
                 message: wire::decode(&payload).unwrap(),
             },
         })
     }
 
-    fn hear(&mut self) -> Said {
-        self.try_hear().unwrap()
+    fn receive(&mut self) -> DeputyFrame {
+        self.try_receive().unwrap()
     }
 
     /// Expects the next frame to be the reply to call `wanted`.
     fn call_answer(&mut self, wanted: u64) -> (i64, Vec<u8>) {
-        match self.hear() {
-            Said::Call { id, result, output } if id == wanted => (result, output),
+        match self.receive() {
+            DeputyFrame::Call { id, result, output } if id == wanted => (result, output),
             other => panic!("instead of the answer to {wanted}: {other:?}"),
         }
     }
 
     /// Expects the next frame to be the reply to operation `wanted`.
     fn operation_answer(&mut self, wanted: u64) -> (i64, Vec<u8>) {
-        match self.hear() {
-            Said::Operation { id, result, data } if id == wanted => (result, data),
+        match self.receive() {
+            DeputyFrame::Operation { id, result, data } if id == wanted => (result, data),
             other => panic!("instead of the answer to {wanted}: {other:?}"),
         }
     }
 
     /// Expects the next frame to be a control message.
     fn message(&mut self) -> (u64, FromDeputy) {
-        match self.hear() {
-            Said::Message { id, message } => (id, message),
+        match self.receive() {
+            DeputyFrame::Message { id, message } => (id, message),
             other => panic!("instead of a message: {other:?}"),
         }
     }
@@ -309,7 +309,7 @@ impl Fake {
     }
 
     fn fork_as(&mut self, exit_signal: u32, sibling: bool) -> Self {
-        let asked = self.tell(&ToDeputy::Fork { exit_signal, sibling }, None);
+        let asked = self.send_message(&ToDeputy::Fork { exit_signal, sibling }, None);
         match self.message() {
             (id, FromDeputy::Forked(Ok(pid))) if id == asked => {
                 let channel = UnixStream::from(self.incoming.take_descriptor().unwrap());
@@ -322,7 +322,7 @@ impl Fake {
 
     /// Asks the deputy to pre-fork a spare.
     fn prepare(&mut self) -> Self {
-        let asked = self.tell(&ToDeputy::Prepare, None);
+        let asked = self.send_message(&ToDeputy::Prepare, None);
         match self.message() {
             (id, FromDeputy::Spare(Ok(pid))) if id == asked => {
                 let channel = UnixStream::from(self.incoming.take_descriptor().unwrap());
@@ -335,11 +335,11 @@ impl Fake {
 
     /// Simulates a guest fork that uses `spare` as the child's deputy.
     fn activate(&mut self, spare: &mut Self) {
-        spare.tell(&ToDeputy::Begin, None);
-        self.tell(&ToDeputy::Activate { pid: spare.pid }, None);
+        spare.send_message(&ToDeputy::Begin, None);
+        self.send_message(&ToDeputy::Activate { pid: spare.pid }, None);
         let message = self.message().1;
         assert!(
-            matches!(message, FromDeputy::Settled { pid } if pid == spare.pid),
+            matches!(message, FromDeputy::Activated { pid } if pid == spare.pid),
             "{message:?}"
         );
     }
@@ -359,13 +359,13 @@ impl Fake {
 
     /// Orders the deputy to exit with `status`, and returns the wait status that the test observes.
     fn exit(mut self, status: i32) -> i32 {
-        self.tell(&ToDeputy::Exit { status }, None);
+        self.send_message(&ToDeputy::Exit { status }, None);
         self.is_child = false;
         process::reap(self.pid).unwrap()
     }
 }
 
-impl Drop for Fake {
+impl Drop for FakeAgent {
     fn drop(&mut self) {
         if self.is_child {
             process::kill_and_reap(self.pid);

@@ -27,7 +27,7 @@ fn shared(file: &std::fs::File) -> OwnedFd {
 #[test]
 fn the_offset_of_a_file_is_shared() {
     let mut ours = file(b"0123456789abcdef");
-    let mut deputy = Fake::start(&[&shared(&ours)]);
+    let mut deputy = FakeAgent::start(&[&shared(&ours)]);
     let mut four = [0; 4];
     ours.read_exact(&mut four).unwrap();
     let id = deputy.operate(HandleOp::Read, 1, (-1, 0, 4), 0, &[]);
@@ -62,8 +62,8 @@ fn the_offset_of_a_file_is_shared() {
 fn contents_may_be_in_shared_memory() {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     let regular = file(b"contents");
-    let mut deputy = Fake::start(&[&theirs.into(), &shared(&regular)]);
-    let operate = |deputy: &mut Fake, op, handle, data: &[u8], place| {
+    let mut deputy = FakeAgent::start(&[&theirs.into(), &shared(&regular)]);
+    let operate = |deputy: &mut FakeAgent, op, handle, data: &[u8], place| {
         let id = deputy.operate_shared(op, handle, (-1, 0, 0), 0, data, place);
         deputy.operation_answer(id)
     };
@@ -72,7 +72,7 @@ fn contents_may_be_in_shared_memory() {
     let answer = operate(&mut deputy, HandleOp::Write, 1, &[], (0, 5));
     assert_eq!(answer, refused(libc::ENOMEM));
     let area = Area::create().unwrap();
-    deputy.tell(&ToDeputy::Area, Some(&area));
+    deputy.send_message(&ToDeputy::Area, Some(&area));
     rustix::io::pwrite(&area, b"words", 70_000).unwrap();
     let answer = operate(&mut deputy, HandleOp::Write, 1, &[], (70_000, 5));
     assert_eq!(answer, (5, vec![]));
@@ -107,7 +107,7 @@ fn contents_may_be_in_shared_memory() {
 fn large_files_come_whole() {
     let contents: Vec<u8> = (0..3_000_000u32).map(|n| (n / 7) as u8).collect();
     let ours = file(&contents);
-    let mut deputy = Fake::start(&[&shared(&ours)]);
+    let mut deputy = FakeAgent::start(&[&shared(&ours)]);
     let mut seen = Vec::new();
     loop {
         let id = deputy.operate(HandleOp::Read, 1, (-1, 0, 1 << 20), 0, &[]);
@@ -124,7 +124,7 @@ fn large_files_come_whole() {
 #[test]
 fn reading_a_pipe_waits_without_holding_up_others() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut deputy = Fake::start(&[&reader]);
+    let mut deputy = FakeAgent::start(&[&reader]);
     drop(reader);
     let id = deputy.operate(HandleOp::Read, 1, (-1, 0, 100), libc::O_NONBLOCK, &[]);
     assert_eq!(deputy.operation_answer(id).0, -i64::from(libc::EAGAIN));
@@ -142,7 +142,7 @@ fn reading_a_pipe_waits_without_holding_up_others() {
 #[test]
 fn cancelled_reads_lose_nothing() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut deputy = Fake::start(&[&reader]);
+    let mut deputy = FakeAgent::start(&[&reader]);
     let rounds = 3000u32;
     let feeder = std::thread::spawn(move || {
         for round in 0..rounds {
@@ -178,7 +178,7 @@ fn cancelled_reads_lose_nothing() {
 #[test]
 fn writing_is_complete_or_interrupted() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut deputy = Fake::start(&[&writer]);
+    let mut deputy = FakeAgent::start(&[&writer]);
     let big = vec![3u8; 1 << 20];
     let writing = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), 0, &big);
     let drain = std::thread::spawn({
@@ -217,7 +217,7 @@ fn writing_is_complete_or_interrupted() {
 #[test]
 fn a_broken_pipe_is_told_without_its_signal() {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).unwrap();
-    let mut deputy = Fake::start(&[&writer]);
+    let mut deputy = FakeAgent::start(&[&writer]);
     drop(reader);
     eventually("no child of another test has the other end", || {
         ready_for(writer.as_fd(), PollFlags::OUT).contains(PollFlags::ERR)
@@ -231,7 +231,7 @@ fn a_broken_pipe_is_told_without_its_signal() {
 #[test]
 fn readiness_is_told_once() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut deputy = Fake::start(&[&reader]);
+    let mut deputy = FakeAgent::start(&[&reader]);
     let readable = libc::POLLIN as u64;
     let id = deputy.operate(HandleOp::Poll, 1, (0, readable, 1), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, 0);
@@ -256,15 +256,15 @@ fn a_fifo_is_opened_at_home() {
         rustix::fs::Mode::empty(),
     )
     .unwrap();
-    let mut deputy = Fake::start(&[]);
-    let open = |deputy: &mut Fake| {
+    let mut deputy = FakeAgent::start(&[]);
+    let open = |deputy: &mut FakeAgent| {
         let message = ToDeputy::Open {
             handle: 70,
             flags: libc::O_RDONLY as u32,
             offset: -1,
             is_open: false,
         };
-        deputy.tell(&message, Some(&at))
+        deputy.send_message(&message, Some(&at))
     };
     for _ in 0..200 {
         let id = open(&mut deputy);
@@ -285,8 +285,8 @@ fn record_locks_are_the_deputys() {
     let mut ours = file(b"0123456789");
     ours.seek(SeekFrom::Start(0)).unwrap();
     // The test keeps its own descriptor of the inode, as the file service does.
-    let mut deputy = Fake::start(&[]);
-    let mut other = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
+    let mut other = FakeAgent::start(&[]);
     let request = |kind: i32, descriptor: bool, test: bool, wait: bool| {
         ToDeputy::Lock(LockRequest {
             node: 9,
@@ -303,26 +303,26 @@ fn record_locks_are_the_deputys() {
         })
     };
     let shared = shared(&ours);
-    let answer = |deputy: &mut Fake, id: u64| match deputy.message() {
+    let answer = |deputy: &mut FakeAgent, id: u64| match deputy.message() {
         (answered, FromDeputy::Locked(result)) if answered == id => result,
         other => panic!("{other:?}"),
     };
-    let id = deputy.tell(&request(libc::F_WRLCK, true, false, false), Some(&shared));
+    let id = deputy.send_message(&request(libc::F_WRLCK, true, false, false), Some(&shared));
     assert!(answer(&mut deputy, id).is_ok());
-    let id = other.tell(&request(libc::F_WRLCK, true, true, false), Some(&shared));
+    let id = other.send_message(&request(libc::F_WRLCK, true, true, false), Some(&shared));
     let found = answer(&mut other, id).unwrap();
     assert_eq!((found.pid, found.kind), (deputy.pid as i32, libc::F_WRLCK as i16));
-    let id = other.tell(&request(libc::F_RDLCK, false, false, false), None);
+    let id = other.send_message(&request(libc::F_RDLCK, false, false, false), None);
     assert_eq!(answer(&mut other, id), Err(libc::EAGAIN));
     // Cancel the request while it is blocked.
     for _ in 0..100 {
-        let id = other.tell(&request(libc::F_RDLCK, false, false, true), None);
+        let id = other.send_message(&request(libc::F_RDLCK, false, false, true), None);
         other.cancel(id);
         assert_eq!(answer(&mut other, id), Err(libc::EINTR));
     }
-    let id = other.tell(&request(libc::F_RDLCK, false, false, true), None);
+    let id = other.send_message(&request(libc::F_RDLCK, false, false, true), None);
     // Closing the file releases the lock.
-    let unlocked = deputy.tell(&ToDeputy::Unlock { node: 9 }, None);
+    let unlocked = deputy.send_message(&ToDeputy::Unlock { node: 9 }, None);
     assert!(matches!(deputy.message(), (id, FromDeputy::Unlocked) if id == unlocked));
     assert!(answer(&mut other, id).is_ok());
 }
@@ -341,7 +341,7 @@ fn a_background_process_is_stopped_by_its_terminal() {
         rustix::fs::Mode::empty(),
     )
     .unwrap();
-    let mut leader = Fake::start(&[&terminal]);
+    let mut leader = FakeAgent::start(&[&terminal]);
     assert!(leader.simple(nr::SETPGID, [0; 6]) == 0);
     let mut shell = leader.fork();
     assert!(shell.simple(nr::SETSID, [0; 6]) > 0);
@@ -360,7 +360,7 @@ fn a_background_process_is_stopped_by_its_terminal() {
     assert_eq!(job.signal().0, libc::SIGTTOU);
     assert_eq!(job.operation_answer(id).0, -i64::from(wire::RESTART));
     // A caller that blocks or ignores the signals may change settings, but its reads fail.
-    let deaf = (wire::tty_signals::TO_INPUT | wire::tty_signals::TO_OUTPUT) as i32;
+    let deaf = (wire::tty_signals::SIGTTIN_MASKED | wire::tty_signals::SIGTTOU_MASKED) as i32;
     let id = job.operate(HandleOp::Ioctl, 1, (0, libc::TCSETSW, 36), deaf, &settings);
     assert_eq!(job.operation_answer(id).0, 0);
     let id = job.operate(HandleOp::Read, 1, (-1, 0, 100), deaf, &[]);
@@ -391,7 +391,7 @@ fn a_reset_is_told_after_what_was_written_before_it() {
     let guest = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     set_socket_send_buffer_size(&guest, 4096).unwrap();
     let (peer, _) = listener.accept().unwrap();
-    let mut deputy = Fake::start(&[&OwnedFd::from(guest)]);
+    let mut deputy = FakeAgent::start(&[&OwnedFd::from(guest)]);
     let data = vec![7; 512 << 10];
     let first = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), 0, &data);
     // Wait until part of the data has arrived. The rest of the write blocks.

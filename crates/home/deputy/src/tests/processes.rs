@@ -11,7 +11,7 @@ use super::*;
 #[test]
 fn a_fork_is_a_child_with_the_same_objects() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut parent = Fake::start(&[&reader, &writer]);
+    let mut parent = FakeAgent::start(&[&reader, &writer]);
     let mut child = parent.fork();
     assert_ne!(child.pid, parent.pid);
     assert_eq!(child.simple(nr::GETPPID, [0; 6]), i64::from(parent.pid));
@@ -30,7 +30,7 @@ fn a_fork_is_a_child_with_the_same_objects() {
 #[test]
 fn generations_and_descriptors_do_not_pile_up() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut deputy = Fake::start(&[&reader, &writer]);
+    let mut deputy = FakeAgent::start(&[&reader, &writer]);
     // Wait until the deputy has closed its unneeded descriptors.
     deputy.simple(nr::GETPPID, [0; 6]);
     let first = deputy.descriptors();
@@ -74,7 +74,7 @@ fn generations_and_descriptors_do_not_pile_up() {
 
 #[test]
 fn forks_of_other_kinds() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     // A child without an exit signal is found only with `__WALL` or `__WCLONE`.
     let mut child = parent.fork_as(0, false);
     assert_eq!(child.simple(nr::GETPPID, [0; 6]), i64::from(parent.pid));
@@ -83,15 +83,15 @@ fn forks_of_other_kinds() {
     let id = child.call(nr::WAIT4, [-1i64 as u64, 0, 0, 0, 0, 0], &[]);
     process::kill(grandchild.pid, libc::SIGKILL).unwrap();
     loop {
-        if let Said::Call {
+        if let DeputyFrame::Call {
             id: answered, result, ..
-        } = child.hear()
+        } = child.receive()
         {
             assert_eq!((answered, result), (id, i64::from(grandchild.pid)));
             break;
         }
     }
-    child.tell(&ToDeputy::Exit { status: 0 }, None);
+    child.send_message(&ToDeputy::Exit { status: 0 }, None);
     let all = libc::__WALL as u32 as u64;
     let id = parent.call(nr::WAIT4, [-1i64 as u64, 0, all, 0, 0, 0], &[]);
     assert!(matches!(parent.message(), (_, FromDeputy::Reaped { .. })));
@@ -105,7 +105,7 @@ fn forks_of_other_kinds() {
 /// An undone fork leaves no signal and no zombie, and does not complete a pending wait.
 #[test]
 fn an_unfork_is_not_seen() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     let mut kept = parent.fork();
     let any = -1i64 as u64;
     let waiting = parent.call(nr::WAIT4, [any, 0, 0, 0, 0, 0], &[]);
@@ -113,23 +113,23 @@ fn an_unfork_is_not_seen() {
     let mut channels = Vec::new();
     for _ in 0..200 {
         let child = parent.fork();
-        parent.tell(&ToDeputy::Unfork { pid: child.pid }, None);
+        parent.send_message(&ToDeputy::Unfork { pid: child.pid }, None);
         channels.push(child);
     }
     // No other message precedes this reply.
     assert_eq!(parent.simple(nr::GETPPID, [0; 6]), i64::from(std::process::id()));
-    kept.tell(&ToDeputy::Exit { status: 0 }, None);
+    kept.send_message(&ToDeputy::Exit { status: 0 }, None);
     loop {
-        match parent.hear() {
-            Said::Call { id, result, .. } => {
+        match parent.receive() {
+            DeputyFrame::Call { id, result, .. } => {
                 assert_eq!((id, result), (waiting, i64::from(kept.pid)));
                 break;
             }
-            Said::Message {
+            DeputyFrame::Message {
                 message: FromDeputy::Signal(info),
                 ..
             } => assert_eq!(info[16..20], kept.pid.to_le_bytes()),
-            Said::Message {
+            DeputyFrame::Message {
                 message: FromDeputy::Reaped { pid },
                 ..
             } => assert_eq!(pid, kept.pid),
@@ -141,26 +141,26 @@ fn an_unfork_is_not_seen() {
 /// Once the guest has been notified of a child's exit, the child's deputy is reaped, even if it was stopped.
 #[test]
 fn children_of_whom_the_guest_has_heard_are_gone() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     for is_stopped in [false, true] {
         let mut child = parent.fork();
         if is_stopped {
             process::kill(child.pid, libc::SIGSTOP).unwrap();
             assert_eq!(parent.signal().1, libc::CLD_STOPPED);
         }
-        child.tell(&ToDeputy::Exit { status: 0 }, None);
+        child.send_message(&ToDeputy::Exit { status: 0 }, None);
         let usage = Usage {
             user_us: 20_000,
             ..Usage::default()
         };
-        parent.tell(
+        parent.send_message(
             &ToDeputy::ChildUsage {
                 pid: child.pid,
                 usage,
             },
             None,
         );
-        parent.tell(&ToDeputy::Reap { pid: child.pid }, None);
+        parent.send_message(&ToDeputy::Reap { pid: child.pid }, None);
         assert_eq!(
             parent.signal(),
             (
@@ -179,13 +179,13 @@ fn children_of_whom_the_guest_has_heard_are_gone() {
     let id = parent.call(nr::TIMES, [1, 0, 0, 0, 0, 0], &[output(0, 32)]);
     assert_eq!(parent.call_answer(id).1[16..24], 4u64.to_le_bytes());
     // Pid 1 is not a child.
-    parent.tell(&ToDeputy::Reap { pid: 1 }, None);
+    parent.send_message(&ToDeputy::Reap { pid: 1 }, None);
     assert!(matches!(parent.message(), (_, FromDeputy::Reaped { pid: 1 })));
 }
 
 #[test]
 fn forks_race_with_waiting_and_cancelling() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let keep = deputy.fork();
     let arguments = [u64::from(keep.pid), 0, 0, 0, 0, 0];
     let mut channels = Vec::new();
@@ -198,21 +198,21 @@ fn forks_race_with_waiting_and_cancelling() {
         assert_eq!(child.call_answer(own).0, -i64::from(libc::ECHILD));
         deputy.cancel(waiting);
         assert_eq!(deputy.call_answer(waiting).0, -i64::from(libc::EINTR));
-        deputy.tell(&ToDeputy::Unfork { pid: child.pid }, None);
+        deputy.send_message(&ToDeputy::Unfork { pid: child.pid }, None);
         channels.push(child);
     }
 }
 
 #[test]
 fn it_has_the_guests_name() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let long = [b"a-long-program-name\0".as_slice(), &[b'x'; 9000], b"\0"].concat();
     for (name, arguments) in [
         (&b"cc1"[..], &b"/usr/lib/cc1\0-O2\0x.c\0"[..]),
         (b"a-long-program-", &long),
         (b"sh", b"sh\0"),
     ] {
-        deputy.tell(
+        deputy.send_message(
             &ToDeputy::Exec {
                 name: name.to_vec(),
                 arguments: arguments.to_vec(),
@@ -226,7 +226,7 @@ fn it_has_the_guests_name() {
         assert_eq!(read("cmdline"), arguments);
     }
     let mut child = deputy.fork();
-    child.tell(&ToDeputy::Name(b"thread".to_vec()), None);
+    child.send_message(&ToDeputy::Name(b"thread".to_vec()), None);
     child.simple(nr::GETPPID, [0; 6]);
     let read = |pid: u32, file: &str| std::fs::read(format!("/proc/{pid}/{file}")).unwrap();
     assert_eq!(read(child.pid, "comm").trim_ascii_end(), b"thread");
@@ -236,7 +236,7 @@ fn it_has_the_guests_name() {
 
 #[test]
 fn it_ends_with_its_agent() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let (other, _) = UnixStream::pair().unwrap();
     let pid = deputy.pid;
     deputy.channel = other.into();
@@ -249,11 +249,11 @@ fn it_ends_with_its_agent() {
 fn a_user_is_told_why_a_job_ends_whose_guest_has_just_died() {
     for is_gone in [true, false] {
         let (reader, writer) = rustix::pipe::pipe().unwrap();
-        let mut deputy = Fake::start_with(&[&writer], Some(1));
+        let mut deputy = FakeAgent::start_with(&[&writer], Some(1));
         drop(writer);
         deputy.operate(HandleOp::Close, 1, (0, 0, 0), 0, &[]);
         if is_gone {
-            deputy.tell(&ToDeputy::Gone("the node is gone".to_owned()), None);
+            deputy.send_message(&ToDeputy::SessionEnded("the node is gone".to_owned()), None);
         }
         // Standard error reaches end of file even if the guest keeps running.
         let mut told = String::new();

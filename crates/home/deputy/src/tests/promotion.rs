@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use afield_link::promotion::{self, Kind, Making, NAME_BYTES_MAX, PairEnd, SHUT_WRITING};
+use afield_link::promotion::{self, Kind, NAME_BYTES_MAX, ObjectSpec, PairEnd, SHUT_WRITING};
 use afield_link::wire::{self, NODE_HANDLE};
 
 use super::*;
@@ -11,7 +11,7 @@ const ONE: u64 = NODE_HANDLE | 1;
 const OTHER: u64 = NODE_HANDLE | 2;
 
 fn making(kind: u32, flags: [i32; 2], ends: [u64; 2], value: u64) -> Vec<u8> {
-    let making = Making {
+    let making = ObjectSpec {
         kind: kind.into(),
         flags: flags.map(|flags| (flags as u32).into()),
         padding: 0.into(),
@@ -29,12 +29,12 @@ fn pipe(flags: [i32; 2], ends: [u64; 2], capacity: u64, pieces: &[&[u8]]) -> Vec
     request
 }
 
-fn make(deputy: &mut Fake, request: &[u8]) -> i64 {
+fn make(deputy: &mut FakeAgent, request: &[u8]) -> i64 {
     let id = deputy.operate(HandleOp::Make, 0, (0, 0, 0), 0, request);
     deputy.operation_answer(id).0
 }
 
-fn read(deputy: &mut Fake, handle: u64) -> (i64, Vec<u8>) {
+fn read(deputy: &mut FakeAgent, handle: u64) -> (i64, Vec<u8>) {
     let id = deputy.operate(HandleOp::Read, handle, (-1, 0, 100), libc::O_NONBLOCK, &[]);
     deputy.operation_answer(id)
 }
@@ -47,7 +47,7 @@ const WRONLY: i32 = libc::O_WRONLY;
 
 #[test]
 fn a_pipe_has_what_was_in_it() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let request = pipe([libc::O_NONBLOCK, WRONLY], [ONE, OTHER], 1 << 20, &[b"before"]);
     assert_eq!(make(&mut deputy, &request), 0);
     let id = deputy.operate(HandleOp::Write, OTHER, (-1, 0, 0), 0, b" and after");
@@ -73,7 +73,7 @@ fn a_pipe_has_what_was_in_it() {
 
 #[test]
 fn packets_of_a_pipe_stay_apart() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let flags = [0, WRONLY | libc::O_DIRECT];
     let request = pipe(flags, [ONE, OTHER], 65536, &[b"one", b"another"]);
     assert_eq!(make(&mut deputy, &request), 0);
@@ -89,14 +89,14 @@ fn pair(kind: i32, ends: [u64; 2], like: &[PairEnd; 2]) -> Vec<u8> {
 
 fn with(waiting: &[&[u8]]) -> PairEnd {
     PairEnd {
-        waiting: waiting.iter().map(|piece| piece.to_vec()).collect(),
+        unread: waiting.iter().map(|piece| piece.to_vec()).collect(),
         ..PairEnd::default()
     }
 }
 
 #[test]
 fn a_pair_has_what_waited_in_it() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let mut ends = [with(&[b"before"]), with(&[b"back"])];
     ends[1].shut = SHUT_WRITING;
     assert_eq!(
@@ -122,7 +122,7 @@ fn a_pair_has_what_waited_in_it() {
 
 #[test]
 fn an_end_is_told_that_the_other_was_closed() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let mut ends = [with(&[b"last words"]), PairEnd::default()];
     assert_eq!(make(&mut deputy, &pair(libc::SOCK_STREAM, [ONE, 0], &ends)), 0);
     assert_eq!(read(&mut deputy, ONE), (10, b"last words".to_vec()));
@@ -135,7 +135,7 @@ fn an_end_is_told_that_the_other_was_closed() {
 
 #[test]
 fn pairs_that_make_no_sense_are_not_made() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let plain = [PairEnd::default(), PairEnd::default()];
     let mut broken = plain.clone();
     broken[0].broken = true;
@@ -157,8 +157,8 @@ fn pairs_that_make_no_sense_are_not_made() {
 
 #[test]
 fn a_counter_has_its_count() {
-    let mut deputy = Fake::start(&[]);
-    let counter = |flags, end, count| making(Kind::Counter as u32, [flags, 0], [end, 0], count);
+    let mut deputy = FakeAgent::start(&[]);
+    let counter = |flags, end, count| making(Kind::Eventfd as u32, [flags, 0], [end, 0], count);
     assert_eq!(make(&mut deputy, &counter(0, ONE, 7_000_000_000)), 0);
     let expected = 7_000_000_000u64.to_ne_bytes().to_vec();
     assert_eq!(read(&mut deputy, ONE), (8, expected));
@@ -175,7 +175,7 @@ fn a_counter_has_its_count() {
 #[test]
 fn a_memory_file_is_sealed() {
     const SEALS: u64 = (libc::F_SEAL_WRITE | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW) as u64;
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let mut request = making(Kind::Memory as u32, [0; 2], [ONE, 0], 0);
     request.extend_from_slice(b"some name");
     assert_eq!(make(&mut deputy, &request), 0);
@@ -184,7 +184,7 @@ fn a_memory_file_is_sealed() {
     let argument = 0o640 << 32 | SEALS;
     let id = deputy.operate(HandleOp::Seal, ONE, (7, argument, 0), libc::O_RDONLY, &[]);
     assert_eq!(deputy.operation_answer(id).0, 0);
-    let shared = deputy.tell(&ToDeputy::Share { handle: ONE }, None);
+    let shared = deputy.send_message(&ToDeputy::Share { handle: ONE }, None);
     let (id, message) = deputy.message();
     assert!(
         id == shared && matches!(message, FromDeputy::Shared(Ok(()))),
@@ -208,7 +208,7 @@ fn a_memory_file_is_sealed() {
 #[test]
 fn only_own_memory_files_are_sealed() {
     let file = rustix::fs::memfd_create("of home", rustix::fs::MemfdFlags::ALLOW_SEALING).unwrap();
-    let mut deputy = Fake::start(&[&file]);
+    let mut deputy = FakeAgent::start(&[&file]);
     let id = deputy.operate(HandleOp::Seal, 1, (0, libc::F_SEAL_WRITE as u64, 0), 0, &[]);
     assert_eq!(deputy.operation_answer(id).0, refused(libc::EINVAL));
     assert!(rustix::fs::fcntl_get_seals(&file).unwrap().is_empty());
@@ -216,7 +216,7 @@ fn only_own_memory_files_are_sealed() {
 
 #[test]
 fn what_makes_no_sense_is_not_made() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let both = [ONE, OTHER];
     let small = [0u8; 8192];
     let name = vec![b'x'; NAME_BYTES_MAX + 1];
@@ -229,7 +229,7 @@ fn what_makes_no_sense_is_not_made() {
         pipe([0, WRONLY], [1, OTHER], 4096, &[]),
         pipe([0, WRONLY], [ONE, ONE], 4096, &[]),
         pipe([0, WRONLY], [0, 0], 4096, &[]),
-        making(Kind::Counter as u32, [0; 2], both, 1),
+        making(Kind::Eventfd as u32, [0; 2], both, 1),
         making(Kind::Memory as u32, [0; 2], [0, ONE], 0),
         // Capacities that are too large for a pipe, or too small for the contents.
         pipe([0, WRONLY], both, u64::MAX, &[]),
@@ -252,7 +252,7 @@ fn what_makes_no_sense_is_not_made() {
 
 #[test]
 fn no_more_is_made_than_the_limit_on_descriptors_allows() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let limit = rustix::process::Rlimit {
         current: Some(40),
         maximum: Some(40),

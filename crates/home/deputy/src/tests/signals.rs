@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn signals_come_before_what_is_said_later() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     // Wait until the deputy has blocked all signals.
     deputy.simple(nr::GETPPID, [0; 6]);
     for round in 0..500 {
@@ -21,7 +21,7 @@ fn signals_come_before_what_is_said_later() {
 
 #[test]
 fn a_signal_to_oneself_is_there_when_the_call_returns() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let pid = u64::from(deputy.pid);
     for _ in 0..200 {
         let id = deputy.call(nr::KILL, [pid, libc::SIGHUP as u64, 0, 0, 0, 0], &[]);
@@ -45,18 +45,18 @@ fn it_dies_as_the_guest_did() {
         libc::SIGPIPE,
         libc::SIGRTMIN() + 1,
     ] {
-        let deputy = Fake::start(&[]);
+        let deputy = FakeAgent::start(&[]);
         assert_eq!(deputy.exit(status), status);
     }
 }
 
 #[test]
 fn it_stops_and_goes_on() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     // Leave the test's process group, which may be orphaned, for one with a parent in the same session.
     assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);
     for signal in [libc::SIGTSTP, libc::SIGSTOP, libc::SIGTTIN, libc::SIGTTOU] {
-        deputy.tell(
+        deputy.send_message(
             &ToDeputy::Stop {
                 agent: std::process::id(),
                 signal: signal as u32,
@@ -78,7 +78,7 @@ fn it_stops_and_goes_on() {
                     assert_eq!(info[..4], libc::SIGCONT.to_le_bytes());
                     continued = true;
                 }
-                (_, FromDeputy::Released) => released = true,
+                (_, FromDeputy::Continued) => released = true,
                 other => panic!("{other:?}"),
             }
         }
@@ -86,14 +86,14 @@ fn it_stops_and_goes_on() {
     // A stop that home's kernel discards is released immediately.
     let mut orphan = deputy.fork();
     assert!(orphan.simple(nr::SETSID, [0; 6]) > 0);
-    orphan.tell(
+    orphan.send_message(
         &ToDeputy::Stop {
             agent: std::process::id(),
             signal: libc::SIGTSTP as u32,
         },
         None,
     );
-    assert!(matches!(orphan.message(), (_, FromDeputy::Released)));
+    assert!(matches!(orphan.message(), (_, FromDeputy::Continued)));
 }
 
 fn stopped_status(pid: u32) -> i32 {
@@ -107,7 +107,7 @@ fn stopped_status(pid: u32) -> i32 {
 
 #[test]
 fn ignored_children_leave_no_zombies() {
-    let mut deputy = Fake::start(&[]);
+    let mut deputy = FakeAgent::start(&[]);
     let mut action = [0u8; 32];
     action[0] = libc::SIG_IGN as u8;
     let child_signal = libc::SIGCHLD as u64;
@@ -118,7 +118,7 @@ fn ignored_children_leave_no_zombies() {
     );
     assert_eq!(deputy.call_answer(id).0, 0);
     let mut child = deputy.fork();
-    child.tell(&ToDeputy::Exit { status: 0 }, None);
+    child.send_message(&ToDeputy::Exit { status: 0 }, None);
     let id = deputy.call(nr::WAIT4, [-1i64 as u64, 0, 0, 0, 0, 0], &[]);
     assert_eq!(deputy.call_answer(id).0, -i64::from(libc::ECHILD));
     // A handler with SA_NOCLDWAIT: a signal, but no zombie.
@@ -132,7 +132,7 @@ fn ignored_children_leave_no_zombies() {
     );
     assert_eq!(deputy.call_answer(id).0, 0);
     let mut child = deputy.fork();
-    child.tell(&ToDeputy::Exit { status: 0 }, None);
+    child.send_message(&ToDeputy::Exit { status: 0 }, None);
     assert_eq!(deputy.signal().0, libc::SIGCHLD);
     let id = deputy.call(nr::WAIT4, [-1i64 as u64, 0, 0, 0, 0, 0], &[]);
     assert_eq!(deputy.call_answer(id).0, -i64::from(libc::ECHILD));

@@ -20,7 +20,7 @@ fn signal_is_taken(pid: u32) -> bool {
 #[test]
 fn a_spare_becomes_what_a_fork_would_be() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
-    let mut parent = Fake::start(&[&reader, &writer]);
+    let mut parent = FakeAgent::start(&[&reader, &writer]);
     let mut child = parent.prepare();
     let mut grandchild = child.prepare();
     // Two sockets and the `signalfd`, plus the socket to its own spare if it has one.
@@ -35,10 +35,10 @@ fn a_spare_becomes_what_a_fork_would_be() {
     // The child inherits changes that the parent makes after creating the spare.
     let directory = std::env::temp_dir();
     let place: OwnedFd = std::fs::File::open(&directory).unwrap().into();
-    parent.tell(&ToDeputy::Directory, Some(&place));
+    parent.send_message(&ToDeputy::Directory, Some(&place));
     parent.simple(nr::UMASK, [0o27, 0, 0, 0, 0, 0]);
     parent.operate(HandleOp::Close, 1, (0, 0, 0), 0, &[]);
-    parent.tell(
+    parent.send_message(
         &ToDeputy::Exec {
             name: b"sh".to_vec(),
             arguments: b"sh\0-c\0x\0".to_vec(),
@@ -46,7 +46,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
         },
         None,
     );
-    parent.tell(
+    parent.send_message(
         &ToDeputy::Ignores {
             signal: libc::SIGTSTP as u32,
             ignored: true,
@@ -56,10 +56,10 @@ fn a_spare_becomes_what_a_fork_would_be() {
     // Only signals that arrive after `Begin` are forwarded.
     process::kill(child.pid, libc::SIGUSR1).unwrap();
     eventually("the signal is taken", || signal_is_taken(child.pid));
-    child.tell(&ToDeputy::Begin, None);
+    child.send_message(&ToDeputy::Begin, None);
     process::kill(child.pid, libc::SIGUSR2).unwrap();
-    parent.tell(&ToDeputy::Activate { pid: child.pid }, None);
-    assert!(matches!(parent.message().1, FromDeputy::Settled { pid } if pid == child.pid));
+    parent.send_message(&ToDeputy::Activate { pid: child.pid }, None);
+    assert!(matches!(parent.message().1, FromDeputy::Activated { pid } if pid == child.pid));
     assert_eq!(group_of(child.pid), group_of(parent.pid));
     assert_eq!(child.signal().0, libc::SIGUSR2);
 
@@ -83,7 +83,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
         .unwrap();
     let ignored = u64::from_str_radix(ignored.trim(), 16).unwrap();
     assert_ne!(ignored & kernel_signals::only(libc::SIGTSTP), 0);
-    let pipes = |of: &Fake| -> BTreeMap<_, _> {
+    let pipes = |of: &FakeAgent| -> BTreeMap<_, _> {
         let is_pipe = |(_, what): &(i32, String)| what.starts_with("pipe:");
         of.descriptors().into_iter().filter(is_pipe).collect()
     };
@@ -109,14 +109,14 @@ fn a_spare_becomes_what_a_fork_would_be() {
 /// Spares are invisible to `wait` and produce no `SIGCHLD` for the guest.
 #[test]
 fn spares_are_not_seen() {
-    let mut parent = Fake::start(&[]);
+    let mut parent = FakeAgent::start(&[]);
     let any = -1i64 as u64;
     let spares: Vec<_> = (0..4).map(|_| parent.prepare()).collect();
-    let is_gone = |spare: &Fake| !std::path::Path::new(&format!("/proc/{}", spare.pid)).exists();
+    let is_gone = |spare: &FakeAgent| !std::path::Path::new(&format!("/proc/{}", spare.pid)).exists();
     process::kill(spares[0].pid, libc::SIGKILL).unwrap();
     eventually("a killed spare is gone", || is_gone(&spares[0]));
-    parent.tell(&ToDeputy::EndSpare { pid: spares[1].pid }, None);
-    parent.tell(&ToDeputy::EndSpares, None);
+    parent.send_message(&ToDeputy::EndSpare { pid: spares[1].pid }, None);
+    parent.send_message(&ToDeputy::EndSpares, None);
     assert_eq!(
         parent.simple(nr::WAIT4, [any, 0, 0, 0, 0, 0]),
         -i64::from(libc::ECHILD)
@@ -127,7 +127,7 @@ fn spares_are_not_seen() {
 #[test]
 fn spares_end_with_their_parent() {
     for is_killed in [false, true] {
-        let mut parent = Fake::start(&[]);
+        let mut parent = FakeAgent::start(&[]);
         let mut spare = parent.prepare();
         let below = spare.prepare();
         let pids = [spare.pid, below.pid];

@@ -59,7 +59,7 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(60);
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// Maximum number of bytes of other output before a line of the bootstrap script.
-const WORDS_BYTES_MAX: usize = 64 << 10;
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Number of bytes uploaded between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
@@ -117,12 +117,15 @@ pub struct Refusal {
     /// Description of the failure and a suggested remedy.
     pub why: String,
     /// The login needs interactive input from the user.
-    pub asks: bool,
+    pub needs_prompt: bool,
 }
 
 impl From<String> for Refusal {
     fn from(why: String) -> Self {
-        Self { why, asks: false }
+        Self {
+            why,
+            needs_prompt: false,
+        }
     }
 }
 
@@ -148,7 +151,7 @@ pub struct Login {
 }
 
 /// A login connection during the bootstrap, before it becomes a link.
-pub struct Copying {
+pub struct Bootstrap {
     stream: TcpStream,
     program: Program,
     failed: Failed,
@@ -156,7 +159,7 @@ pub struct Copying {
 }
 
 /// Builds a command that runs with the job's `environment` and is looked up in its `PATH`.
-fn of_user(program: &str, environment: &[Vec<u8>]) -> Command {
+fn user_command(program: &str, environment: &[Vec<u8>]) -> Command {
     let mut command = Command::new(program);
     command.env_clear();
     for pair in environment {
@@ -183,7 +186,7 @@ impl Login {
             .words
             .split_first()
             .ok_or_else(|| io::Error::other("the node's command is empty"))?;
-        let mut command = of_user(name, environment);
+        let mut command = user_command(name, environment);
         command.args(arguments);
         command.env("AFIELD_INSTANCE", shell.instance.to_string());
         // Without this variable or `--unbuffered`, srun holds back partial lines and the link stalls.
@@ -213,7 +216,7 @@ impl Login {
     }
 
     /// Spawns the login command and sends it the bootstrap script.
-    pub fn start(mut self) -> io::Result<(Child, Copying)> {
+    pub fn start(mut self) -> io::Result<(Child, Bootstrap)> {
         let name = &self.name;
         let mut child = self.command.spawn().map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => io::Error::other(match name.as_str() {
@@ -228,7 +231,7 @@ impl Login {
         }
         // The script fits in any socket buffer. If the write fails, the command's output explains why.
         let _ = self.stream.write_all(self.script.as_bytes());
-        let copying = Copying {
+        let copying = Bootstrap {
             stream: self.stream,
             program: self.program,
             failed: self.failed,
@@ -281,7 +284,7 @@ fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
     }
 }
 
-impl Copying {
+impl Bootstrap {
     /// Waits until the command gives a shell. `poll` is called periodically and can end the wait.
     pub fn await_shell(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<(), Refusal> {
         match self.line(deadline, poll)?.as_str() {
@@ -383,7 +386,7 @@ impl Copying {
                 Err(error) => return Err(error.to_string().into()),
             }
             said += 1;
-            if said > WORDS_BYTES_MAX {
+            if said > OUTPUT_BYTES_MAX {
                 return Err("the login produced too much output".to_owned().into());
             }
         }

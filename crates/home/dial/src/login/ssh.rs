@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use afield_link::secure::Fingerprint;
 
 use super::program::Program;
-use super::{Login, Refusal, last_lines, of_user};
+use super::{Login, Refusal, last_lines, user_command};
 
 /// Options that override the user's ssh configuration, as in scp(1). A remote command, a terminal or failing
 /// port forwards would interfere.
@@ -41,7 +41,7 @@ pub enum Connection<'a> {
     /// A new, dedicated ssh connection.
     Own,
     /// The persistent master connection that was opened because ssh had to prompt the user.
-    Kept(&'a Path),
+    Persistent(&'a Path),
     /// A shared connection from the user's configuration (`ControlPath`), if there is one.
     Shared,
 }
@@ -104,14 +104,14 @@ impl Login {
         home: Fingerprint,
     ) -> io::Result<Self> {
         let program = Program::own()?;
-        let mut command = of_user("ssh", environment);
+        let mut command = user_command("ssh", environment);
         command.args(PLAIN);
         command.args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=20"]);
         command.args(["-o", "ServerAliveInterval=15", "-o", "ControlMaster=no"]);
         match connection {
             // A shared connection may be dead without ssh having noticed yet.
             Connection::Own => command.args(["-o", "ControlPath=none"]),
-            Connection::Kept(path) => command.arg("-S").arg(path),
+            Connection::Persistent(path) => command.arg("-S").arg(path),
             Connection::Shared => &mut command,
         };
         let destination = Destination::of(destination);
@@ -146,12 +146,15 @@ fn ssh_failed(destination: &str, words: &str) -> Refusal {
     } else {
         format!("ssh: {shown}")
     };
-    Refusal { why, asks }
+    Refusal {
+        why,
+        needs_prompt: asks,
+    }
 }
 
 /// Returns whether the user's ssh configuration has a live shared connection to `destination`.
 pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
-    let mut command = of_user("ssh", environment);
+    let mut command = user_command("ssh", environment);
     command
         .args(["-O", "check"])
         .args(Destination::of(destination).arguments());
@@ -163,7 +166,7 @@ pub fn is_shared(destination: &str, environment: &[Vec<u8>]) -> bool {
 }
 
 /// Closes a persistent ssh master connection.
-pub fn let_go(connection: &Path) {
+pub fn close_master(connection: &Path) {
     let mut command = Command::new("ssh");
     command
         .arg("-S")
@@ -225,7 +228,7 @@ mod tests {
                 .why
                 .contains("`ssh h true`")
         );
-        assert!(said("Host key verification failed.\n").asks && !said("lost").asks);
+        assert!(said("Host key verification failed.\n").needs_prompt && !said("lost").needs_prompt);
         assert_eq!(said("a\n\nb\nc\n").why, "ssh: b; c");
     }
 }

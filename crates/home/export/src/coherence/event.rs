@@ -31,7 +31,7 @@ pub struct Event {
     /// Pid of the process that caused the event; 0 if the kernel does not disclose it.
     pub pid: i32,
     /// Parent directory and entry name, if the event concerns a directory entry.
-    pub place: Option<(Key, Vec<u8>)>,
+    pub entry: Option<(Key, Vec<u8>)>,
     /// The affected file or directory.
     pub target: Option<Key>,
 }
@@ -91,7 +91,7 @@ pub fn next_event(bytes: &[u8]) -> Result<Option<(Event, &[u8])>, Malformed> {
     let mut event = Event {
         mask: u64::from_ne_bytes(head.mask),
         pid: head.pid,
-        place: None,
+        entry: None,
         target: None,
     };
     let mut records = &this[usize::from(head.head_length)..];
@@ -113,7 +113,7 @@ pub fn next_event(bytes: &[u8]) -> Result<Option<(Event, &[u8])>, Malformed> {
                 match &name[..end] {
                     // The directory itself.
                     b"." | b"" => event.target = event.target.or(Some(key)),
-                    name => event.place = Some((key, name.to_vec())),
+                    name => event.entry = Some((key, name.to_vec())),
                 }
             }
             _ => return Err(Malformed),
@@ -189,12 +189,12 @@ mod tests {
         bytes.extend(event(libc::FAN_ATTRIB, 0, &[record(2, b"dir", b".\0")]));
         bytes.extend(event(libc::FAN_Q_OVERFLOW, 0, &[]));
         let (first, rest) = next_event(&bytes).unwrap().unwrap();
-        assert_eq!(first.place, Some((key_of(b"dir"), b"name".to_vec())));
+        assert_eq!(first.entry, Some((key_of(b"dir"), b"name".to_vec())));
         assert_eq!((first.target, first.pid), (Some(key_of(b"file")), 5));
         let (second, rest) = next_event(rest).unwrap().unwrap();
-        assert_eq!((second.place, second.target), (None, Some(key_of(b"file"))));
+        assert_eq!((second.entry, second.target), (None, Some(key_of(b"file"))));
         let (third, rest) = next_event(rest).unwrap().unwrap();
-        assert_eq!((third.place, third.target), (None, Some(key_of(b"dir"))));
+        assert_eq!((third.entry, third.target), (None, Some(key_of(b"dir"))));
         let (last, rest) = next_event(rest).unwrap().unwrap();
         assert_eq!(last.mask, libc::FAN_Q_OVERFLOW);
         assert_eq!(next_event(rest), Ok(None));

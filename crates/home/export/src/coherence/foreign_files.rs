@@ -22,10 +22,10 @@ use crate::files::proc_path;
 const AGE_MIN: Duration = Duration::from_secs(60);
 
 /// The mtime age threshold used when there is no periodic writeback.
-const AGE_WITHOUT: Duration = Duration::from_secs(3600);
+const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 
 /// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
-const KEPT_IN_MEMORY: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
+const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
 /// Time within which continuous mmap stores to a file would have updated its mtime.
 static AGE: LazyLock<Duration> = LazyLock::new(|| {
@@ -48,19 +48,19 @@ fn age(expire: Option<Duration>, writeback: Option<Duration>) -> Duration {
         (Some(expire), Some(writeback)) if !writeback.is_zero() => {
             expire.saturating_add(writeback.saturating_mul(2)).max(AGE_MIN)
         }
-        _ => AGE_WITHOUT,
+        _ => AGE_WITHOUT_WRITEBACK,
     }
 }
 
 /// Estimates whether another user's file has mmap writers. `file` may be any kind of descriptor.
 pub(super) fn writers(file: BorrowedFd<'_>) -> Writers {
-    match is_left_alone(file) {
+    match is_quiescent(file) {
         true => Writers::None,
         false => Writers::Unknown,
     }
 }
 
-fn is_left_alone(file: BorrowedFd<'_>) -> bool {
+fn is_quiescent(file: BorrowedFd<'_>) -> bool {
     let (Ok(stat), Ok(system)) = (rustix::fs::fstat(file), rustix::fs::fstatfs(file)) else {
         return false;
     };
@@ -68,8 +68,8 @@ fn is_left_alone(file: BorrowedFd<'_>) -> bool {
         return true;
     };
     let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    let least = match KEPT_IN_MEMORY.contains(&(system.f_type as u64)) {
-        true => AGE_WITHOUT,
+    let least = match MEMORY_FILE_SYSTEMS.contains(&(system.f_type as u64)) {
+        true => AGE_WITHOUT_WRITEBACK,
         false => *AGE,
     };
     SystemTime::now()
@@ -116,8 +116,8 @@ mod tests {
         assert_eq!(age(seconds(30), seconds(5)), AGE_MIN);
         // Typical laptop settings.
         assert_eq!(age(seconds(600), seconds(60)), Duration::from_secs(720));
-        assert_eq!(age(seconds(30), seconds(0)), AGE_WITHOUT);
-        assert_eq!(age(None, seconds(5)), AGE_WITHOUT);
+        assert_eq!(age(seconds(30), seconds(0)), AGE_WITHOUT_WRITEBACK);
+        assert_eq!(age(None, seconds(5)), AGE_WITHOUT_WRITEBACK);
         let forever = Some(Duration::MAX);
         assert_eq!(age(forever, forever), Duration::MAX);
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use afield_link::invalidation::{self, Change};
 
 /// Maximum number of changes retained for in-flight requests. Falling further behind invalidates everything.
-const KEPT_MAX: usize = 1024;
+const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Entry {
@@ -27,8 +27,8 @@ impl Entry {
                 directory,
                 name: name.into(),
             },
-            Change::Attributes { node } => Self::Attributes { node },
-            Change::Contents { node } => Self::Contents { node },
+            Change::Attributes { inode: node } => Self::Attributes { node },
+            Change::Contents { inode: node } => Self::Contents { node },
         }
     }
 
@@ -39,8 +39,8 @@ impl Entry {
                 directory: *directory,
                 name,
             },
-            Self::Attributes { node } => Change::Attributes { node: *node },
-            Self::Contents { node } => Change::Contents { node: *node },
+            Self::Attributes { node } => Change::Attributes { inode: *node },
+            Self::Contents { node } => Change::Contents { inode: *node },
         }
     }
 }
@@ -49,16 +49,16 @@ impl Entry {
 #[derive(Debug, Default)]
 pub struct Log {
     /// The most recent changes. The first has sequence number `end - kept.len()`.
-    kept: VecDeque<Entry>,
+    entries: VecDeque<Entry>,
     /// Number of changes already sent to the node.
-    told: u64,
+    sent: u64,
 }
 
 /// The sequence number of a session's next change, sampled without locking when a request starts.
 #[derive(Debug, Default)]
-pub struct End(AtomicU64);
+pub struct NextSequence(AtomicU64);
 
-impl End {
+impl NextSequence {
     /// Returns the next sequence number.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
@@ -67,34 +67,34 @@ impl End {
 
 impl Log {
     /// Appends a change to the log.
-    pub fn push(&mut self, end: &End, change: Change<'_>) {
+    pub fn push(&mut self, end: &NextSequence, change: Change<'_>) {
         let entry = Entry::of(change);
         let number = end.get();
-        self.kept.push_back(entry);
-        if self.kept.len() > KEPT_MAX {
-            self.kept.pop_front();
+        self.entries.push_back(entry);
+        if self.entries.len() > ENTRIES_MAX {
+            self.entries.pop_front();
         }
         end.0.store(number + 1, Ordering::SeqCst);
     }
 
     /// Returns true if the log has unsent changes.
-    pub fn has_news(&self, end: &End) -> bool {
-        self.told < end.get()
+    pub fn has_pending(&self, end: &NextSequence) -> bool {
+        self.sent < end.get()
     }
 
     /// Appends the unsent changes to `payload` and marks them as sent.
-    pub fn tell(&mut self, end: &End, payload: &mut Vec<u8>) {
-        self.since(end, self.told, payload);
-        self.told = end.get();
+    pub fn take_pending(&mut self, end: &NextSequence, payload: &mut Vec<u8>) {
+        self.since(end, self.sent, payload);
+        self.sent = end.get();
     }
 
     /// Appends all changes with sequence number `begin` or later to `payload`.
-    pub fn since(&self, end: &End, begin: u64, payload: &mut Vec<u8>) {
+    pub fn since(&self, end: &NextSequence, begin: u64, payload: &mut Vec<u8>) {
         self.between(end, begin, end.get(), payload);
     }
 
     /// Appends the changes with sequence numbers in `begin..until` to `payload`.
-    pub fn between(&self, end: &End, begin: u64, until: u64, payload: &mut Vec<u8>) {
+    pub fn between(&self, end: &NextSequence, begin: u64, until: u64, payload: &mut Vec<u8>) {
         let last = end.get();
         if until.min(last) <= begin {
             return;
@@ -102,11 +102,11 @@ impl Log {
         let start = payload.len();
         let place = |number: u64| {
             let back = usize::try_from(last.saturating_sub(number)).ok()?;
-            self.kept.len().checked_sub(back)
+            self.entries.len().checked_sub(back)
         };
         let fits = place(begin).zip(place(until)).is_some_and(|(first, behind)| {
             let mut last = None;
-            self.kept.range(first..behind).all(|entry| {
+            self.entries.range(first..behind).all(|entry| {
                 last.replace(entry) == Some(entry) || invalidation::append(payload, entry.as_change()).is_ok()
             })
         });
@@ -121,13 +121,13 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn told(log: &mut Log, end: &End) -> Vec<u64> {
+    fn told(log: &mut Log, end: &NextSequence) -> Vec<u64> {
         let mut payload = Vec::new();
-        log.tell(end, &mut payload);
+        log.take_pending(end, &mut payload);
         numbers(&payload)
     }
 
-    fn since(log: &Log, end: &End, begin: u64) -> Vec<u64> {
+    fn since(log: &Log, end: &NextSequence, begin: u64) -> Vec<u64> {
         let mut payload = Vec::new();
         log.since(end, begin, &mut payload);
         numbers(&payload)
@@ -136,7 +136,7 @@ mod tests {
     fn numbers(payload: &[u8]) -> Vec<u64> {
         let changes = invalidation::decode(payload).unwrap().changes;
         let number = |change: &Change<'_>| match change {
-            Change::Attributes { node } => *node,
+            Change::Attributes { inode: node } => *node,
             Change::Everything => 0,
             other => panic!("{other:?}"),
         };
@@ -145,15 +145,15 @@ mod tests {
 
     #[test]
     fn changes_are_told_once_and_again_to_those_who_began_before() {
-        let (mut log, end) = (Log::default(), End::default());
-        let change = |log: &mut Log, node| log.push(&end, Change::Attributes { node });
-        assert!(!log.has_news(&end));
+        let (mut log, end) = (Log::default(), NextSequence::default());
+        let change = |log: &mut Log, node| log.push(&end, Change::Attributes { inode: node });
+        assert!(!log.has_pending(&end));
         change(&mut log, 1);
         let began = end.get();
         change(&mut log, 2);
         change(&mut log, 2);
         change(&mut log, 3);
-        assert!(log.has_news(&end));
+        assert!(log.has_pending(&end));
         assert_eq!(told(&mut log, &end), [1, 2, 3]);
         assert_eq!(told(&mut log, &end), [0; 0]);
         assert_eq!(since(&log, &end, began), [2, 3]);
@@ -165,18 +165,18 @@ mod tests {
 
     #[test]
     fn too_many_changes_are_everything() {
-        let (mut log, end) = (Log::default(), End::default());
+        let (mut log, end) = (Log::default(), NextSequence::default());
         let began = end.get();
-        for node in 1..=KEPT_MAX as u64 {
-            log.push(&end, Change::Attributes { node });
+        for node in 1..=ENTRIES_MAX as u64 {
+            log.push(&end, Change::Attributes { inode: node });
         }
-        assert_eq!(told(&mut log, &end).len(), KEPT_MAX);
-        assert_eq!(since(&log, &end, began).len(), KEPT_MAX);
-        log.push(&end, Change::Attributes { node: 9 });
+        assert_eq!(told(&mut log, &end).len(), ENTRIES_MAX);
+        assert_eq!(since(&log, &end, began).len(), ENTRIES_MAX);
+        log.push(&end, Change::Attributes { inode: 9 });
         assert_eq!(told(&mut log, &end), [9]);
         assert_eq!(since(&log, &end, began), [0]);
         let name = [b'n'; 255];
-        for directory in 0..KEPT_MAX as u64 {
+        for directory in 0..ENTRIES_MAX as u64 {
             log.push(
                 &end,
                 Change::Name {
@@ -190,9 +190,9 @@ mod tests {
 
     #[test]
     fn what_came_between_is_told_alone() {
-        let (mut log, end) = (Log::default(), End::default());
+        let (mut log, end) = (Log::default(), NextSequence::default());
         for node in 0..4 {
-            log.push(&end, Change::Attributes { node });
+            log.push(&end, Change::Attributes { inode: node });
         }
         let between = |begin, until| {
             let mut payload = Vec::new();

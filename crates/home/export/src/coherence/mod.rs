@@ -72,9 +72,9 @@ use rustix::io::Errno;
 use crate::files::proc_path;
 use crate::mounts::MOUNTS;
 use event::{Event, Key};
-use log::{End, Log};
+use log::{Log, NextSequence};
 use remounts::Remounts;
-pub use session::{Begun, Changing, Session};
+pub use session::{ChangeGuard, LogPosition, Session};
 pub use watch::{Mark, Search, Writers};
 
 /// Event mask for directories: changes to entries and to the directory itself.
@@ -110,7 +110,7 @@ const RESET_INTERVAL: Duration = Duration::from_secs(5);
 /// How long cached data of a file with external writers survives replies that carry data of other such files.
 /// A program may need pages of several files at once, and would livelock if each reply invalidated the
 /// others.
-const TOGETHER: Duration = Duration::from_secs(1);
+const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
 const PAUSE: Duration = Duration::from_millis(4);
@@ -123,19 +123,19 @@ const PAUSE_MAX: Duration = Duration::from_millis(32);
 const CASEFOLD: u32 = 0x4000_0000;
 
 /// Interval at which the idle notifier thread checks whether the registry still exists.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gives the registry access to a session's inodes.
-pub trait Ways: Send + Sync {
+pub trait InodeAccess: Send + Sync {
     /// Calls `look` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
     /// a file.
-    fn lend(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
+    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
     /// Calls `look` with an already open read-only descriptor of the inode. Returns false if there is none.
-    fn lend_open(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
+    fn with_reader(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
     /// Returns a regular file's current attributes, if available without opening anything.
-    fn now(&self, node: u64) -> Option<Attributes>;
+    fn current_attributes(&self, node: u64) -> Option<Attributes>;
 }
 
 /// A file system that can be watched.
@@ -149,13 +149,13 @@ impl FileSystem {
     /// Returns the file system that contains `file`, or `None` if its files can change without an event.
     pub fn of(file: impl AsFd) -> Option<Self> {
         let (magic, id) = sys::file_system(file.as_fd()).ok()?;
-        (id != [0; 8] && tells(magic)).then_some(Self { id })
+        (id != [0; 8] && is_watchable(magic)).then_some(Self { id })
     }
 }
 
 /// Returns true if the file system type with this `statfs` magic number changes only through local system
 /// calls.
-fn tells(magic: u32) -> bool {
+fn is_watchable(magic: u32) -> bool {
     matches!(
         magic,
         // ext, XFS, btrfs, tmpfs, ramfs, overlay, F2FS, bcachefs, squashfs, EROFS, ISO
@@ -189,27 +189,27 @@ struct Record {
 /// The registry's per-session state.
 struct Listener {
     log: Log,
-    end: Arc<End>,
-    author: Arc<Author>,
-    ways: Weak<dyn Ways>,
+    end: Arc<NextSequence>,
+    author: Arc<WriteActivity>,
+    inodes: Weak<dyn InodeAccess>,
     /// Hot inodes: files with external writers whose data has been sent since their last invalidation.
     hot: HashMap<u64, Instant>,
     /// Sequence number of the first hot-file invalidation that preceded the last frame.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
-    teller: Option<Teller>,
+    notifier: Option<Notifier>,
 }
 
 /// Maps recently opened files to the pids that opened them.
 type Opened = HashMap<Key, HashSet<i32>>;
 
 /// A non-blocking callback that sends pending invalidations to a session's node.
-type Teller = Arc<dyn Fn() + Send + Sync>;
+type Notifier = Arc<dyn Fn() + Send + Sync>;
 
 /// Tracks whether a session may have modified files since the event queue was last drained.
 #[derive(Debug, Default)]
-struct Author {
+struct WriteActivity {
     active: AtomicU32,
     done: AtomicBool,
 }
@@ -242,7 +242,7 @@ pub struct Coherence {
     /// Read-locked during lease probes; write-locked to exclude them.
     probing: RwLock<()>,
     /// Serializes lease probes.
-    asking: Mutex<()>,
+    probe_lock: Mutex<()>,
 }
 
 impl fmt::Debug for Coherence {
@@ -266,7 +266,7 @@ impl Coherence {
     }
 
     fn new() -> io::Result<Arc<Self>> {
-        sys::expect_lease_signals();
+        sys::ignore_lease_signals();
         Ok(Arc::new(Self {
             group: sys::new_group()?,
             remounts: Mutex::new(Remounts::new()?),
@@ -277,7 +277,7 @@ impl Coherence {
             resets: AtomicU64::new(0),
             state: Mutex::default(),
             probing: RwLock::default(),
-            asking: Mutex::default(),
+            probe_lock: Mutex::default(),
         }))
     }
 
@@ -292,7 +292,7 @@ impl Coherence {
         }
         let authors = authors(state, true);
         let mut remounts = self.remounts.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut polls = [PollFd::new(&self.group, PollFlags::IN), remounts.polled()];
+        let mut polls = [PollFd::new(&self.group, PollFlags::IN), remounts.poll_fd()];
         let at_once = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
@@ -306,7 +306,7 @@ impl Coherence {
         if mounted {
             // Force cached mount options to be reloaded.
             self.resets.fetch_add(1, Ordering::SeqCst);
-            if !remounts.tell(state) {
+            if !remounts.invalidate_changed(state) {
                 self.reset(state);
             }
         }
@@ -351,7 +351,7 @@ impl Coherence {
             }
         }
         state.buffer = buffer;
-        self.look_for_writers(state, opened);
+        self.probe_opened_files(state, opened);
     }
 
     /// Removes all marks and invalidates everything on every node.
@@ -378,15 +378,15 @@ impl Coherence {
             1 if own => authors.iter().next().copied(),
             _ => None,
         };
-        if let Some((directory, name)) = &event.place
+        if let Some((directory, name)) = &event.entry
             && event.mask & NAME_EVENTS != 0
         {
-            tell(state, directory, author, |directory| Change::Name {
+            notify_watchers(state, directory, author, |directory| Change::Name {
                 directory,
                 name,
             });
             if let Some(target) = &event.target {
-                tell(state, target, author, |node| Change::Attributes { node });
+                notify_watchers(state, target, author, |node| Change::Attributes { inode: node });
             }
         }
         if event.mask & !(NAME_EVENTS | libc::FAN_ONDIR) == 0 {
@@ -401,24 +401,24 @@ impl Coherence {
         let mark = Arc::clone(&record.mark);
         let has = |bits: u64| event.mask & bits != 0;
         if has(libc::FAN_ATTRIB) && mark.directory && mark.search() != Search::Unknown {
-            self.search_again(state, &mark);
+            self.recheck_search(state, &mark);
         }
         let closed = has(libc::FAN_CLOSE_WRITE) && mark.writers() != Writers::None;
-        if has(libc::FAN_OPEN) && !own && mark.askable && mark.writers() == Writers::None {
+        if has(libc::FAN_OPEN) && !own && mark.can_lease && mark.writers() == Writers::None {
             opened.entry(key.clone()).or_default().insert(event.pid);
         }
         // Nodes cache a file with external writers only until the next message, so an open alone needs no
         // invalidation.
         let is_news = event.mask & !libc::FAN_OPEN != 0;
-        let written =
-            has(libc::FAN_MODIFY) || !own && (has(libc::FAN_CLOSE_WRITE) || is_news && doubtful(&mark));
+        let written = has(libc::FAN_MODIFY)
+            || !own && (has(libc::FAN_CLOSE_WRITE) || is_news && may_have_writers(&mark));
         if written {
-            tell(state, key, author, |node| Change::Contents { node });
+            notify_watchers(state, key, author, |node| Change::Contents { inode: node });
         } else if has(libc::FAN_ATTRIB | libc::FAN_DELETE_SELF | libc::FAN_MOVE_SELF) {
-            tell(state, key, author, |node| Change::Attributes { node });
+            notify_watchers(state, key, author, |node| Change::Attributes { inode: node });
         }
         if closed {
-            mark.doubt_writers();
+            mark.invalidate_writers();
         }
         if has(libc::FAN_DELETE_SELF) && state.records.remove(key).is_some() {
             // The kernel has removed the mark.
@@ -428,7 +428,7 @@ impl Coherence {
     }
 
     /// Probes recently opened files for writers, once per file regardless of the number of opens.
-    fn look_for_writers(&self, state: &mut State, opened: Opened) {
+    fn probe_opened_files(&self, state: &mut State, opened: Opened) {
         let mut agents = HashMap::new();
         for (key, pids) in opened {
             // Ignore other agents: they do not map files, and would see our probe as an open and probe in
@@ -442,28 +442,28 @@ impl Coherence {
             };
             let mark = Arc::clone(&record.mark);
             if mark.writers() == Writers::None {
-                self.look_for_writers_of(state, &mark, pid);
+                self.probe_opened_file(state, &mark, pid);
             }
-            if doubtful(&mark) {
-                tell(state, &key, None, |node| Change::Contents { node });
+            if may_have_writers(&mark) {
+                notify_watchers(state, &key, None, |node| Change::Contents { inode: node });
             }
         }
     }
 
-    fn look_for_writers_of(&self, state: &State, mark: &Arc<Mark>, pid: i32) {
-        mark.doubt_writers();
-        let doubts = mark.doubts();
+    fn probe_opened_file(&self, state: &State, mark: &Arc<Mark>, pid: i32) {
+        mark.invalidate_writers();
+        let doubts = mark.writers_generation();
         let mut writers = Writers::Unknown;
         // Probing through an already open descriptor raises no event.
-        let asked = lend(state, &mark.key, &mut |ways, node| {
-            ways.lend_open(node, &mut |file| writers = self.writers_beside(file))
+        let asked = with_descriptor(state, &mark.key, &mut |ways, node| {
+            ways.with_reader(node, &mut |file| writers = self.probe_with_reader(file))
         });
         if !asked {
-            if pid == 0 && !mark.may_ask() {
+            if pid == 0 && !mark.may_probe() {
                 return;
             }
-            lend(state, &mark.key, &mut |ways, node| {
-                ways.lend(node, &mut |file| writers = self.writers_of(mark, file))
+            with_descriptor(state, &mark.key, &mut |ways, node| {
+                ways.with_descriptor(node, &mut |file| writers = self.writers_of(mark, file))
             });
         }
         mark.set_writers(writers, doubts);
@@ -471,38 +471,38 @@ impl Coherence {
 
     /// Rechecks a directory's search permission after an attribute change, since it determines whether nodes
     /// may cache the entries.
-    fn search_again(&self, state: &mut State, mark: &Arc<Mark>) {
+    fn recheck_search(&self, state: &mut State, mark: &Arc<Mark>) {
         let before = mark.search();
-        mark.doubt_search();
-        let doubts = mark.search_doubts();
+        mark.invalidate_search();
+        let doubts = mark.search_generation();
         let mut search = Search::Some;
-        lend(state, &mark.key, &mut |ways, node| {
-            ways.lend(node, &mut |file| search = self.search_of(file))
+        with_descriptor(state, &mark.key, &mut |ways, node| {
+            ways.with_descriptor(node, &mut |file| search = self.search_of(file))
         });
         mark.set_search(search, doubts);
         if before == Search::All && search == Search::Some {
             // Notify even the session that made the change: cached entries are no longer valid for all
             // guests.
-            tell(state, &mark.key, None, |node| Change::Attributes { node });
+            notify_watchers(state, &mark.key, None, |node| Change::Attributes { inode: node });
         }
     }
 
     /// Determines whether a file is open for writing, by reopening and probing it. `file` may be any kind of
     /// descriptor.
     fn writers_of(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        if !mark.askable {
+        if !mark.can_lease {
             return foreign_files::writers(file);
         }
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         match rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()) {
-            Ok(open) => self.writers_beside(open.as_fd()),
+            Ok(open) => self.probe_with_reader(open.as_fd()),
             Err(_) => Writers::Some,
         }
     }
 
     /// Determines whether a file is open for writing, using an existing read-only descriptor.
-    fn writers_beside(&self, open: BorrowedFd<'_>) -> Writers {
-        match self.is_unwritten(open, false) {
+    fn probe_with_reader(&self, open: BorrowedFd<'_>) -> Writers {
+        match self.has_no_writers(open, false) {
             Ok(true) => Writers::None,
             Ok(false) => Writers::Some,
             Err(Errno::ACCESS) => foreign_files::writers(open),
@@ -510,11 +510,11 @@ impl Coherence {
         }
     }
 
-    fn is_unwritten(&self, file: BorrowedFd<'_>, writable: bool) -> rustix::io::Result<bool> {
+    fn has_no_writers(&self, file: BorrowedFd<'_>, writable: bool) -> rustix::io::Result<bool> {
         let _probing = self.probing.read().unwrap_or_else(PoisonError::into_inner);
         // Concurrent probes on one descriptor would release each other's lease.
-        let _asking = self.asking.lock().unwrap_or_else(PoisonError::into_inner);
-        sys::is_unwritten(file, writable)
+        let _asking = self.probe_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        sys::has_no_writers(file, writable)
     }
 
     /// Determines whether all guests have search permission on a directory.
@@ -537,7 +537,7 @@ impl Coherence {
 }
 
 /// Returns true if another process may be writing to the file through a mapping.
-fn doubtful(mark: &Mark) -> bool {
+fn may_have_writers(mark: &Mark) -> bool {
     !mark.directory && mark.writers() != Writers::None
 }
 
@@ -575,7 +575,12 @@ fn authors_now(state: &State) -> HashSet<u32> {
 
 /// Logs a change for every watcher of `key`. Skips the `author` session, unless it has several inode IDs for
 /// the file.
-fn tell<'a>(state: &mut State, key: &Key, author: Option<u32>, change: impl Fn(u64) -> Change<'a>) {
+fn notify_watchers<'a>(
+    state: &mut State,
+    key: &Key,
+    author: Option<u32>,
+    change: impl Fn(u64) -> Change<'a>,
+) {
     let State {
         records, listeners, ..
     } = state;
@@ -599,13 +604,13 @@ fn tell<'a>(state: &mut State, key: &Key, author: Option<u32>, change: impl Fn(u
 }
 
 /// Calls `ask` for each watcher of `key` until one provides a descriptor. Returns whether any did.
-fn lend(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn Ways, u64) -> bool) -> bool {
+fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;
     };
     record.watchers.iter().any(|watcher| {
         let listener = state.listeners.get(&watcher.session);
-        let ways = listener.and_then(|listener| listener.ways.upgrade());
+        let ways = listener.and_then(|listener| listener.inodes.upgrade());
         ways.is_some_and(|ways| ask(&*ways, watcher.node))
     })
 }
@@ -640,7 +645,7 @@ fn watch(group: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
             PollFd::new(group, PollFlags::IN),
             PollFd::new(mounts, PollFlags::PRI),
         ];
-        let limit = if left { PAUSE } else { LOOK_INTERVAL };
+        let limit = if left { PAUSE } else { IDLE_POLL_INTERVAL };
         let limit = Timespec {
             tv_sec: limit.as_secs() as i64,
             tv_nsec: limit.subsec_nanos().into(),
@@ -650,12 +655,12 @@ fn watch(group: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
         let Some(coherence) = coherence.upgrade() else {
             return;
         };
-        let tellers: Vec<Teller> = {
+        let tellers: Vec<Notifier> = {
             let mut state = coherence.lock();
             coherence.drain(&mut state);
             let all = state.listeners.values();
-            all.filter(|listener| listener.log.has_news(&listener.end))
-                .filter_map(|listener| listener.teller.clone())
+            all.filter(|listener| listener.log.has_pending(&listener.end))
+                .filter_map(|listener| listener.notifier.clone())
                 .collect()
         };
         left = !tellers.is_empty();

@@ -7,14 +7,14 @@ use crate::mounts::{MOUNTS, parse};
 
 /// File system types that change only through local system calls, as named in `/proc/self/mountinfo`. Mirrors
 /// the magic numbers in [`tells`](super::tells).
-const TELLING: [&str; 14] = [
+const WATCHABLE_TYPES: [&str; 14] = [
     "ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "devtmpfs", "ramfs", "overlay", "f2fs", "bcachefs",
     "squashfs", "erofs", "iso9660",
 ];
 
 /// Returns true if changes on this file system type raise fanotify events.
-pub(super) fn tells_all(kind: &str) -> bool {
-    TELLING.contains(&kind)
+pub(super) fn is_watchable_type(kind: &str) -> bool {
+    WATCHABLE_TYPES.contains(&kind)
 }
 
 /// Returns the mount point and type of each file system that nodes cannot cache, omitting mounts nested under
@@ -34,7 +34,7 @@ fn unwatched_of(mounts: &[u8]) -> Vec<(String, String)> {
         let point = String::from_utf8_lossy(&mount.point).into_owned();
         // A later mount hides an earlier one.
         found.retain(|(other, _)| *other != point);
-        if !tells_all(mount.kind) {
+        if !is_watchable_type(mount.kind) {
             found.push((point, mount.kind.to_owned()));
         }
     }

@@ -16,7 +16,7 @@ use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::event::Key;
-use super::{State, sys, tell};
+use super::{State, notify_watchers, sys};
 use crate::mounts::{MOUNTS, Mount, parse};
 
 /// The most recent snapshot of the mount table.
@@ -24,7 +24,7 @@ use crate::mounts::{MOUNTS, Mount, parse};
 pub(super) struct Remounts {
     list: File,
     text: Vec<u8>,
-    numbers: Option<HashSet<u64>>,
+    unique_ids: Option<HashSet<u64>>,
 }
 
 impl Remounts {
@@ -32,19 +32,19 @@ impl Remounts {
         let mut remounts = Self {
             list: File::open(MOUNTS)?,
             text: Vec::new(),
-            numbers: None,
+            unique_ids: None,
         };
-        remounts.look()?;
+        remounts.reload()?;
         Ok(remounts)
     }
 
     /// Returns a poll entry that becomes ready when the mount table changes.
-    pub(super) fn polled(&self) -> PollFd<'_> {
+    pub(super) fn poll_fd(&self) -> PollFd<'_> {
         PollFd::new(&self.list, PollFlags::PRI)
     }
 
-    fn look(&mut self) -> std::io::Result<()> {
-        self.numbers = sys::mount_numbers().ok();
+    fn reload(&mut self) -> std::io::Result<()> {
+        self.unique_ids = sys::unique_mount_ids().ok();
         self.text.clear();
         self.list.rewind()?;
         self.list.read_to_end(&mut self.text).map(drop)
@@ -52,37 +52,40 @@ impl Remounts {
 
     /// Rereads the mount table and invalidates the affected dentries. Returns false if a full invalidation is
     /// needed.
-    pub(super) fn tell(&mut self, state: &mut State) -> bool {
-        let (text, numbers) = (std::mem::take(&mut self.text), self.numbers.take());
-        if self.look().is_err() {
+    pub(super) fn invalidate_changed(&mut self, state: &mut State) -> bool {
+        let (text, numbers) = (std::mem::take(&mut self.text), self.unique_ids.take());
+        if self.reload().is_err() {
             return false;
         }
-        let (Some(before), Some(now)) = (&numbers, &self.numbers) else {
+        let (Some(before), Some(now)) = (&numbers, &self.unique_ids) else {
             return false;
         };
         let Some(difference) = Difference::between(&text, &self.text) else {
             return false;
         };
         let counted = (now.difference(before).count(), before.difference(now).count());
-        if counted != (difference.came, difference.went) {
+        if counted != (difference.added, difference.removed) {
             return false;
         }
-        if difference.ended && !are_mounted(state, &self.text) {
+        if difference.lost_last_mount && !are_mounted(state, &self.text) {
             return false;
         }
-        difference.points.iter().all(|point| tell_of(state, point))
+        difference
+            .points
+            .iter()
+            .all(|point| invalidate_mount_point(state, point))
     }
 }
 
 /// The difference between two mount tables.
 #[derive(Debug, PartialEq, Eq)]
 struct Difference {
-    came: usize,
-    went: usize,
+    added: usize,
+    removed: usize,
     /// The affected mount points.
     points: Vec<Vec<u8>>,
     /// Whether a file system lost its last mount, so that its changes no longer raise events.
-    ended: bool,
+    lost_last_mount: bool,
 }
 
 impl Difference {
@@ -126,15 +129,18 @@ impl Difference {
         points.sort();
         points.dedup();
         // Resolving a mount point must not block on a remote server.
-        let may_hang = |point: &Vec<u8>| now.values().any(|mount| mount.may_hang() && mount.hides(point));
+        let may_hang = |point: &Vec<u8>| {
+            now.values()
+                .any(|mount| mount.may_hang() && mount.is_above(point))
+        };
         if points.iter().any(|point| point == b"/" || may_hang(point)) {
             return None;
         }
         Some(Self {
-            came: came.len(),
-            went: went.len(),
+            added: came.len(),
+            removed: went.len(),
             points,
-            ended: went.iter().any(|mount| !is_on(&now, mount.device)),
+            lost_last_mount: went.iter().any(|mount| !is_on(&now, mount.device)),
         })
     }
 }
@@ -149,8 +155,8 @@ fn others<'a>(of: &HashMap<u32, Mount<'a>>, than: &HashMap<u32, Mount<'_>>) -> V
 fn are_mounted(state: &State, list: &[u8]) -> bool {
     let mounts: Vec<_> = parse(list).collect();
     let may_ask = |mount: &&Mount<'_>| {
-        let hidden = |other: &Mount<'_>| other.may_hang() && other.hides(&mount.point);
-        super::mounts::tells_all(mount.kind) && !mounts.iter().any(hidden)
+        let hidden = |other: &Mount<'_>| other.may_hang() && other.is_above(&mount.point);
+        super::mounts::is_watchable_type(mount.kind) && !mounts.iter().any(hidden)
     };
     let system = |mount: &Mount<'_>| {
         let point = rustix::fs::openat(
@@ -167,7 +173,7 @@ fn are_mounted(state: &State, list: &[u8]) -> bool {
 
 /// Invalidates a mount point's dentry for all watchers of its parent directory. Returns false if the parent
 /// cannot be identified.
-fn tell_of(state: &mut State, point: &[u8]) -> bool {
+fn invalidate_mount_point(state: &mut State, point: &[u8]) -> bool {
     let Some(at) = point.iter().rposition(|byte| *byte == b'/') else {
         return false;
     };
@@ -191,7 +197,7 @@ fn tell_of(state: &mut State, point: &[u8]) -> bool {
         kind,
         handle: handle.into(),
     };
-    tell(state, &key, None, |directory| Change::Name { directory, name });
+    notify_watchers(state, &key, None, |directory| Change::Name { directory, name });
     true
 }
 
@@ -208,10 +214,10 @@ mod tests {
 
     fn difference(came: usize, went: usize, points: &[&str], ended: bool) -> Option<Difference> {
         Some(Difference {
-            came,
-            went,
+            added: came,
+            removed: went,
             points: points.iter().map(|point| point.as_bytes().to_vec()).collect(),
-            ended,
+            lost_last_mount: ended,
         })
     }
 

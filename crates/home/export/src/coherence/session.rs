@@ -6,23 +6,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Instant;
 
-use afield_link::invalidation::{self, Change, Now};
-use afield_link::piggyback::{News, Piggyback};
+use afield_link::invalidation::{self, Change, FreshAttributes};
+use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
 
 use super::event::Key;
-use super::log::{End, Log};
+use super::log::{Log, NextSequence};
 use super::writable_directories::WritableDirectories;
 use super::{
-    Author, Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, LINK_MASK, Listener, Mark, RESET_INTERVAL,
-    Record, Search, TOGETHER, Watcher, Ways, Writers, folds_case, sys, tell,
+    Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess, LINK_MASK, Listener,
+    Mark, RESET_INTERVAL, Record, Search, Watcher, WriteActivity, Writers, folds_case, notify_watchers, sys,
 };
 use crate::files::{PathDescriptor, proc_path};
 
 impl Coherence {
     /// Registers a session. `ways` provides access to its inodes.
-    pub fn join(self: &Arc<Self>, ways: Weak<dyn Ways>) -> Session {
-        let (end, author) = <(Arc<End>, Arc<Author>)>::default();
+    pub fn join(self: &Arc<Self>, ways: Weak<dyn InodeAccess>) -> Session {
+        let (end, author) = <(Arc<NextSequence>, Arc<WriteActivity>)>::default();
         let mut state = self.lock();
         let number = state.session_next;
         state.session_next += 1;
@@ -32,11 +32,11 @@ impl Coherence {
                 log: Log::default(),
                 end: Arc::clone(&end),
                 author: Arc::clone(&author),
-                ways,
+                inodes: ways,
                 hot: HashMap::new(),
                 hot_from: 0,
                 writable_directories: WritableDirectories::default(),
-                teller: None,
+                notifier: None,
             },
         );
         Session {
@@ -44,7 +44,7 @@ impl Coherence {
             number,
             end,
             author,
-            mixed: AtomicBool::new(false),
+            mixed_credentials: AtomicBool::new(false),
         }
     }
 }
@@ -54,21 +54,21 @@ impl Coherence {
 pub struct Session {
     pub(super) coherence: Arc<Coherence>,
     number: u32,
-    end: Arc<End>,
-    author: Arc<Author>,
+    end: Arc<NextSequence>,
+    author: Arc<WriteActivity>,
     /// Whether the session's guests may have differing credentials.
-    mixed: AtomicBool,
+    mixed_credentials: AtomicBool,
 }
 
 /// The change log position at which a request started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Begun(u64);
+pub struct LogPosition(u64);
 
 /// Guard that marks the session as possibly modifying files.
 #[derive(Debug)]
-pub struct Changing<'a>(&'a Author);
+pub struct ChangeGuard<'a>(&'a WriteActivity);
 
-impl Drop for Changing<'_> {
+impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
         self.0.done.store(true, Ordering::SeqCst);
         self.0.active.fetch_sub(1, Ordering::SeqCst);
@@ -77,19 +77,19 @@ impl Drop for Changing<'_> {
 
 impl Session {
     /// Samples the change log position. Call before executing a request.
-    pub fn begin(&self) -> Begun {
-        Begun(self.end.get())
+    pub fn begin(&self) -> LogPosition {
+        LogPosition(self.end.get())
     }
 
     /// Returns a guard to hold while executing a request that may modify files.
-    pub fn changing(&self) -> Changing<'_> {
+    pub fn changing(&self) -> ChangeGuard<'_> {
         self.author.active.fetch_add(1, Ordering::SeqCst);
-        Changing(&self.author)
+        ChangeGuard(&self.author)
     }
 
     /// Appends the invalidations that must directly follow a reply: all changes since the request started. If
     /// the reply carries cacheable data of a file with external writers, `hot` is that inode.
-    pub fn trailer(&self, begun: Begun, hot: Option<u64>, payload: &mut Vec<u8>) {
+    pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
         }
@@ -101,16 +101,18 @@ impl Session {
         let until = listener.hot_from;
         let start = payload.len();
         listener.log.between(&listener.end, begun.0, until, payload);
-        say_what_is(&listener.ways, payload, start);
+        append_current_attributes(&listener.inodes, payload, start);
         if let Some(node) = hot {
             listener.hot.entry(node).or_insert_with(Instant::now);
         }
     }
 
     /// Invalidates a watched inode's attributes in all sessions, including this one.
-    pub fn tell_attributes(&self, mark: &Mark) {
+    pub fn invalidate_attributes(&self, mark: &Mark) {
         let mut state = self.coherence.lock();
-        tell(&mut state, &mark.key, None, |node| Change::Attributes { node });
+        notify_watchers(&mut state, &mark.key, None, |node| Change::Attributes {
+            inode: node,
+        });
     }
 
     /// Returns a generation number that changes on each mount change or full invalidation.
@@ -118,7 +120,7 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns a stamp for [`holds_since`](Mark::holds_since). Call before reading an inode's state.
+    /// Returns a stamp for [`is_active_since`](Mark::is_active_since). Call before reading an inode's state.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -193,32 +195,34 @@ impl Session {
 
     /// Lets the node cache that a watched directory is writable, and invalidates that when the directory
     /// becomes immutable. Returns false if it already is.
-    pub fn vouch(&self, node: u64, directory: Arc<PathDescriptor>) -> bool {
+    pub fn track_writable(&self, node: u64, directory: Arc<PathDescriptor>) -> bool {
         let mut state = self.coherence.lock();
         let Some(listener) = state.listeners.get_mut(&self.number) else {
             return false;
         };
         if let Some(node) = listener.writable_directories.add(node, directory) {
-            listener.log.push(&listener.end, Change::Attributes { node });
+            listener
+                .log
+                .push(&listener.end, Change::Attributes { inode: node });
         }
         listener.writable_directories.has(node)
     }
 
     /// Probes a watched file for writers through an `O_PATH` descriptor, unless the result is already known.
     /// The result is cached until an event invalidates it.
-    pub fn settle_writers(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        match mark.rests() {
+    pub fn probe_writers(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
+        match mark.is_throttled() {
             true => mark.writers(),
-            false => self.settle(mark, || self.coherence.writers_of(mark, file)),
+            false => self.resolve_writers(mark, || self.coherence.writers_of(mark, file)),
         }
     }
 
-    fn settle(&self, mark: &Mark, ask: impl FnOnce() -> Writers) -> Writers {
+    fn resolve_writers(&self, mark: &Mark, ask: impl FnOnce() -> Writers) -> Writers {
         let known = mark.writers();
         if known != Writers::Unknown {
             return known;
         }
-        let doubts = mark.doubts();
+        let doubts = mark.writers_generation();
         let writers = ask();
         self.set_writers(mark, writers, doubts);
         mark.writers()
@@ -226,19 +230,19 @@ impl Session {
 
     /// Probes a watched file for writers through a read-only descriptor, which raises no event. Uses the
     /// cached result if there is one.
-    pub fn settle_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
-        self.settle(mark, || self.coherence.writers_beside(file))
+    pub fn probe_via_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
+        self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
     /// Probes a watched file for external writers through the descriptor that the session's guests write to.
     /// There are none if that is the file's only open descriptor.
-    pub fn settle_own_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
+    pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
             return known;
         }
-        let doubts = mark.doubts();
-        if self.coherence.is_unwritten(file, true) == Ok(true) {
+        let doubts = mark.writers_generation();
+        if self.coherence.has_no_writers(file, true) == Ok(true) {
             self.set_writers(mark, Writers::None, doubts);
         }
         mark.writers()
@@ -251,15 +255,15 @@ impl Session {
 
     /// Returns true if a lookup by one guest in a watched directory is valid for all guests. `directory` is
     /// an `O_PATH` descriptor.
-    pub fn settle_search(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
-        if mark.folds {
+    pub fn is_searchable_by_all(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
+        if mark.case_insensitive {
             return false;
         }
-        if self.coherence.root && !self.mixed.load(Ordering::SeqCst) {
+        if self.coherence.root && !self.mixed_credentials.load(Ordering::SeqCst) {
             return true;
         }
         if mark.search() == Search::Unknown {
-            let doubts = mark.search_doubts();
+            let doubts = mark.search_generation();
             let search = self.coherence.search_of(directory);
             let _state = self.coherence.lock();
             mark.set_search(search, doubts);
@@ -268,8 +272,8 @@ impl Session {
     }
 
     /// Records that guests may have differing credentials from now on.
-    pub fn mix(&self) {
-        if self.coherence.root && !self.mixed.swap(true, Ordering::SeqCst) {
+    pub fn set_mixed_credentials(&self) {
+        if self.coherence.root && !self.mixed_credentials.swap(true, Ordering::SeqCst) {
             let mut state = self.coherence.lock();
             if let Some(listener) = state.listeners.get_mut(&self.number) {
                 listener.log.push(&listener.end, Change::Everything);
@@ -289,15 +293,15 @@ impl Session {
 
     /// Sets the callback that the notifier thread invokes when invalidations are pending. The callback must
     /// not block.
-    pub fn set_teller(&self, teller: impl Fn() + Send + Sync + 'static) {
+    pub fn set_notifier(&self, teller: impl Fn() + Send + Sync + 'static) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
-            listener.teller = Some(Arc::new(teller));
+            listener.notifier = Some(Arc::new(teller));
         }
     }
 
     /// Returns the hook from which the link collects invalidations before each frame.
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
-        Arc::new(Messenger {
+        Arc::new(InvalidationSource {
             coherence: Arc::clone(&self.coherence),
             session: self.number,
         })
@@ -329,13 +333,13 @@ impl Drop for Session {
 
 /// Supplies a session's pending invalidations to its link.
 #[derive(Debug)]
-struct Messenger {
+struct InvalidationSource {
     coherence: Arc<Coherence>,
     session: u32,
 }
 
-impl Piggyback for Messenger {
-    fn piggyback(&self, about: Option<u64>, news: &mut News) {
+impl Piggyback for InvalidationSource {
+    fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
         let mut state = self.coherence.lock();
         self.coherence.drain(&mut state);
         let Some(listener) = state.listeners.get_mut(&self.session) else {
@@ -345,26 +349,28 @@ impl Piggyback for Messenger {
         // More data of the same file must not invalidate earlier data, or a mapping that needs several pages
         // would livelock. Data of other files invalidates only after a delay.
         let is_told = |node: u64, since: Instant| match about {
-            Some(about) => node != about && since.elapsed() > TOGETHER,
+            Some(about) => node != about && since.elapsed() > HOT_GRACE_PERIOD,
             None => true,
         };
         for (node, _) in listener.hot.extract_if(|node, since| is_told(*node, *since)) {
-            listener.log.push(&listener.end, Change::Contents { node });
+            listener.log.push(&listener.end, Change::Contents { inode: node });
         }
-        for node in listener.writable_directories.closed() {
-            listener.log.push(&listener.end, Change::Attributes { node });
+        for node in listener.writable_directories.take_immutable() {
+            listener
+                .log
+                .push(&listener.end, Change::Attributes { inode: node });
         }
-        if listener.log.has_news(&listener.end) {
+        if listener.log.has_pending(&listener.end) {
             let start = news.changes.len();
-            listener.log.tell(&listener.end, &mut news.changes);
-            say_what_is(&listener.ways, &mut news.changes, start);
+            listener.log.take_pending(&listener.end, &mut news.changes);
+            append_current_attributes(&listener.inodes, &mut news.changes, start);
         }
     }
 }
 
 /// Appends the current attributes of the files invalidated in `payload[start..]`. If the payload gets too
 /// large, the rest are omitted and the node fetches them itself.
-fn say_what_is(ways: &Weak<dyn Ways>, payload: &mut Vec<u8>, start: usize) {
+fn append_current_attributes(ways: &Weak<dyn InodeAccess>, payload: &mut Vec<u8>, start: usize) {
     let (Some(ways), Ok(news)) = (ways.upgrade(), invalidation::decode(&payload[start..])) else {
         return;
     };
@@ -372,7 +378,7 @@ fn say_what_is(ways: &Weak<dyn Ways>, payload: &mut Vec<u8>, start: usize) {
         .changes
         .iter()
         .filter_map(|change| match change {
-            Change::Attributes { node } | Change::Contents { node } => Some(*node),
+            Change::Attributes { inode: node } | Change::Contents { inode: node } => Some(*node),
             _ => None,
         })
         .collect();
@@ -382,9 +388,15 @@ fn say_what_is(ways: &Weak<dyn Ways>, payload: &mut Vec<u8>, start: usize) {
         if payload.len() > invalidation::BYTES_MAX / 2 {
             return;
         }
-        if let Some(attributes) = ways.now(node) {
+        if let Some(attributes) = ways.current_attributes(node) {
             // Cannot fail: the size was checked above.
-            let _ = invalidation::append_now(payload, &Now { node, attributes });
+            let _ = invalidation::append_fresh_attributes(
+                payload,
+                &FreshAttributes {
+                    inode: node,
+                    attributes,
+                },
+            );
         }
     }
 }

@@ -129,7 +129,7 @@ struct MountRequest {
 /// # Errors
 ///
 /// `ENOSYS` before Linux 6.8.
-pub fn mount_numbers() -> Result<HashSet<u64>> {
+pub fn unique_mount_ids() -> Result<HashSet<u64>> {
     const AT_ONCE: usize = 512;
     let mut all = HashSet::new();
     let mut request = MountRequest {
@@ -163,7 +163,7 @@ fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
 
 /// Returns true if the file is not open for writing elsewhere. If `file` is itself `writable`, it must be the
 /// file's only open descriptor.
-pub fn is_unwritten(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
+pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
     let kind = if writable { libc::F_WRLCK } else { libc::F_RDLCK };
     match try_lease(file, kind) {
         Ok(()) => Ok(true),
@@ -175,7 +175,7 @@ pub fn is_unwritten(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
 extern "C" fn nothing(_: libc::c_int) {}
 
 /// Installs a no-op handler for the lease-break signal, since leases are only held briefly.
-pub fn expect_lease_signals() {
+pub fn ignore_lease_signals() {
     // SAFETY: all zeros is a valid `sigaction`; the handler does nothing and is not inherited across
     // `execve`.
     unsafe {

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use afield_link::invalidation::decode;
-use afield_link::piggyback::{News, Piggyback};
+use afield_link::piggyback::{Piggyback, PiggybackFrames};
 
 use super::*;
 use crate::skip::skip;
@@ -17,19 +17,19 @@ use crate::test_support;
 
 /// A test inode table that maps inode IDs to descriptors.
 #[derive(Default)]
-struct Known(Mutex<HashMap<u64, OwnedFd>>);
+struct TestInodes(Mutex<HashMap<u64, OwnedFd>>);
 
-impl Ways for Known {
-    fn lend(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+impl InodeAccess for TestInodes {
+    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let known = self.0.lock().unwrap();
         known.get(&node).map(|file| look(file.as_fd())).is_some()
     }
 
-    fn lend_open(&self, _: u64, _: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+    fn with_reader(&self, _: u64, _: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         false
     }
 
-    fn now(&self, node: u64) -> Option<Attributes> {
+    fn current_attributes(&self, node: u64) -> Option<Attributes> {
         let known = self.0.lock().unwrap();
         let stat = rustix::fs::fstat(known.get(&node)?).ok()?;
         (stat.st_mode & libc::S_IFMT == libc::S_IFREG).then_some(Attributes {
@@ -43,25 +43,27 @@ impl Ways for Known {
 struct Home {
     session: Session,
     piggyback: Arc<dyn Piggyback>,
-    known: Arc<Known>,
+    known: Arc<TestInodes>,
     directory: PathBuf,
 }
 
 /// An owned version of `Change`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Told {
+enum OwnedChange {
     Everything,
     Name(u64, String),
     Attributes(u64),
     Contents(u64),
 }
 
-fn list(payload: &[u8]) -> Vec<Told> {
+fn list(payload: &[u8]) -> Vec<OwnedChange> {
     let told = |change: Change<'_>| match change {
-        Change::Everything => Told::Everything,
-        Change::Name { directory, name } => Told::Name(directory, String::from_utf8(name.to_vec()).unwrap()),
-        Change::Attributes { node } => Told::Attributes(node),
-        Change::Contents { node } => Told::Contents(node),
+        Change::Everything => OwnedChange::Everything,
+        Change::Name { directory, name } => {
+            OwnedChange::Name(directory, String::from_utf8(name.to_vec()).unwrap())
+        }
+        Change::Attributes { inode: node } => OwnedChange::Attributes(node),
+        Change::Contents { inode: node } => OwnedChange::Contents(node),
     };
     decode(payload).unwrap().changes.into_iter().map(told).collect()
 }
@@ -80,8 +82,8 @@ impl Home {
             fs::create_dir(&path).unwrap();
             path
         });
-        let known = Arc::new(Known::default());
-        let ways: Weak<Known> = Arc::downgrade(&known);
+        let known = Arc::new(TestInodes::default());
+        let ways: Weak<TestInodes> = Arc::downgrade(&known);
         let session = coherence.join(ways);
         let piggyback = session.piggyback();
         Self {
@@ -105,9 +107,9 @@ impl Home {
         let on = FileSystem::of(&file).expect("a file system with events");
         let mark = self.session.watch(node, kind, on, file.as_fd()).expect("a mark");
         if kind == libc::S_IFREG {
-            self.session.settle_writers(&mark, file.as_fd());
+            self.session.probe_writers(&mark, file.as_fd());
         } else if kind == libc::S_IFDIR {
-            self.session.settle_search(&mark, file.as_fd());
+            self.session.is_searchable_by_all(&mark, file.as_fd());
         }
         self.known.0.lock().unwrap().insert(node, file);
         mark
@@ -115,22 +117,22 @@ impl Home {
 
     /// Waits for the given invalidation, which can be late: a reader of an exiting process's `/proc` files
     /// briefly keeps its mappings alive.
-    fn await_told(&self, wanted: Told) {
+    fn await_invalidation(&self, wanted: OwnedChange) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !self.told().contains(&wanted) {
+        while !self.invalidations().contains(&wanted) {
             assert!(Instant::now() < deadline, "{wanted:?} is not reported");
             std::thread::yield_now();
         }
     }
 
-    fn told(&self) -> Vec<Told> {
-        let mut news = News::default();
+    fn invalidations(&self) -> Vec<OwnedChange> {
+        let mut news = PiggybackFrames::default();
         self.piggyback.piggyback(None, &mut news);
         list(&news.changes)
     }
 
     /// Runs a shell script in the test directory, as another process.
-    fn foreign(&self, script: &str) {
+    fn run_external(&self, script: &str) {
         let status = test_support::run(
             Command::new("sh")
                 .args(["-ec", script])
@@ -157,29 +159,29 @@ fn what_others_do_to_a_file_is_told() {
     let home = Home::new();
     home.make("file", "text");
     home.watch(2, "file");
-    assert_eq!(home.told(), []);
+    assert_eq!(home.invalidations(), []);
     for (script, expected) in [
-        ("echo more >> file", Told::Contents(2)),
-        ("truncate -s 1 file", Told::Contents(2)),
-        ("chmod 600 file", Told::Attributes(2)),
-        ("touch -cd 2001-01-01 file", Told::Attributes(2)),
-        ("ln file other", Told::Attributes(2)),
-        ("mv file moved", Told::Attributes(2)),
+        ("echo more >> file", OwnedChange::Contents(2)),
+        ("truncate -s 1 file", OwnedChange::Contents(2)),
+        ("chmod 600 file", OwnedChange::Attributes(2)),
+        ("touch -cd 2001-01-01 file", OwnedChange::Attributes(2)),
+        ("ln file other", OwnedChange::Attributes(2)),
+        ("mv file moved", OwnedChange::Attributes(2)),
     ] {
-        home.foreign(script);
-        let told = home.told();
+        home.run_external(script);
+        let told = home.invalidations();
         assert!(told.contains(&expected), "{script}: {told:?}");
         assert!(
             told.iter()
-                .all(|change| [Told::Contents(2), Told::Attributes(2)].contains(change))
+                .all(|change| [OwnedChange::Contents(2), OwnedChange::Attributes(2)].contains(change))
         );
-        assert_eq!(home.told(), [], "{script}");
+        assert_eq!(home.invalidations(), [], "{script}");
     }
     // Write through a hard link in an unwatched directory.
-    home.foreign("echo x > other");
-    assert!(home.told().contains(&Told::Contents(2)));
-    home.foreign("cat moved > /dev/null");
-    assert_eq!(home.told(), []);
+    home.run_external("echo x > other");
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
+    home.run_external("cat moved > /dev/null");
+    assert_eq!(home.invalidations(), []);
 }
 
 #[test]
@@ -202,21 +204,24 @@ fn what_others_do_to_names_is_told() {
         ("mv e/renamed d/", "renamed"),
         ("mkfifo d/pipe", "pipe"),
     ] {
-        home.foreign(script);
-        let told = home.told();
+        home.run_external(script);
+        let told = home.invalidations();
         assert!(
-            told.contains(&Told::Name(3, name.to_owned())),
+            told.contains(&OwnedChange::Name(3, name.to_owned())),
             "{script}: {told:?}"
         );
         assert_eq!(
-            told.contains(&Told::Attributes(4)),
+            told.contains(&OwnedChange::Attributes(4)),
             name == "hard",
             "{script}: {told:?}"
         );
     }
     // The watch follows the directory when it is renamed.
-    home.foreign("mv d f; echo > f/late");
-    assert!(home.told().contains(&Told::Name(3, "late".to_owned())));
+    home.run_external("mv d f; echo > f/late");
+    assert!(
+        home.invalidations()
+            .contains(&OwnedChange::Name(3, "late".to_owned()))
+    );
 }
 
 #[test]
@@ -233,26 +238,26 @@ fn own_changes_are_for_the_others() {
         fs::remove_file(home.path("new")).unwrap();
     };
     change(&home);
-    assert_eq!(home.told(), []);
+    assert_eq!(home.invalidations(), []);
     let other = Home::of(&home.session.coherence, Some(home.directory.clone()));
     other.watch(20, "file");
     other.watch(30, ".");
     change(&home);
-    let told = other.told();
-    for expected in [Told::Contents(20), Told::Name(30, "new".to_owned())] {
+    let told = other.invalidations();
+    for expected in [OwnedChange::Contents(20), OwnedChange::Name(30, "new".to_owned())] {
         assert!(told.contains(&expected), "{told:?}");
     }
-    assert_eq!(home.told(), []);
+    assert_eq!(home.invalidations(), []);
     // With two sessions modifying files, the author is ambiguous and both are notified.
     let _changing = other.session.changing();
     change(&home);
-    assert!(home.told().contains(&Told::Contents(2)));
-    assert!(other.told().contains(&Told::Contents(20)));
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
+    assert!(other.invalidations().contains(&OwnedChange::Contents(20)));
     // A change by the agent outside of any request.
     drop(_changing);
-    home.told();
+    home.invalidations();
     home.make("file", "x");
-    assert!(home.told().contains(&Told::Contents(2)));
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
 }
 
 #[test]
@@ -264,8 +269,8 @@ fn one_file_as_two_nodes_is_told_to_its_changer() {
     let changing = home.session.changing();
     home.make("file", "text");
     drop(changing);
-    let told = home.told();
-    assert!(told.contains(&Told::Contents(2)) && told.contains(&Told::Contents(5)));
+    let told = home.invalidations();
+    assert!(told.contains(&OwnedChange::Contents(2)) && told.contains(&OwnedChange::Contents(5)));
 }
 
 #[test]
@@ -274,21 +279,21 @@ fn a_request_that_was_begun_before_a_change_is_followed_by_it() {
     home.make("file", "");
     home.watch(2, "file");
     let begun = home.session.begin();
-    home.foreign("echo > file");
-    assert!(home.told().contains(&Told::Contents(2)));
+    home.run_external("echo > file");
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
     let trailer = |begun| {
         let mut payload = Vec::new();
         home.session.trailer(begun, None, &mut payload);
         list(&payload)
     };
-    assert!(trailer(begun).contains(&Told::Contents(2)));
+    assert!(trailer(begun).contains(&OwnedChange::Contents(2)));
     assert_eq!(trailer(home.session.begin()), []);
 }
 
 /// A child process that maps a file and writes to the mapping on command.
-struct Storer(Child);
+struct MmapWriter(Child);
 
-impl Storer {
+impl MmapWriter {
     fn of(home: &Home, name: &str) -> Self {
         let script = "import mmap,sys,os\nf=os.open(sys.argv[1],os.O_RDWR)\nm=mmap.mmap(f,4)\nos.close(f)\nprint(flush=True)\n\
             for line in sys.stdin:\n m[0:1]=b'x'\n print(flush=True)\n";
@@ -328,8 +333,8 @@ fn a_file_that_is_mapped_for_writing_does_not_count_as_watched() {
     home.make("file", "text");
     let mark = home.watch(2, "file");
     assert_eq!(mark.writers(), Writers::None);
-    let mut storer = Storer::of(&home, "file");
-    assert!(home.told().contains(&Told::Contents(2)));
+    let mut storer = MmapWriter::of(&home, "file");
+    assert!(home.invalidations().contains(&OwnedChange::Contents(2)));
     assert_eq!(mark.writers(), Writers::Some);
     // Data sent now is invalidated before the next message.
     let mut payload = Vec::new();
@@ -337,26 +342,26 @@ fn a_file_that_is_mapped_for_writing_does_not_count_as_watched() {
     assert_eq!(list(&payload), []);
     storer.store();
     // The exception is a message with more data of the same file.
-    let mut news = News::default();
+    let mut news = PiggybackFrames::default();
     home.piggyback.piggyback(Some(2), &mut news);
     assert_eq!(list(&news.changes), []);
-    assert_eq!(home.told(), [Told::Contents(2)]);
-    assert_eq!(home.told(), []);
+    assert_eq!(home.invalidations(), [OwnedChange::Contents(2)]);
+    assert_eq!(home.invalidations(), []);
     storer.end();
-    home.await_told(Told::Contents(2));
+    home.await_invalidation(OwnedChange::Contents(2));
     assert_eq!(mark.writers(), Writers::Unknown);
     home.watch(2, "file");
     assert_eq!(mark.writers(), Writers::None);
     // A read-only open causes no invalidation.
-    home.foreign("exec 3< file; cat <&3 > /dev/null");
-    assert_eq!((home.told(), mark.writers()), (vec![], Writers::None));
+    home.run_external("exec 3< file; cat <&3 > /dev/null");
+    assert_eq!((home.invalidations(), mark.writers()), (vec![], Writers::None));
 }
 
 #[test]
 fn contents_of_several_hot_files_can_be_had_together() {
     let home = Home::new();
     let send = |node| {
-        let mut news = News::default();
+        let mut news = PiggybackFrames::default();
         home.piggyback.piggyback(Some(node), &mut news);
         let before = list(&news.changes);
         let mut payload = Vec::new();
@@ -368,24 +373,24 @@ fn contents_of_several_hot_files_can_be_had_together() {
         assert_eq!(send(node), (vec![], vec![]));
     }
     // Any other message invalidates the hot files immediately; data of another file does so after a delay.
-    let mut told = home.told();
+    let mut told = home.invalidations();
     told.sort_by_key(|told| format!("{told:?}"));
-    assert_eq!(told, [Told::Contents(2), Told::Contents(3)]);
+    assert_eq!(told, [OwnedChange::Contents(2), OwnedChange::Contents(3)]);
     send(2);
-    std::thread::sleep(TOGETHER);
-    assert_eq!(send(3), (vec![Told::Contents(2)], vec![]));
-    assert_eq!(home.told(), [Told::Contents(3)]);
+    std::thread::sleep(HOT_GRACE_PERIOD);
+    assert_eq!(send(3), (vec![OwnedChange::Contents(2)], vec![]));
+    assert_eq!(home.invalidations(), [OwnedChange::Contents(3)]);
 }
 
 #[test]
 fn one_who_had_it_mapped_before_is_found() {
     let home = Home::new();
     home.make("file", "text");
-    let storer = Storer::of(&home, "file");
+    let storer = MmapWriter::of(&home, "file");
     let mark = home.watch(2, "file");
     assert_eq!(mark.writers(), Writers::Some);
     storer.end();
-    home.await_told(Told::Contents(2));
+    home.await_invalidation(OwnedChange::Contents(2));
     assert_eq!(mark.writers(), Writers::Unknown);
 }
 
@@ -396,7 +401,7 @@ fn own_writers_are_told_from_others() {
     home.make("file2", "");
     let on = FileSystem::of(&open).unwrap();
     let mark = home.session.watch(2, libc::S_IFREG, on, open.as_fd()).unwrap();
-    assert_eq!(home.session.settle_own_writer(&mark, open.as_fd()), Writers::None);
+    assert_eq!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
     let storer = test_support::start(
         Command::new("sh")
             .args(["-c", "exec 3>> file; echo; read line"])
@@ -405,15 +410,15 @@ fn own_writers_are_told_from_others() {
             .stdout(Stdio::piped()),
     )
     .unwrap();
-    let mut storer = Storer(storer);
+    let mut storer = MmapWriter(storer);
     storer.answer();
-    home.told();
+    home.invalidations();
     assert_ne!(mark.writers(), Writers::None);
-    assert_ne!(home.session.settle_own_writer(&mark, open.as_fd()), Writers::None);
+    assert_ne!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
     drop(storer.0.stdin.take());
     storer.0.wait().unwrap();
-    home.told();
-    assert_eq!(home.session.settle_own_writer(&mark, open.as_fd()), Writers::None);
+    home.invalidations();
+    assert_eq!(home.session.probe_via_writer(&mark, open.as_fd()), Writers::None);
 }
 
 #[test]
@@ -421,21 +426,21 @@ fn rights_of_directories_that_are_taken_away_are_told() {
     let home = Home::new();
     fs::create_dir(home.path("d")).unwrap();
     home.watch(3, "d");
-    home.session.mix();
-    home.told();
+    home.session.set_mixed_credentials();
+    home.invalidations();
     let mark = home.watch(3, "d");
     assert_eq!(mark.search(), Search::All);
-    home.foreign("chmod 751 d");
-    assert_eq!(home.told(), [Told::Attributes(3)]);
+    home.run_external("chmod 751 d");
+    assert_eq!(home.invalidations(), [OwnedChange::Attributes(3)]);
     assert_eq!(mark.search(), Search::All);
     // The session's own change is also reported, since the node cannot infer the effect on cached entries.
     let changing = home.session.changing();
     fs::set_permissions(home.path("d"), fs::Permissions::from_mode(0o000)).unwrap();
     drop(changing);
-    assert_eq!(home.told(), [Told::Attributes(3)]);
+    assert_eq!(home.invalidations(), [OwnedChange::Attributes(3)]);
     assert_eq!(mark.search(), Search::Some);
-    home.foreign("chmod 755 d");
-    assert_eq!(home.told(), [Told::Attributes(3)]);
+    home.run_external("chmod 755 d");
+    assert_eq!(home.invalidations(), [OwnedChange::Attributes(3)]);
     assert_eq!(mark.search(), Search::All);
 }
 
@@ -449,14 +454,14 @@ fn what_nobody_watches_any_more_is_not_told() {
     let file = home.known.0.lock().unwrap().remove(&2).unwrap();
     home.session.unwatch(2, &mark, Some(file.as_fd()));
     home.session.unwatch(3, &left, None);
-    home.foreign("echo > file; echo > left");
-    assert_eq!(home.told(), []);
+    home.run_external("echo > file; echo > left");
+    assert_eq!(home.invalidations(), []);
     assert!(!mark.is_alive() && !left.is_alive());
     assert_eq!(home.session.coherence.marks.load(Ordering::SeqCst), 0);
     let again = home.watch(3, "left");
     assert!(again.is_alive());
-    home.foreign("echo > left");
-    assert!(home.told().contains(&Told::Contents(3)));
+    home.run_external("echo > left");
+    assert!(home.invalidations().contains(&OwnedChange::Contents(3)));
 }
 
 #[test]
@@ -464,14 +469,14 @@ fn a_removed_file_gives_its_mark_back() {
     let home = Home::new();
     home.make("file", "");
     let mark = home.watch(2, "file");
-    home.foreign("rm file");
-    assert!(home.told().contains(&Told::Attributes(2)));
+    home.run_external("rm file");
+    assert!(home.invalidations().contains(&OwnedChange::Attributes(2)));
     assert!(mark.is_alive());
     home.known.0.lock().unwrap().clear();
     // Children forked by other tests briefly hold copies of our descriptors.
     let until = Instant::now() + Duration::from_secs(20);
     while mark.is_alive() && Instant::now() < until {
-        home.told();
+        home.invalidations();
     }
     assert!(!mark.is_alive());
     assert_eq!(home.session.coherence.marks.load(Ordering::SeqCst), 0);
@@ -497,11 +502,14 @@ fn an_overflow_is_everything() {
     )
     .unwrap();
     assert!(status.success());
-    assert_eq!(home.told(), [Told::Everything]);
+    assert_eq!(home.invalidations(), [OwnedChange::Everything]);
     assert!(!mark.is_alive());
     home.watch(3, ".");
-    home.foreign("rm 7");
-    assert!(home.told().contains(&Told::Name(3, "7".to_owned())));
+    home.run_external("rm 7");
+    assert!(
+        home.invalidations()
+            .contains(&OwnedChange::Name(3, "7".to_owned()))
+    );
 }
 
 #[test]
@@ -520,14 +528,14 @@ fn an_idle_session_is_told_by_a_thread() {
     home.watch(2, "file");
     let (sender, receiver) = std::sync::mpsc::channel();
     let piggyback = Arc::clone(&home.piggyback);
-    home.session.set_teller(move || {
-        let mut news = News::default();
+    home.session.set_notifier(move || {
+        let mut news = PiggybackFrames::default();
         piggyback.piggyback(None, &mut news);
         let _ = sender.send(news.changes);
     });
-    home.foreign("echo > file");
+    home.run_external("echo > file");
     let payload = receiver.recv_timeout(Duration::from_secs(20)).unwrap();
-    assert!(list(&payload).contains(&Told::Contents(2)));
+    assert!(list(&payload).contains(&OwnedChange::Contents(2)));
 }
 
 /// An inode has the same key through every mount.
@@ -538,7 +546,7 @@ fn another_mount_of_it_changes_the_same_file() {
     fs::create_dir(home.path("mounted")).unwrap();
     home.watch(2, "file");
     home.watch(3, ".");
-    home.told();
+    home.invalidations();
     let script = "mount --bind . mounted && echo x > mounted/file && echo > mounted/new";
     let status = test_support::run(
         Command::new("unshare")
@@ -549,9 +557,9 @@ fn another_mount_of_it_changes_the_same_file() {
     if !status.is_ok_and(|status| status.success()) {
         return skip("cannot mount in a user namespace");
     }
-    let told = home.told();
-    assert!(told.contains(&Told::Contents(2)), "{told:?}");
-    assert!(told.contains(&Told::Name(3, "new".to_owned())), "{told:?}");
+    let told = home.invalidations();
+    assert!(told.contains(&OwnedChange::Contents(2)), "{told:?}");
+    assert!(told.contains(&OwnedChange::Name(3, "new".to_owned())), "{told:?}");
     assert!(fs::metadata(home.path("new")).unwrap().ino() > 0);
 }
 
@@ -577,35 +585,35 @@ fn other_mounts_change_names() {
     }
     let mark = home.watch(2, "file");
     home.watch(3, ".");
-    home.told();
-    let name = |name: &str| Told::Name(3, name.to_owned());
-    home.foreign("mount -t tmpfs x one");
-    assert_eq!(home.told(), [name("one")]);
-    home.foreign("mount --bind file two 2> /dev/null || mount --bind one two");
-    assert_eq!(home.told(), [name("two")]);
-    home.foreign("umount one two");
-    assert_eq!(home.told(), [name("one"), name("two")]);
+    home.invalidations();
+    let name = |name: &str| OwnedChange::Name(3, name.to_owned());
+    home.run_external("mount -t tmpfs x one");
+    assert_eq!(home.invalidations(), [name("one")]);
+    home.run_external("mount --bind file two 2> /dev/null || mount --bind one two");
+    assert_eq!(home.invalidations(), [name("two")]);
+    home.run_external("umount one two");
+    assert_eq!(home.invalidations(), [name("one"), name("two")]);
     assert!(mark.is_alive());
     // A mount that replaces another and reuses its ID.
-    home.foreign("mount -t tmpfs x one");
-    home.told();
-    home.foreign("umount one; mount -t tmpfs x one");
+    home.run_external("mount -t tmpfs x one");
+    home.invalidations();
+    home.run_external("umount one; mount -t tmpfs x one");
     assert!(matches!(
-        &home.told()[..],
-        [Told::Everything] | [Told::Name(3, _)]
+        &home.invalidations()[..],
+        [OwnedChange::Everything] | [OwnedChange::Name(3, _)]
     ));
     // Unmounting a file system with watched files invalidates everything.
-    home.foreign("touch one/inside");
+    home.run_external("touch one/inside");
     home.watch(2, "file");
     home.watch(4, "one/inside");
-    home.told();
+    home.invalidations();
     home.known.0.lock().unwrap().clear();
-    home.foreign("umount one");
-    assert_eq!(home.told(), [Told::Everything]);
+    home.run_external("umount one");
+    assert_eq!(home.invalidations(), [OwnedChange::Everything]);
     home.watch(3, ".");
-    home.foreign("mount -t tmpfs x one");
-    assert_eq!(home.told(), [name("one")]);
-    home.foreign("mount -o remount,ro one");
-    assert_eq!(home.told(), [Told::Everything]);
-    home.foreign("umount one");
+    home.run_external("mount -t tmpfs x one");
+    assert_eq!(home.invalidations(), [name("one")]);
+    home.run_external("mount -o remount,ro one");
+    assert_eq!(home.invalidations(), [OwnedChange::Everything]);
+    home.run_external("umount one");
 }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// Maximum number of writer probes per `REST` window caused by opens from unidentified processes, which may
+/// Maximum number of writer probes per `PROBE_WINDOW` window caused by opens from unidentified processes, which may
 /// themselves be probes by another agent.
-const ASKED_MAX: u32 = 8;
+const PROBES_MAX: u32 = 8;
 
 /// Rate-limit window for writer probes. A file that exceeds the limit is not probed for the rest of the
 /// window.
-const REST: Duration = Duration::from_secs(5);
+const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
 /// A watched inode, with its cached writer and search permission state.
 #[derive(Debug)]
@@ -21,21 +21,21 @@ pub struct Mark {
     /// Whether the inode is a directory.
     pub(super) directory: bool,
     /// Whether the directory is case-insensitive, so that events report only one spelling of a name.
-    pub(super) folds: bool,
+    pub(super) case_insensitive: bool,
     /// Whether this process may take a lease on the file to probe for writers.
-    pub(super) askable: bool,
+    pub(super) can_lease: bool,
     /// Rate limiter for probes caused by open events: the count and the start of the window.
-    asked: Mutex<(u32, Option<Instant>)>,
+    probes: Mutex<(u32, Option<Instant>)>,
     /// Sequence number of the mark. The mark covers only state read after its creation.
     number: AtomicU64,
     /// Whether the mark is still active.
     alive: AtomicBool,
     /// The cached [`Writers`] value; `doubts` is its generation counter.
     writers: AtomicU8,
-    doubts: AtomicU64,
+    writers_generation: AtomicU64,
     /// The directory's cached [`Search`] value.
     search: AtomicU8,
-    search_doubts: AtomicU64,
+    search_generation: AtomicU64,
 }
 
 /// Whether other processes can modify a file through a mapping, which raises no event.
@@ -65,15 +65,15 @@ impl Mark {
         Self {
             key,
             directory,
-            folds,
-            askable,
-            asked: Mutex::default(),
+            case_insensitive: folds,
+            can_lease: askable,
+            probes: Mutex::default(),
             number: AtomicU64::new(number),
             alive: AtomicBool::new(true),
             writers: AtomicU8::new(0),
-            doubts: AtomicU64::new(0),
+            writers_generation: AtomicU64::new(0),
             search: AtomicU8::new(0),
-            search_doubts: AtomicU64::new(0),
+            search_generation: AtomicU64::new(0),
         }
     }
 
@@ -84,7 +84,7 @@ impl Mark {
 
     /// Returns true if the mark has been active since `stamp`, so that state read since then is invalidated
     /// when it changes.
-    pub fn holds_since(&self, stamp: u64) -> bool {
+    pub fn is_active_since(&self, stamp: u64) -> bool {
         self.is_alive() && self.number.load(Ordering::SeqCst) < stamp
     }
 
@@ -93,19 +93,19 @@ impl Mark {
     }
 
     /// Counts a writer probe. Returns false if the rate limit is exceeded.
-    pub(super) fn may_ask(&self) -> bool {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if asked.1.is_none_or(|since| since.elapsed() > REST) {
+    pub(super) fn may_probe(&self) -> bool {
+        let mut asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        if asked.1.is_none_or(|since| since.elapsed() > PROBE_WINDOW) {
             *asked = (0, Some(Instant::now()));
         }
         asked.0 += 1;
-        asked.0 <= ASKED_MAX
+        asked.0 <= PROBES_MAX
     }
 
     /// Returns true while writer probes are suspended by the rate limit.
-    pub(super) fn rests(&self) -> bool {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        asked.0 > ASKED_MAX && asked.1.is_some_and(|since| since.elapsed() <= REST)
+    pub(super) fn is_throttled(&self) -> bool {
+        let asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
     }
 
     /// Returns the file's cached writer state.
@@ -118,18 +118,18 @@ impl Mark {
     }
 
     /// Returns the generation of the writer state. Sample it before probing.
-    pub fn doubts(&self) -> u64 {
-        self.doubts.load(Ordering::SeqCst)
+    pub fn writers_generation(&self) -> u64 {
+        self.writers_generation.load(Ordering::SeqCst)
     }
 
     /// Invalidates the cached writer state. Requires the registry lock.
-    pub(super) fn doubt_writers(&self) {
-        self.doubts.fetch_add(1, Ordering::SeqCst);
+    pub(super) fn invalidate_writers(&self) {
+        self.writers_generation.fetch_add(1, Ordering::SeqCst);
         self.writers.store(0, Ordering::SeqCst);
     }
 
     pub(super) fn set_writers(&self, writers: Writers, doubts: u64) {
-        if self.doubts() == doubts {
+        if self.writers_generation() == doubts {
             self.writers.store(writers as u8, Ordering::SeqCst);
         }
     }
@@ -144,17 +144,17 @@ impl Mark {
     }
 
     /// Returns the generation of the search permission state. Sample it before checking permissions.
-    pub fn search_doubts(&self) -> u64 {
-        self.search_doubts.load(Ordering::SeqCst)
+    pub fn search_generation(&self) -> u64 {
+        self.search_generation.load(Ordering::SeqCst)
     }
 
-    pub(super) fn doubt_search(&self) {
-        self.search_doubts.fetch_add(1, Ordering::SeqCst);
+    pub(super) fn invalidate_search(&self) {
+        self.search_generation.fetch_add(1, Ordering::SeqCst);
         self.search.store(0, Ordering::SeqCst);
     }
 
     pub(super) fn set_search(&self, search: Search, doubts: u64) {
-        if self.search_doubts() == doubts {
+        if self.search_generation() == doubts {
             self.search.store(search as u8, Ordering::SeqCst);
         }
     }

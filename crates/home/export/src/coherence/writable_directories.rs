@@ -22,7 +22,7 @@ impl WritableDirectories {
     /// limit, if any.
     pub fn add(&mut self, node: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(node);
-        if is_closed(&*directory) {
+        if is_immutable(&*directory) {
             return None;
         }
         self.0.push((node, directory));
@@ -40,14 +40,14 @@ impl WritableDirectories {
     }
 
     /// Removes and returns the directories that have become immutable.
-    pub fn closed(&mut self) -> Vec<u64> {
-        let closed = self.0.extract_if(.., |(_, directory)| is_closed(&**directory));
+    pub fn take_immutable(&mut self) -> Vec<u64> {
+        let closed = self.0.extract_if(.., |(_, directory)| is_immutable(&**directory));
         closed.map(|(node, _)| node).collect()
     }
 }
 
 /// Returns true if a directory is immutable or `statx` fails.
-fn is_closed(directory: impl AsFd) -> bool {
+fn is_immutable(directory: impl AsFd) -> bool {
     let stat = rustix::fs::statx(directory, c"", AtFlags::EMPTY_PATH, StatxFlags::empty());
     stat.map_or(true, |stat| {
         stat.stx_attributes.contains(StatxAttributes::IMMUTABLE)

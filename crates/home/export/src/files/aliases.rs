@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use afield_link::sharing::ALIAS_PREFIX;
 
 use super::FileService;
-use super::inodes::{Identity, Node, Pin, stat_descriptor};
+use super::inodes::{Identity, Inode, Pin, stat_descriptor};
 
 /// One pin for each alias that has been added and not removed.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ impl Aliases {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn find(&self, name: &CStr) -> Option<Arc<Node>> {
+    pub(super) fn find(&self, name: &CStr) -> Option<Arc<Inode>> {
         let id: u64 = name.to_str().ok()?.strip_prefix(ALIAS_PREFIX)?.parse().ok()?;
         self.lock()
             .iter()
@@ -35,10 +35,10 @@ impl FileService {
     /// # Errors
     /// If the file's status cannot be read.
     pub fn add_alias(&self, file: OwnedFd) -> std::io::Result<u64> {
-        let node = self.nodes.enter(Identity::of(&stat_descriptor(&file)?), None);
+        let node = self.inodes.enter(Identity::of(&stat_descriptor(&file)?), None);
         self.aliases.lock().push(node.pin());
-        self.nodes.unlinked(&node);
-        self.nodes.keep(&node, file);
+        self.inodes.unlinked(&node);
+        self.inodes.cache_descriptor(&node, file);
         Ok(node.id)
     }
 
@@ -48,7 +48,7 @@ impl FileService {
         if let Some(index) = pins.iter().position(|pin| pin.0.id == id) {
             pins.swap_remove(index);
             drop(pins);
-            self.forget_node(id, 1);
+            self.forget_inode(id, 1);
         }
     }
 
@@ -57,7 +57,7 @@ impl FileService {
         // The translation is its own inverse.
         let inode = self.inode_shown(device, inode_shown);
         let device = u64::from(rustix::fs::major(device)) << 32 | u64::from(rustix::fs::minor(device));
-        let nodes = self.nodes.with_number(device, inode);
-        nodes.into_iter().find_map(|id| self.way_at_hand(id))
+        let nodes = self.inodes.with_number(device, inode);
+        nodes.into_iter().find_map(|id| self.cached_path_descriptor(id))
     }
 }

@@ -9,30 +9,30 @@ use rustix::fs::Statx;
 use crate::mounts::{self, Mount};
 
 /// Mount points assumed to stay mounted while the system runs.
-const STAYING: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
+const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
 /// Age at which an atime is considered due for an update. Under `relatime`, the kernel updates it after one
 /// day.
-const RENEWED_SECONDS: i64 = 23 * 3600;
+const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
 
 /// A mount's atime policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reading {
+enum AtimePolicy {
     /// Every read is assumed to update the atime.
-    Sets,
+    Strict,
     /// `relatime`: a read updates the atime if it is old or not later than the mtime or ctime.
     Relative,
     /// Reads never update the atime.
-    Nothing,
+    Never,
 }
 
 /// Options of a mount.
 #[derive(Debug, Clone, Copy)]
 struct Options {
-    files: Reading,
-    directories: Reading,
+    files: AtimePolicy,
+    directories: AtimePolicy,
     /// Whether the mount is assumed to be permanent.
-    stays: bool,
+    permanent: bool,
 }
 
 /// A mount table generation, and the options by mount ID at that generation.
@@ -45,7 +45,7 @@ pub struct Mounts(RwLock<Table>);
 impl Mounts {
     /// Returns true if reads will not update the file's atime within the next hour. `state` is the mount
     /// table generation.
-    pub fn is_settled(&self, stat: &Statx, state: u64) -> bool {
+    pub fn is_atime_stable(&self, stat: &Statx, state: u64) -> bool {
         let Some(options) = self.table(state).get(&stat.stx_mnt_id).copied() else {
             return false;
         };
@@ -55,23 +55,25 @@ impl Mounts {
             _ => return false,
         };
         match reading {
-            Reading::Nothing => true,
-            Reading::Sets => false,
-            Reading::Relative => {
+            AtimePolicy::Never => true,
+            AtimePolicy::Strict => false,
+            AtimePolicy::Relative => {
                 let time = |time: &rustix::fs::StatxTimestamp| (time.tv_sec, time.tv_nsec);
                 let access = time(&stat.stx_atime);
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let age = i64::try_from(now.as_secs())
                     .unwrap_or(i64::MAX)
                     .saturating_sub(access.0);
-                access > time(&stat.stx_mtime) && access > time(&stat.stx_ctime) && age < RENEWED_SECONDS
+                access > time(&stat.stx_mtime) && access > time(&stat.stx_ctime) && age < RELATIME_AGE_SECONDS
             }
         }
     }
 
     /// Returns true if a mount is assumed to be permanent. Idle handles must not keep other mounts busy.
-    pub fn stays(&self, mount: u64, state: u64) -> bool {
-        self.table(state).get(&mount).is_some_and(|options| options.stays)
+    pub fn is_permanent(&self, mount: u64, state: u64) -> bool {
+        self.table(state)
+            .get(&mount)
+            .is_some_and(|options| options.permanent)
     }
 
     fn table(&self, state: u64) -> Arc<HashMap<u64, Options>> {
@@ -94,19 +96,21 @@ fn parse(list: &[u8]) -> HashMap<u64, Options> {
             .map(|options| options.split(',').collect::<Vec<_>>());
         let has = |option| own.contains(&option) || all.contains(&option);
         let files = match () {
-            () if has("noatime") => Reading::Nothing,
-            () if own.contains(&"relatime") => Reading::Relative,
-            () => Reading::Sets,
+            () if has("noatime") => AtimePolicy::Never,
+            () if own.contains(&"relatime") => AtimePolicy::Relative,
+            () => AtimePolicy::Strict,
         };
         let directories = match has("nodiratime") {
-            true => Reading::Nothing,
+            true => AtimePolicy::Never,
             false => files,
         };
-        let stays = STAYING.iter().any(|point| point.as_bytes() == mount.point);
+        let stays = PERMANENT_MOUNTS
+            .iter()
+            .any(|point| point.as_bytes() == mount.point);
         let options = Options {
             files,
             directories,
-            stays,
+            permanent: stays,
         };
         (u64::from(mount.id), options)
     };
@@ -130,12 +134,12 @@ mod tests {
                 .get(&mount)
                 .map(|options| (options.files, options.directories))
         };
-        assert_eq!(of(21), Some((Reading::Relative, Reading::Relative)));
-        assert_eq!(of(22), Some((Reading::Nothing, Reading::Nothing)));
-        assert_eq!(of(23), Some((Reading::Relative, Reading::Nothing)));
-        assert_eq!(of(24), Some((Reading::Sets, Reading::Sets)));
+        assert_eq!(of(21), Some((AtimePolicy::Relative, AtimePolicy::Relative)));
+        assert_eq!(of(22), Some((AtimePolicy::Never, AtimePolicy::Never)));
+        assert_eq!(of(23), Some((AtimePolicy::Relative, AtimePolicy::Never)));
+        assert_eq!(of(24), Some((AtimePolicy::Strict, AtimePolicy::Strict)));
         assert_eq!(of(25), None);
-        assert!(table[&21].stays && !table[&22].stays);
+        assert!(table[&21].permanent && !table[&22].permanent);
         assert!(parse(b"\n x y\n1 2\n").is_empty());
     }
 
@@ -146,18 +150,18 @@ mod tests {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
         (stat.stx_mtime.tv_sec, stat.stx_ctime.tv_sec) = (now - 10, now - 10);
         let relative = Options {
-            files: Reading::Relative,
-            directories: Reading::Relative,
-            stays: true,
+            files: AtimePolicy::Relative,
+            directories: AtimePolicy::Relative,
+            permanent: true,
         };
         let table = HashMap::from([(stat.stx_mnt_id, relative)]);
         let mounts = Mounts(RwLock::new((Some(1), Arc::new(table))));
         stat.stx_atime.tv_sec = stat.stx_mtime.tv_sec + 1;
-        assert!(mounts.is_settled(&stat, 1));
+        assert!(mounts.is_atime_stable(&stat, 1));
         stat.stx_atime = stat.stx_ctime;
-        assert!(!mounts.is_settled(&stat, 1));
-        stat.stx_atime.tv_sec -= RENEWED_SECONDS;
+        assert!(!mounts.is_atime_stable(&stat, 1));
+        stat.stx_atime.tv_sec -= RELATIME_AGE_SECONDS;
         (stat.stx_mtime.tv_sec, stat.stx_ctime.tv_sec) = (0, 0);
-        assert!(!mounts.is_settled(&stat, 1));
+        assert!(!mounts.is_atime_stable(&stat, 1));
     }
 }

@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    ATTRIBUTES_SETTLED, Attributes, AttributesReply, FileSystemReply, GET_HANDLE, GetAttributesRequest,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, FileSystemReply, GET_HANDLE, GetAttributesRequest,
     SetAttributesRequest, StatxReply, StatxRequest, StatxTime, device_number, set_flag,
 };
 use rustix::fs::{
@@ -13,8 +13,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::inodes::{Node, device_of};
-use super::validity::{Standing, seconds};
+use super::inodes::{Inode, device_of};
+use super::validity::{Cacheability, cache_timeout};
 use super::{FileService, Outcome, Result, proc_path, sys};
 
 /// The `statx` flags that a request may pass through: the `AT_STATX_*` synchronization mode.
@@ -80,8 +80,8 @@ impl FileService {
     /// Converts `statx` output to FUSE attributes.
     pub(super) fn attributes(&self, stat: &Statx) -> Attributes {
         Attributes {
-            flags: match self.is_settled(stat) {
-                true => ATTRIBUTES_SETTLED,
+            flags: match self.is_atime_stable(stat) {
+                true => ATTRIBUTES_ATIME_STABLE,
                 false => 0,
             },
             ..attributes(stat, self.shown_inode(stat))
@@ -89,20 +89,20 @@ impl FileService {
     }
 
     /// Returns true if reading the file will not update its atime under the current mount options.
-    fn is_settled(&self, stat: &Statx) -> bool {
+    fn is_atime_stable(&self, stat: &Statx) -> bool {
         let session = self.coherence();
-        session.is_some_and(|session| self.mounts.is_settled(stat, session.resets()))
+        session.is_some_and(|session| self.mounts.is_atime_stable(stat, session.resets()))
     }
 
     /// Stats an inode and returns true if reading it will not update its atime.
-    pub(super) fn is_settled_by_reading(&self, node: &Arc<Node>) -> bool {
-        let stat = self.nodes.stat(node, &self.credentials);
-        stat.is_ok_and(|stat| self.is_settled(&stat))
+    pub(super) fn has_stable_atime(&self, node: &Arc<Inode>) -> bool {
+        let stat = self.inodes.stat(node, &self.credentials);
+        stat.is_ok_and(|stat| self.is_atime_stable(&stat))
     }
 
-    fn attributes_reply(&self, stat: &Statx, standing: Standing, reply: &mut Reply<'_>) {
+    fn attributes_reply(&self, stat: &Statx, standing: Cacheability, reply: &mut Reply<'_>) {
         reply.record(&AttributesReply {
-            valid: seconds(standing.attributes),
+            valid: cache_timeout(standing.attributes),
             valid_nanoseconds: 0,
             padding: 0,
             attributes: self.attributes(stat),
@@ -114,13 +114,13 @@ impl FileService {
         if let Some(handle) = handle {
             return super::inodes::stat_descriptor(self.open_any(handle, node)?.as_fd());
         }
-        self.nodes.stat(&self.nodes.get(node)?, &self.credentials)
+        self.inodes.stat(&self.inodes.get(node)?, &self.credentials)
     }
 
     pub(super) fn get_attributes(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: GetAttributesRequest = request.record()?;
         let handle = (record.flags & GET_HANDLE != 0).then_some(record.handle);
-        let standing = self.standing_by_id(request.header.node);
+        let standing = self.cacheability_by_id(request.header.node);
         let stat = self.stat_for(request.header.node, handle)?;
         self.attributes_reply(&stat, standing, reply);
         Ok(())
@@ -130,7 +130,7 @@ impl FileService {
         let record: StatxRequest = request.record()?;
         let flags = AtFlags::EMPTY_PATH | AtFlags::from_bits_retain(record.statx_flags & STATX_SYNC_FLAGS);
         let mask = StatxFlags::from_bits_retain(record.mask & STATX_MASK);
-        let standing = self.standing_by_id(request.header.node);
+        let standing = self.cacheability_by_id(request.header.node);
         let stat = if record.flags & GET_HANDLE != 0 {
             let open = self.open_any(record.handle, request.header.node)?;
             rustix::fs::statx(open.as_fd(), c"", flags, mask)?
@@ -144,7 +144,7 @@ impl FileService {
             reserved: 0,
         };
         reply.record(&StatxReply {
-            valid: seconds(standing.attributes),
+            valid: cache_timeout(standing.attributes),
             valid_nanoseconds: 0,
             flags: 0,
             spare: [0; 2],
@@ -239,19 +239,19 @@ impl FileService {
         if has(set_flag::BEHIND) {
             return Ok(Outcome::NoReply);
         }
-        let standing = self.standing_by_id(node);
+        let standing = self.cacheability_by_id(node);
         let stat = super::inodes::stat_descriptor(&*descriptor)?;
         self.attributes_reply(&stat, standing, reply);
         Ok(Outcome::Reply)
     }
 
-    fn standing_by_id(&self, node: u64) -> Standing {
+    fn cacheability_by_id(&self, node: u64) -> Cacheability {
         if self.coherence().is_none() {
-            return Standing::default();
+            return Cacheability::default();
         }
-        self.nodes
+        self.inodes
             .get(node)
-            .map_or(Standing::default(), |node| self.standing(&node, None))
+            .map_or(Cacheability::default(), |node| self.cacheability(&node, None))
     }
 
     pub(super) fn file_system(&self, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
@@ -265,7 +265,7 @@ impl FileService {
         let descriptor = self.descriptor(request.header.node)?;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let path = proc_path(&*descriptor);
-        let node = self.nodes.get(request.header.node)?;
+        let node = self.inodes.get(request.header.node)?;
         if !matches!(node.identity.kind, libc::S_IFREG | libc::S_IFDIR) {
             return Err(Errno::INVAL);
         }

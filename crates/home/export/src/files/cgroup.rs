@@ -13,8 +13,8 @@ use afield_link::cgroup::{Groups, LimitFile};
 use rustix::fs::{MemfdFlags, Mode, SealFlags, Statx};
 use rustix::io::Errno;
 
-use super::inodes::{Identity, Node, stat_descriptor};
-use super::validity::Standing;
+use super::inodes::{Identity, Inode, stat_descriptor};
+use super::validity::Cacheability;
 use super::{FileService, Result, proc_path};
 
 /// Memory files that stand in for limit files which home's groups lack. Like real ones they have size 0:
@@ -24,7 +24,7 @@ pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 
 impl FileService {
     /// Returns the limit file that an inode is for the process `pid`.
-    pub(super) fn limit_file(&self, node: &Node, pid: u32) -> Option<LimitFile> {
+    pub(super) fn limit_file(&self, node: &Inode, pid: u32) -> Option<LimitFile> {
         let Some(name) = node.name() else {
             // A guest that arrives from another node opens that session's placeholder by an alias.
             let link = rustix::fs::readlink(&*proc_path(&*node.resident()?), Vec::new()).ok()?;
@@ -45,7 +45,7 @@ impl FileService {
         header: &RequestHeader,
         directory: impl AsFd,
         name: &CStr,
-    ) -> Result<(Arc<Node>, Statx, Standing)> {
+    ) -> Result<(Arc<Inode>, Statx, Cacheability)> {
         let file = LimitFile::named(name.to_bytes()).ok_or(Errno::NOENT)?;
         if header.padding != LimitFile::LOOKUP_REQUIRED
             || version_of_own_group(directory, header.pid) != Some(2)
@@ -64,11 +64,11 @@ impl FileService {
         };
         let descriptor = rustix::io::fcntl_dupfd_cloexec(placeholder, 0)?;
         let stat = stat_descriptor(&descriptor)?;
-        let node = self.nodes.enter(Identity::of(&stat), Some((header.node, name)));
+        let node = self.inodes.enter(Identity::of(&stat), Some((header.node, name)));
         node.set_unwatchable();
-        self.nodes.keep(&node, descriptor);
-        self.nodes.unlinked(&node);
-        Ok((node, stat, Standing::default()))
+        self.inodes.cache_descriptor(&node, descriptor);
+        self.inodes.unlinked(&node);
+        Ok((node, stat, Cacheability::default()))
     }
 }
 

@@ -24,24 +24,26 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{OpenReply, open_reply_flag};
-use afield_link::contents::{self, Contents, FILE_BYTES_MAX, Hash, PIECE_BYTES, Told, WHOLE_BYTES_MAX, hash};
+use afield_link::contents::{
+    self, CHUNK_BYTES, ContentInfo, Contents, FILE_BYTES_MAX, Hash, INLINE_BYTES_MAX, hash,
+};
 use rustix::fs::{Mode, OFlags, Statx};
 use tracing::{debug, warn};
 
 use super::decode::Reply;
-use super::inodes::{Node, device_of, stat_descriptor};
+use super::inodes::{Inode, device_of, stat_descriptor};
 use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 
 /// Maximum size of a file that is hashed during the open, at a one-time cost of a few milliseconds.
-const AT_ONCE_BYTES_MAX: u64 = 4 << 20;
+const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum size of a file that is hashed synchronously when a program will need it. Hashing costs tens of
 /// milliseconds once, whereas a transfer may take seconds.
 const NEEDED_BYTES_MAX: u64 = 64 << 20;
 
 /// Capacity of the background hashing queue.
-const WAITING_MAX: usize = 64;
+const QUEUE_MAX: usize = 64;
 
 /// Maximum number of cached hashes (32 MiB).
 const HASHES_MAX: usize = 1 << 20;
@@ -50,10 +52,10 @@ const HASHES_MAX: usize = 1 << 20;
 const FILES_MAX: usize = 1 << 18;
 
 /// Maximum length of a hash list that is resent on every open. Longer lists are sent once per session.
-const TOLD_AGAIN_MAX: usize = 64;
+const RESENT_HASHES_MAX: usize = 64;
 
 /// Interval after which a further change is guaranteed a later timestamp, whatever the kernel's tick rate.
-const SETTLED: Duration = Duration::from_millis(50);
+const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
 /// Path prefix of files of which a node may have its own copy.
 const SYSTEM: &[u8] = b"/usr/";
@@ -91,7 +93,7 @@ impl Stamp {
         // A ctime in the future guarantees nothing.
         SystemTime::now()
             .duration_since(changed)
-            .is_ok_and(|since| since > SETTLED)
+            .is_ok_and(|since| since > CTIME_GRANULARITY)
     }
 
     /// Returns a non-zero value that distinguishes this version from other versions of the same file.
@@ -145,12 +147,12 @@ struct Digests {
 }
 
 static DIGESTS: LazyLock<Digests> = LazyLock::new(|| {
-    let (jobs, waiting) = sync_channel(WAITING_MAX);
+    let (jobs, waiting) = sync_channel(QUEUE_MAX);
     let thread = std::thread::Builder::new().name("hashes".to_owned());
     let hash = move || {
         // Give priority to foreground reads of the file.
-        afield_link::sys::give_way();
-        hash_in_turn(&waiting);
+        afield_link::sys::lower_priority();
+        hash_worker(&waiting);
     };
     if let Err(error) = thread.spawn(hash) {
         warn!("large files are not hashed: {error}");
@@ -171,7 +173,7 @@ impl Digests {
     }
 
     /// Queues a large file for background hashing, for use on its next open.
-    fn want(&self, stamp: Stamp, file: BorrowedFd<'_>) {
+    fn enqueue(&self, stamp: Stamp, file: BorrowedFd<'_>) {
         if !self.table().waiting.insert(stamp) {
             return;
         }
@@ -187,7 +189,7 @@ impl Digests {
     }
 }
 
-fn hash_in_turn(jobs: &Receiver<Job>) {
+fn hash_worker(jobs: &Receiver<Job>) {
     for Job { stamp, file } in jobs {
         let hashes = settled_hashes(&stamp, file.as_fd());
         drop(file);
@@ -205,13 +207,13 @@ fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     if !stamp.is_settled() || !is_same() {
         return None;
     }
-    let quiet = quietly(file);
+    let quiet = reopen_noatime(file);
     let file = std::fs::File::from(quiet.map_or_else(|| file.try_clone_to_owned(), Ok).ok()?);
-    let mut piece = vec![0; PIECE_BYTES.min(stamp.size as usize)];
-    let mut hashes = Vec::with_capacity(contents::piece_count(stamp.size) as usize);
+    let mut piece = vec![0; CHUNK_BYTES.min(stamp.size as usize)];
+    let mut hashes = Vec::with_capacity(contents::chunk_count(stamp.size) as usize);
     let mut offset = 0;
     while offset < stamp.size {
-        let bytes = (stamp.size - offset).min(PIECE_BYTES as u64) as usize;
+        let bytes = (stamp.size - offset).min(CHUNK_BYTES as u64) as usize;
         file.read_exact_at(&mut piece[..bytes], offset).ok()?;
         hashes.push(hash(&piece[..bytes]));
         offset += bytes as u64;
@@ -221,14 +223,14 @@ fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
 
 /// Reopens a file with `O_NOATIME`, since the guest has only opened it, not read it. Returns `None` if that
 /// is not permitted.
-fn quietly(file: BorrowedFd<'_>) -> Option<OwnedFd> {
+fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()).ok()
 }
 
 /// Returns true for file systems that are read-only or where a store through a new mapping updates the ctime.
 /// Excludes tmpfs, which does not, and overlayfs, whose underlying file system is unknown.
-fn shows_stores(file: BorrowedFd<'_>) -> bool {
+fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
     // ext, XFS, btrfs, F2FS, bcachefs, squashfs, EROFS, ISO
     const KINDS: [u32; 8] = [
         0xef53,
@@ -244,8 +246,8 @@ fn shows_stores(file: BorrowedFd<'_>) -> bool {
 }
 
 /// Reads an entire small file.
-fn whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
-    let quiet = quietly(file);
+fn read_whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
+    let quiet = reopen_noatime(file);
     let file = std::fs::File::from(quiet.map_or_else(|| file.try_clone_to_owned(), Ok)?);
     // Read one extra byte to detect growth.
     let mut data = vec![0; size + 1];
@@ -263,7 +265,7 @@ fn whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
 }
 
 /// The content information to attach to an open reply.
-enum Said {
+enum OwnedContentInfo {
     Nothing,
     Hashes(Hashes),
     Whole(Vec<u8>),
@@ -272,14 +274,14 @@ enum Said {
 impl FileService {
     /// Hashes a file that a program will need, if that is worthwhile and its hashes are not cached.
     pub(super) fn hash_needed(&self, node: u64) {
-        if !self.tells_contents || !self.is_early() {
+        if !self.sends_contents || !self.is_prefetch_enabled() {
             return;
         }
         let Ok(way) = self.descriptor(node) else { return };
         let Ok(stat) = stat_descriptor(&*way) else { return };
         let stamp = Stamp::of(&stat);
-        let is_large = (AT_ONCE_BYTES_MAX + 1..=NEEDED_BYTES_MAX).contains(&stamp.size);
-        if !is_large || DIGESTS.get(&stamp).is_some() || !shows_stores(way.as_fd()) {
+        let is_large = (SYNC_HASH_BYTES_MAX + 1..=NEEDED_BYTES_MAX).contains(&stamp.size);
+        if !is_large || DIGESTS.get(&stamp).is_some() || !mmap_updates_ctime(way.as_fd()) {
             return;
         }
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
@@ -293,16 +295,16 @@ impl FileService {
 
     /// Appends a file's hashes or contents to an open reply, if the node has a content cache and may cache
     /// the file. Skipped if a guest watches reads with `inotify`, because it would see this read.
-    pub(super) fn tell_contents(
+    pub(super) fn append_contents(
         &self,
-        node: &Node,
+        node: &Inode,
         file: &OpenFile,
         open: &OpenReply,
         reply: &mut Reply<'_>,
     ) {
         let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
-        if !self.tells_contents
-            || self.guests_see(READING)
+        if !self.sends_contents
+            || self.guests_watch(READING)
             || file.writes()
             || open.open_flags & kept != open_reply_flag::KEEP_CACHE
         {
@@ -314,64 +316,66 @@ impl FileService {
             return;
         }
         let stamp = Stamp::of(&stat);
-        let said = said(&stamp, file, &node.told);
+        let said = content_info(&stamp, file, &node.sent_version);
         // The /proc link gives the file's current path.
         let path = match &said {
-            Said::Hashes(_) => rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(file), Vec::new()).ok(),
+            OwnedContentInfo::Hashes(_) => {
+                rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(file), Vec::new()).ok()
+            }
             _ => None,
         };
         let path = path.as_ref().map_or(&[][..], |path| path.as_c_str().to_bytes());
         let told = match &said {
-            Said::Nothing => Told::Nothing,
-            Said::Hashes(hashes) => Told::Hashes(hashes),
-            Said::Whole(data) => Told::Whole(data),
+            OwnedContentInfo::Nothing => ContentInfo::Nothing,
+            OwnedContentInfo::Hashes(hashes) => ContentInfo::Hashes(hashes),
+            OwnedContentInfo::Whole(data) => ContentInfo::Inline(data),
         };
         let contents = Contents {
             size: stamp.size,
             path: if path.starts_with(SYSTEM) { path } else { &[] },
-            told,
+            info: told,
         };
         contents::append(reply.buffer(), &contents);
     }
 }
 
-fn said(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> Said {
+fn content_info(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> OwnedContentInfo {
     let known = DIGESTS.get(stamp);
-    if known.is_none() && stamp.size <= WHOLE_BYTES_MAX as u64 {
+    if known.is_none() && stamp.size <= INLINE_BYTES_MAX as u64 {
         // The file has not been requested recently, so no node is likely to have it.
-        let Ok(data) = whole(file, stamp.size as usize) else {
-            return Said::Nothing;
+        let Ok(data) = read_whole(file, stamp.size as usize) else {
+            return OwnedContentInfo::Nothing;
         };
-        let settled = stamp.is_settled() && shows_stores(file);
+        let settled = stamp.is_settled() && mmap_updates_ctime(file);
         let is_same = || stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
         if data.len() as u64 != stamp.size {
-            return Said::Nothing;
+            return OwnedContentInfo::Nothing;
         }
         if settled && is_same() {
             DIGESTS.table().add(*stamp, [hash(&data)].into());
         }
-        return Said::Whole(data);
+        return OwnedContentInfo::Whole(data);
     }
     let hashes = match known {
         Some(hashes) => hashes,
-        None if !shows_stores(file) => return Said::Nothing,
-        None if stamp.size > AT_ONCE_BYTES_MAX => {
-            DIGESTS.want(*stamp, file);
-            return Said::Nothing;
+        None if !mmap_updates_ctime(file) => return OwnedContentInfo::Nothing,
+        None if stamp.size > SYNC_HASH_BYTES_MAX => {
+            DIGESTS.enqueue(*stamp, file);
+            return OwnedContentInfo::Nothing;
         }
         None => match settled_hashes(stamp, file) {
             Some(hashes) => {
                 DIGESTS.table().add(*stamp, Arc::clone(&hashes));
                 hashes
             }
-            None => return Said::Nothing,
+            None => return OwnedContentInfo::Nothing,
         },
     };
     let number = stamp.number();
-    if told.swap(number, Ordering::Relaxed) == number && hashes.len() > TOLD_AGAIN_MAX {
-        return Said::Nothing;
+    if told.swap(number, Ordering::Relaxed) == number && hashes.len() > RESENT_HASHES_MAX {
+        return OwnedContentInfo::Nothing;
     }
-    Said::Hashes(hashes)
+    OwnedContentInfo::Hashes(hashes)
 }
 
 #[cfg(test)]
@@ -401,7 +405,7 @@ mod tests {
             while !stamp.is_settled() {
                 std::thread::sleep(Duration::from_millis(10));
             }
-            shows_stores(file.as_fd()).then_some((stamp, file))
+            mmap_updates_ctime(file.as_fd()).then_some((stamp, file))
         }
     }
 
@@ -411,8 +415,8 @@ mod tests {
         }
     }
 
-    fn say(stamp: &Stamp, file: &File, told: &AtomicU64) -> Said {
-        said(stamp, file.as_fd(), told)
+    fn say(stamp: &Stamp, file: &File, told: &AtomicU64) -> OwnedContentInfo {
+        content_info(stamp, file.as_fd(), told)
     }
 
     #[test]
@@ -421,16 +425,16 @@ mod tests {
         let told = AtomicU64::new(0);
         let file = File::open(&place.0).unwrap();
         let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
-        assert!(matches!(say(&stamp, &file, &told), Said::Whole(data) if data == b"contents"));
+        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Whole(data) if data == b"contents"));
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
         // The hash was not cached above, because the new file could have been rewritten within the same clock
         // tick.
         let said = say(&stamp, &file, &told);
-        assert!(!matches!(said, Said::Nothing));
+        assert!(!matches!(said, OwnedContentInfo::Nothing));
         for _ in 0..2 {
-            let Said::Hashes(hashes) = say(&stamp, &file, &told) else {
+            let OwnedContentInfo::Hashes(hashes) = say(&stamp, &file, &told) else {
                 panic!("hashes were expected");
             };
             assert_eq!(*hashes, [hash(b"contents")]);
@@ -444,7 +448,7 @@ mod tests {
             return skip("contents on this file system are not cached by hash");
         };
         let told = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &told), Said::Hashes(hashes) if hashes.len() == 2));
+        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
         let times = file.metadata().unwrap().modified().unwrap();
         std::fs::write(&place.0, [2; 100_000]).unwrap();
         File::options()
@@ -458,30 +462,37 @@ mod tests {
         };
         assert_ne!(changed, stamp);
         assert_ne!(changed.number(), stamp.number());
-        let piece = hash(&[2; PIECE_BYTES]);
-        assert!(matches!(say(&changed, &file, &told), Said::Hashes(hashes) if hashes[0] == piece));
+        let piece = hash(&[2; CHUNK_BYTES]);
+        assert!(
+            matches!(say(&changed, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes[0] == piece)
+        );
         // A file that no longer matches a stamp is not hashed under that stamp.
         assert!(settled_hashes(&stamp, file.as_fd()).is_none());
     }
 
     #[test]
     fn a_large_file_is_hashed_for_the_next_time_and_told_once() {
-        let size = AT_ONCE_BYTES_MAX as usize + 100;
+        let size = SYNC_HASH_BYTES_MAX as usize + 100;
         let place = Temporary::new("large", &vec![3; size]);
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
         let told = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &told), Said::Nothing));
+        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Nothing));
         let until = Instant::now() + Duration::from_secs(60);
         while DIGESTS.get(&stamp).is_none() {
             assert!(Instant::now() < until, "it is not hashed");
             std::thread::sleep(Duration::from_millis(10));
         }
-        let count = size.div_ceil(PIECE_BYTES);
-        assert!(matches!(say(&stamp, &file, &told), Said::Hashes(hashes) if hashes.len() == count));
-        assert!(matches!(say(&stamp, &file, &told), Said::Nothing));
-        assert!(matches!(say(&stamp, &file, &AtomicU64::new(0)), Said::Hashes(_)));
+        let count = size.div_ceil(CHUNK_BYTES);
+        assert!(
+            matches!(say(&stamp, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes.len() == count)
+        );
+        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Nothing));
+        assert!(matches!(
+            say(&stamp, &file, &AtomicU64::new(0)),
+            OwnedContentInfo::Hashes(_)
+        ));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 
 use rustix::io::Errno;
 
-use super::rights::{Rights, Unusual};
+use super::rights::{CapabilityOverrides, Rights};
 use super::{Result, sys};
 
 /// The uid and gid in requests that the kernel issues on its own behalf.
@@ -24,7 +24,7 @@ pub struct Credentials {
     gid: u32,
     groups: Vec<u32>,
     capabilities: sys::CapabilitySets,
-    unusual: Unusual,
+    overrides: CapabilityOverrides,
 }
 
 /// A caller's identity.
@@ -55,7 +55,7 @@ impl Credentials {
                 .map(|group| group.as_raw())
                 .collect(),
             capabilities: sys::thread_capabilities()?,
-            unusual: Unusual::default(),
+            overrides: CapabilityOverrides::default(),
         })
     }
 
@@ -67,19 +67,19 @@ impl Credentials {
     /// Records a guest's current capabilities.
     pub fn note(&self, pid: u32, rights: &Rights) {
         if self.uid == 0 {
-            self.unusual.note(pid, rights, self.capabilities.effective());
+            self.overrides.note(pid, rights, self.capabilities.effective());
         }
     }
 
     /// Returns the guests whose capabilities differ from the default for their uid.
-    pub fn unusual(&self) -> &Unusual {
-        &self.unusual
+    pub fn overrides(&self) -> &CapabilityOverrides {
+        &self.overrides
     }
 
     /// Impersonates the caller on this thread until the guard is dropped. Returns `None` if the caller has
     /// the service's credentials or the service is unprivileged.
     pub fn assume(&self, uid: u32, gid: u32, pid: u32) -> Result<Option<Assumed<'_>>> {
-        let noted = self.unusual.of(pid);
+        let noted = self.overrides.of(pid);
         let is_own = (uid, gid) == (self.uid, self.gid) && noted.is_none();
         if self.uid != 0 || is_own || uid == NOBODY || gid == NOBODY {
             return Ok(None);

@@ -3,12 +3,13 @@
 use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
-    AllocateRequest, CopyRange64Reply, CopyRangeRequest, FileControl, IoctlReply, IoctlRequest, PollReply,
+    AllocateRequest, CopyRange64Reply, CopyRangeRequest, FileIoctl, IoctlReply, IoctlRequest, PollReply,
     PollRequest, READ_HAND_OVER, READ_SHARED, ReadRequest, SYNC_DATA_ONLY, SeekReply, SeekRequest,
-    SharedReadReply, SyncRequest, WRITE_AMPLE, WriteReply, WriteRequest, shared_read_flag, write_flag,
+    SharedReadReply, SyncRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, shared_read_flag,
+    write_flag,
 };
-use afield_link::fd_channel::Given;
-use afield_link::sys::{Data, Room};
+use afield_link::fd_channel::DescriptorId;
+use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
@@ -33,10 +34,10 @@ impl FileService {
             })?;
             return Ok(());
         }
-        let mut room = self.room(record.place, size)?;
+        let mut room = self.shared_buffer(record.shared_offset, size)?;
         let done = read_all(size, record.offset, |_, offset| {
             let count = sys::read_to(file.as_fd(), &room, offset)?;
-            room = std::mem::replace(&mut room, Room::from(&mut [][..])).after(count);
+            room = std::mem::replace(&mut room, RawSliceMut::from(&mut [][..])).after(count);
             Ok(count)
         })?;
         let is_given = record.read_flags & READ_HAND_OVER != 0 && self.hand_over(record.handle, &file);
@@ -54,46 +55,50 @@ impl FileService {
     /// Passes a file's descriptor to a node on this machine for direct reads, provided that it is read-only
     /// and changes to it will be reported.
     fn hand_over(&self, handle: u64, file: &OpenFile) -> bool {
-        let may = file.cached && !file.writes() && self.stays_quiet(file);
+        let may = file.cached && !file.writes() && self.has_no_external_writers(file);
         let fd_channel = self.fd_channel.as_ref().filter(|_| may);
-        fd_channel.is_some_and(|fd_channel| fd_channel.give(Given::File(handle), file.as_fd()).is_ok())
+        fd_channel.is_some_and(|fd_channel| fd_channel.send(DescriptorId::File(handle), file.as_fd()).is_ok())
     }
 
     /// Returns a writable range of the memory shared with the node.
-    fn room(&self, place: u32, length: usize) -> Result<Room<'_>> {
+    fn shared_buffer(&self, place: u32, length: usize) -> Result<RawSliceMut<'_>> {
         let room = self
             .area
             .as_ref()
-            .and_then(|area| area.room(place as usize, length));
+            .and_then(|area| area.slice_mut(place as usize, length));
         room.ok_or(Errno::INVAL)
     }
 
     /// Returns a write request's data, which is either inline or in memory shared with the node.
-    fn written<'a, 'r: 'a>(&'a self, request: &mut Request<'r>, record: &WriteRequest) -> Result<Data<'a>> {
+    fn write_payload<'a, 'r: 'a>(
+        &'a self,
+        request: &mut Request<'r>,
+        record: &WriteRequest,
+    ) -> Result<RawSlice<'a>> {
         if record.write_flags & write_flag::SHARED == 0 {
-            return request.data(record.size).map(Data::from);
+            return request.data(record.size).map(RawSlice::from);
         }
         request.data(0)?;
-        let (place, size) = (record.place as usize, record.size as usize);
+        let (place, size) = (record.shared_offset as usize, record.size as usize);
         let area = self.area.as_ref().filter(|_| size <= DATA_BYTES_MAX);
-        area.and_then(|area| area.data(place, size)).ok_or(Errno::INVAL)
+        area.and_then(|area| area.slice(place, size)).ok_or(Errno::INVAL)
     }
 
     pub(super) fn write(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
         let record: WriteRequest = request.record()?;
-        let data = self.written(request, &record)?;
+        let data = self.write_payload(request, &record)?;
         let file = self.open_file(record.handle, request.header.node)?;
         // Writeback of a mapped page must never extend the file, even if it has been truncated.
         let data = match record.write_flags & write_flag::CACHE != 0 {
-            true => within(&file, data, record.offset)?,
+            true => clip_to_file_size(&file, data, record.offset)?,
             false => {
                 check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
                 data
             }
         };
         let is_behind = record.write_flags & write_flag::BEHIND != 0;
-        let asks = record.write_flags & write_flag::ASKS != 0;
-        let began = (asks || is_behind).then(write_behind::Began::now);
+        let asks = record.write_flags & write_flag::WANTS_REPLY != 0;
+        let began = (asks || is_behind).then(write_behind::WriteTimer::now);
         let mut count = match data.length() {
             0 => 0,
             _ => write_at(&file, data, record.offset, record.flags)?,
@@ -114,7 +119,7 @@ impl FileService {
         if is_behind && !asks && !is_slow {
             return Ok(Outcome::NoReply);
         }
-        let is_ample = asks && !is_slow && write_behind::is_ample(&file);
+        let is_ample = asks && !is_slow && write_behind::allows_write_behind(&file);
         reply.record(&WriteReply {
             // Data discarded beyond the end of the file counts as written.
             size: if count == data.length() {
@@ -122,7 +127,7 @@ impl FileService {
             } else {
                 count as u32
             },
-            padding: if is_ample { WRITE_AMPLE } else { 0 },
+            padding: if is_ample { WRITE_BEHIND_ALLOWED } else { 0 },
         });
         Ok(Outcome::Reply)
     }
@@ -195,7 +200,7 @@ impl FileService {
     pub(super) fn ioctl(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: IoctlRequest = request.record()?;
         let open = self.open_any(record.handle, request.header.node)?;
-        let FileControl { command, bytes, sets } = FileControl::asked(&record).ok_or(Errno::NOTTY)?;
+        let FileIoctl { command, bytes, sets } = FileIoctl::from_request(&record).ok_or(Errno::NOTTY)?;
         let input = request.data(record.in_size)?;
         let mut memory = [0; 32];
         if sets {
@@ -248,10 +253,10 @@ fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
 }
 
 /// Clips `data` so that writing it at `offset` does not extend the file.
-fn within<'a>(file: &OpenFile, data: Data<'a>, offset: u64) -> Result<Data<'a>> {
+fn clip_to_file_size<'a>(file: &OpenFile, data: RawSlice<'a>, offset: u64) -> Result<RawSlice<'a>> {
     let end = stat_descriptor(file)?.stx_size;
     let length = end.saturating_sub(offset).min(data.length() as u64);
-    Ok(data.cut(length as usize))
+    Ok(data.truncate(length as usize))
 }
 
 /// Reads until `size` bytes or end of file, because the node's kernel treats a short read as end of file.
@@ -273,7 +278,7 @@ fn read_all(size: usize, offset: u64, mut read: impl FnMut(usize, u64) -> Result
 
 /// Writes with the append and sync modes in `flags`. These may differ from the flags at open time, because of
 /// `fcntl` or per-call flags on the node.
-fn write_at(file: &OpenFile, data: Data<'_>, offset: u64, flags: u32) -> Result<usize> {
+fn write_at(file: &OpenFile, data: RawSlice<'_>, offset: u64, flags: u32) -> Result<usize> {
     let asked = OFlags::from_bits_retain(flags);
     let mut how = match (asked.contains(OFlags::APPEND), file.appends) {
         (true, true) | (false, false) => ReadWriteFlags::empty(),

@@ -16,7 +16,7 @@ pub enum Class {
     /// A regular file system with accurate sizes.
     Real,
     /// A pseudo file system that generates contents on read; sizes are meaningless.
-    Made,
+    Pseudo,
     /// An unrecognized file system, where a size of zero may be meaningless.
     Unknown,
 }
@@ -33,10 +33,10 @@ struct Device {
 #[derive(Debug)]
 pub struct Devices {
     /// Device number of the root file system.
-    first: u64,
+    root_device: u64,
     /// Devices that guests see as separate file systems. Like the root's, their inode numbers are not
     /// remapped.
-    told_apart: RwLock<Vec<u64>>,
+    separate: RwLock<Vec<u64>>,
     table: RwLock<HashMap<u64, Device>>,
 }
 
@@ -49,21 +49,21 @@ impl Devices {
             watchable: None,
         };
         Self {
-            first,
-            told_apart: RwLock::default(),
+            root_device: first,
+            separate: RwLock::default(),
             table: RwLock::new(HashMap::from([(first, device)])),
         }
     }
 
     /// Sets the devices that guests see as separate file systems.
-    pub fn tell_apart(&self, devices: Vec<u64>) {
-        *self.told_apart.write().unwrap_or_else(PoisonError::into_inner) = devices;
+    pub fn set_separate(&self, devices: Vec<u64>) {
+        *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
     /// Exempts a device from inode number remapping. Used for namespaces, which are identified by inode
     /// numbers from the same range as `/proc` files.
-    pub fn keep_numbers(&self, device: u64) {
-        let mut told_apart = self.told_apart.write().unwrap_or_else(PoisonError::into_inner);
+    pub fn preserve_inode_numbers(&self, device: u64) {
+        let mut told_apart = self.separate.write().unwrap_or_else(PoisonError::into_inner);
         if !told_apart.contains(&device) {
             told_apart.push(device);
         }
@@ -72,8 +72,8 @@ impl Devices {
     /// Returns the inode number shown to guests. It is unique as long as home's numbers are below 2^48, which
     /// holds for every local file system.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
-        let told_apart = self.told_apart.read().unwrap_or_else(PoisonError::into_inner);
-        if device == self.first || told_apart.contains(&device) {
+        let told_apart = self.separate.read().unwrap_or_else(PoisonError::into_inner);
+        if device == self.root_device || told_apart.contains(&device) {
             return inode;
         }
         drop(told_apart);
@@ -138,7 +138,7 @@ fn classify(kind: u32) -> Class {
         // binfmt_misc, devpts, RPC pipes, nsfs, mqueue, resctrl
         0x9fa0 | 0x6265_6572 | 0x6462_6720 | 0x7472_6163 | 0x0027_e0eb | 0x6367_7270 | 0x7363_6673
         | 0xf97c_ff8c | 0x4341_5d53 | 0xcafe_4a11 | 0x6165_676c | 0xde5e_81e4 | 0x6265_6570 | 0x4249_4e4d
-        | 0x1cd1 | 0x6759_6969 | 0x6e73_6673 | 0x1980_0202 | 0x0765_5821 => Class::Made,
+        | 0x1cd1 | 0x6759_6969 | 0x6e73_6673 | 0x1980_0202 | 0x0765_5821 => Class::Pseudo,
         _ => Class::Unknown,
     }
 }

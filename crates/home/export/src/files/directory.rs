@@ -15,10 +15,10 @@ use rustix::fs::{SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::inodes::{Identity, Node, Pin, open_path, stat_descriptor, stat_name};
-use super::validity::Standing;
+use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor, stat_name};
+use super::validity::Cacheability;
 use super::{DATA_BYTES_MAX, FileService, Result, sys};
-use crate::coherence::Begun;
+use crate::coherence::LogPosition;
 
 /// Buffer size for one `getdents64` call.
 const RECORDS_BYTES: usize = 32 << 10;
@@ -27,7 +27,7 @@ const RECORDS_BYTES: usize = 32 << 10;
 const RECORD_HEAD_BYTES: usize = 19;
 
 /// Time after its last change during which a file is assumed to be in active use.
-const AT_WORK_SECONDS: i64 = 2;
+const RECENT_CHANGE_SECONDS: i64 = 2;
 
 /// An open directory.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct OpenDirectory {
     /// Whether the node may cache the listing.
     pub cached: bool,
     /// Whether the listing is a prefetch, in which case recently changed entries get no attributes.
-    pub unasked: AtomicBool,
+    pub is_prefetch: AtomicBool,
     listing: Mutex<Listing>,
 }
 
@@ -52,13 +52,13 @@ impl OpenDirectory {
             locks: AtomicBool::new(false),
             node,
             cached,
-            unasked: AtomicBool::new(false),
+            is_prefetch: AtomicBool::new(false),
             listing: Mutex::default(),
         }
     }
 
     /// Returns the change log position at which entries were last read from the kernel.
-    pub fn filled(&self) -> Option<Begun> {
+    pub fn filled(&self) -> Option<LogPosition> {
         self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
     }
 }
@@ -80,7 +80,7 @@ struct Listing {
     /// Whether the kernel has reported the end of the directory.
     ended: bool,
     /// The change log position at which `records` was read.
-    filled: Option<Begun>,
+    filled: Option<LogPosition>,
 }
 
 /// A parsed `linux_dirent64`.
@@ -168,9 +168,9 @@ impl FileService {
         };
         let named = plus
             && self
-                .nodes
+                .inodes
                 .descriptor(&directory.node.0, &self.credentials)
-                .is_ok_and(|file| self.names_hold(&directory.node.0, &file));
+                .is_ok_and(|file| self.are_entries_cacheable(&directory.node.0, &file));
         loop {
             if listing.start >= listing.records.len() {
                 listing.filled = self.coherence().map(|session| session.begin());
@@ -224,30 +224,30 @@ impl FileService {
         };
         // Probing for writers opens the file, which watchers at home would see. That is acceptable for a
         // guest's request, but not for a prefetch.
-        let unasked = directory.unasked.load(Ordering::Relaxed);
-        if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT) || unasked && is_at_work(&stat) {
+        let unasked = directory.is_prefetch.load(Ordering::Relaxed);
+        if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT) || unasked && is_recently_changed(&stat) {
             return nothing;
         }
         let place = Some((directory.node.0.id, name));
         let identity = Identity::of(&stat);
-        self.nodes.supersede(&identity);
-        let node = self.nodes.enter(identity, place);
-        let (stat, standing) = self.look_by_name(directory, name, &node, stat, stamp);
+        self.inodes.supersede(&identity);
+        let node = self.inodes.enter(identity, place);
+        let (stat, standing) = self.watch_and_stat_by_name(directory, name, &node, stat, stamp);
         self.entry(node.id, &stat, standing, named)
     }
 
-    /// Like [`look`](Self::look), but opens the inode by name if it has no descriptor. The name must still
+    /// Like [`watch_and_stat`](Self::watch_and_stat), but opens the inode by name if it has no descriptor. The name must still
     /// refer to the same inode.
-    fn look_by_name(
+    fn watch_and_stat_by_name(
         &self,
         directory: &OpenDirectory,
         name: &CStr,
-        node: &Arc<Node>,
+        node: &Arc<Inode>,
         stat: Statx,
         stamp: u64,
-    ) -> (Statx, Standing) {
+    ) -> (Statx, Cacheability) {
         if self.coherence().is_none() || node.is_unwatchable() {
-            return (stat, Standing::default());
+            return (stat, Cacheability::default());
         }
         let resident = node.resident();
         let opened = match &resident {
@@ -257,22 +257,22 @@ impl FileService {
         let file = match (&resident, &opened) {
             (Some(file), _) => file.as_fd(),
             (None, Some(file)) => file.as_fd(),
-            (None, None) => return (stat, Standing::default()),
+            (None, None) => return (stat, Cacheability::default()),
         };
         let same = |stat: &Statx| Identity::of(stat) == node.identity;
         if opened.is_some() && !stat_descriptor(file).is_ok_and(|stat| same(&stat)) {
-            return (stat, Standing::default());
+            return (stat, Cacheability::default());
         }
-        self.look(node, file, stat, stamp)
-            .unwrap_or((stat, Standing::default()))
+        self.watch_and_stat(node, file, stat, stamp)
+            .unwrap_or((stat, Cacheability::default()))
     }
 }
 
 /// Returns true if a file's ctime is very recent or in the future.
-fn is_at_work(stat: &Statx) -> bool {
+fn is_recently_changed(stat: &Statx) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = i64::try_from(now.as_secs())
         .unwrap_or(i64::MAX)
         .saturating_sub(stat.stx_ctime.tv_sec);
-    age <= AT_WORK_SECONDS
+    age <= RECENT_CHANGE_SECONDS
 }

@@ -1,6 +1,6 @@
 //! The table of inodes known to a node's kernel, and their descriptor cache.
 //!
-//! Each inode has one [`Node`], keyed by its [`Identity`], however many hard links it has. The entry lives
+//! Each inode has one [`Inode`], keyed by its [`Identity`], however many hard links it has. The entry lives
 //! until its lookup count drops to zero, and its ID is never reused. The inode is accessed through an
 //! `O_PATH` descriptor, so a file that was looked up can still be opened after a rename or unlink.
 //!
@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 
-use afield_abi::fuse::{Attributes, ROOT_NODE};
+use afield_abi::fuse::{Attributes, ROOT_INODE};
 use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 
@@ -26,7 +26,7 @@ use super::credentials::Credentials;
 use super::devices::Devices;
 use super::hash::Mixing;
 use super::open::OpenFile;
-use crate::coherence::{Mark, Ways};
+use crate::coherence::{InodeAccess, Mark};
 
 /// Maximum number of path components reopened to reach one inode.
 const DEPTH_MAX: usize = 4096;
@@ -101,20 +101,20 @@ impl Drop for PathDescriptor {
 }
 
 #[derive(Debug)]
-struct Place {
+struct Location {
     parent: u64,
     name: CString,
 }
 
 /// An inode that the node's kernel knows.
 #[derive(Debug)]
-pub struct Node {
+pub struct Inode {
     /// The FUSE inode ID.
     pub id: u64,
     /// The inode's identity at home.
     pub identity: Identity,
     /// The last known parent directory and name, if any.
-    place: Mutex<Option<Place>>,
+    location: Mutex<Option<Location>>,
     /// The cached `O_PATH` descriptor, if any.
     descriptor: Mutex<Option<Arc<PathDescriptor>>>,
     /// The FUSE lookup count. Modified only under the lock of the identity's shard.
@@ -132,15 +132,15 @@ pub struct Node {
     /// Whether the inode is known to be unwatchable.
     unwatchable: AtomicBool,
     /// The content version whose hashes were last sent to the node; 0 if none.
-    pub told: AtomicU64,
+    pub sent_version: AtomicU64,
 }
 
-impl Node {
-    fn new(id: u64, identity: Identity, place: Option<Place>) -> Self {
+impl Inode {
+    fn new(id: u64, identity: Identity, place: Option<Location>) -> Self {
         Self {
             id,
             identity,
-            place: Mutex::new(place),
+            location: Mutex::new(place),
             descriptor: Mutex::new(None),
             lookups: AtomicU64::new(0),
             pins: AtomicU32::new(0),
@@ -149,18 +149,18 @@ impl Node {
             mark: Mutex::new(None),
             reader: Mutex::default(),
             unwatchable: AtomicBool::new(false),
-            told: AtomicU64::new(0),
+            sent_version: AtomicU64::new(0),
         }
     }
 
     /// Returns the ID of the inode's last known parent directory.
     pub fn parent(&self) -> Option<u64> {
-        lock(&self.place).as_ref().map(|place| place.parent)
+        lock(&self.location).as_ref().map(|place| place.parent)
     }
 
     /// Returns the inode's last known name.
     pub fn name(&self) -> Option<CString> {
-        lock(&self.place).as_ref().map(|place| place.name.clone())
+        lock(&self.location).as_ref().map(|place| place.name.clone())
     }
 
     /// Returns the inode's fanotify mark, which may no longer be active.
@@ -221,7 +221,7 @@ impl Node {
 
 /// Guard that keeps an inode's descriptor open.
 #[derive(Debug)]
-pub struct Pin(pub Arc<Node>);
+pub struct Pin(pub Arc<Inode>);
 
 impl Clone for Pin {
     fn clone(&self) -> Self {
@@ -244,9 +244,9 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 /// The inode table. Its locks are never held across a system call. Lock order: identity shard before ID
 /// shard.
 #[derive(Debug)]
-pub struct Nodes {
-    by_id: [RwLock<HashMap<u64, Arc<Node>, Mixing>>; SHARDS],
-    by_identity: [Mutex<HashMap<Identity, Arc<Node>, Mixing>>; SHARDS],
+pub struct InodeTable {
+    by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
+    by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
     /// Inode IDs by last known parent directory. Locked after an inode's `place`.
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
@@ -266,14 +266,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Nodes {
+impl InodeTable {
     /// Creates a table that contains only the root and caches about `budget` descriptors.
     pub fn new(root: OwnedFd, identity: Identity, budget: usize, devices: Arc<Devices>) -> Self {
         let nodes = Self {
             by_id: Default::default(),
             by_identity: Default::default(),
             by_directory: Default::default(),
-            next_id: AtomicU64::new(ROOT_NODE),
+            next_id: AtomicU64::new(ROOT_INODE),
             open_count: Arc::default(),
             budget: budget.max(1),
             devices,
@@ -282,26 +282,26 @@ impl Nodes {
         };
         let node = nodes.enter(identity, None);
         node.pins.store(1, Ordering::Relaxed);
-        nodes.keep(&node, root);
+        nodes.cache_descriptor(&node, root);
         nodes
     }
 
-    fn ids(&self, id: u64) -> &RwLock<HashMap<u64, Arc<Node>, Mixing>> {
+    fn ids(&self, id: u64) -> &RwLock<HashMap<u64, Arc<Inode>, Mixing>> {
         &self.by_id[id as usize % SHARDS]
     }
 
-    fn identities(&self, identity: &Identity) -> MutexGuard<'_, HashMap<Identity, Arc<Node>, Mixing>> {
+    fn identities(&self, identity: &Identity) -> MutexGuard<'_, HashMap<Identity, Arc<Inode>, Mixing>> {
         lock(&self.by_identity[identity.inode as usize % SHARDS])
     }
 
     /// Returns the inode with this ID.
-    pub fn get(&self, id: u64) -> Result<Arc<Node>> {
+    pub fn get(&self, id: u64) -> Result<Arc<Inode>> {
         let shard = self.ids(id).read().unwrap_or_else(PoisonError::into_inner);
         shard.get(&id).cloned().ok_or(Errno::STALE)
     }
 
     /// Returns up to `most` known children of a directory.
-    pub fn within(&self, directory: u64, most: usize) -> Vec<Arc<Node>> {
+    pub fn children(&self, directory: u64, most: usize) -> Vec<Arc<Inode>> {
         let all = lock(self.ids_in(directory));
         let ids: Vec<u64> = all
             .get(&directory)
@@ -339,25 +339,25 @@ impl Nodes {
 
     /// Finds or creates the inode with this identity and increments its lookup count. `place` is its parent
     /// directory and name.
-    pub fn enter(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Node> {
+    pub fn enter(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
         let mut shard = self.identities(&identity);
         let entry = match shard.entry(identity) {
             Entry::Occupied(entry) => {
                 let node = Arc::clone(entry.get());
                 node.lookups.fetch_add(1, Ordering::Relaxed);
                 drop(shard);
-                self.place(&node, place);
+                self.set_location(&node, place);
                 return node;
             }
             Entry::Vacant(entry) => entry,
         };
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let directory = place.map(|(parent, _)| parent);
-        let place = place.map(|(parent, name)| Place {
+        let place = place.map(|(parent, name)| Location {
             parent,
             name: name.to_owned(),
         });
-        let node = Arc::new(Node::new(id, identity, place));
+        let node = Arc::new(Inode::new(id, identity, place));
         node.lookups.store(1, Ordering::Relaxed);
         let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
         ids.insert(id, Arc::clone(&node));
@@ -367,7 +367,7 @@ impl Nodes {
     }
 
     /// Increments the lookup count of a known inode.
-    pub fn enter_again(&self, node: &Arc<Node>) {
+    pub fn enter_again(&self, node: &Arc<Inode>) {
         let mut shard = self.identities(&node.identity);
         let mut ids = self.ids(node.id).write().unwrap_or_else(PoisonError::into_inner);
         // The inode may have been forgotten since the caller obtained it.
@@ -380,7 +380,7 @@ impl Nodes {
     }
 
     /// Returns the inode with this identity, if known.
-    pub fn find(&self, identity: &Identity) -> Option<Arc<Node>> {
+    pub fn find(&self, identity: &Identity) -> Option<Arc<Inode>> {
         self.identities(identity).get(identity).cloned()
     }
 
@@ -415,7 +415,7 @@ impl Nodes {
 
     /// Increments the lookup count of the inode with this identity, if it is known and has a cached
     /// descriptor.
-    pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Node>> {
+    pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Inode>> {
         let shard = self.identities(identity);
         let node = Arc::clone(shard.get(identity)?);
         if lock(&node.descriptor).is_none() {
@@ -425,19 +425,19 @@ impl Nodes {
         drop(shard);
         node.touched
             .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.place(&node, Some(place));
+        self.set_location(&node, Some(place));
         Some(node)
     }
 
     /// Records an inode's current parent directory and name.
-    pub fn place(&self, node: &Node, place: Option<(u64, &CStr)>) {
+    pub fn set_location(&self, node: &Inode, place: Option<(u64, &CStr)>) {
         let Some((parent, name)) = place else { return };
-        let mut current = lock(&node.place);
+        let mut current = lock(&node.location);
         if current
             .as_ref()
             .is_none_or(|place| place.parent != parent || *place.name != *name)
         {
-            let before = current.replace(Place {
+            let before = current.replace(Location {
                 parent,
                 name: name.to_owned(),
             });
@@ -449,12 +449,12 @@ impl Nodes {
     }
 
     /// Decreases an inode's lookup count. At zero, removes the inode and returns it.
-    pub fn forget(&self, id: u64, lookups: u64) -> Option<Arc<Node>> {
+    pub fn forget(&self, id: u64, lookups: u64) -> Option<Arc<Inode>> {
         let node = self.get(id).ok()?;
         let mut shard = self.identities(&node.identity);
         let left = node.lookups.load(Ordering::Relaxed).saturating_sub(lookups);
         node.lookups.store(left, Ordering::Relaxed);
-        if left > 0 || id == ROOT_NODE {
+        if left > 0 || id == ROOT_INODE {
             return None;
         }
         let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
@@ -477,7 +477,7 @@ impl Nodes {
     }
 
     /// Returns the inode's `O_PATH` descriptor, reopening it if necessary.
-    pub fn descriptor(&self, node: &Arc<Node>, credentials: &Credentials) -> Result<Arc<PathDescriptor>> {
+    pub fn descriptor(&self, node: &Arc<Inode>, credentials: &Credentials) -> Result<Arc<PathDescriptor>> {
         node.touched
             .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
         match node.resident() {
@@ -487,11 +487,11 @@ impl Nodes {
     }
 
     /// Stats an inode through its cached descriptor, or else by name.
-    pub fn stat(&self, node: &Arc<Node>, credentials: &Credentials) -> Result<Statx> {
+    pub fn stat(&self, node: &Arc<Inode>, credentials: &Credentials) -> Result<Statx> {
         if let Some(descriptor) = node.resident() {
             return stat_descriptor(&*descriptor);
         }
-        let found = match &*lock(&node.place) {
+        let found = match &*lock(&node.location) {
             Some(place) => (place.parent, place.name.clone()),
             None => return Err(Errno::STALE),
         };
@@ -510,7 +510,7 @@ impl Nodes {
     }
 
     /// Caches `descriptor` unless the inode already has one, and returns the cached descriptor.
-    pub fn keep(&self, node: &Node, descriptor: OwnedFd) -> Arc<PathDescriptor> {
+    pub fn cache_descriptor(&self, node: &Inode, descriptor: OwnedFd) -> Arc<PathDescriptor> {
         self.open_count.fetch_add(1, Ordering::Relaxed);
         let fresh = Arc::new(PathDescriptor {
             descriptor,
@@ -529,12 +529,12 @@ impl Nodes {
     }
 
     /// Restores the descriptor of a newly pinned inode, in case a concurrent eviction removed it.
-    pub fn restore(&self, node: &Node, descriptor: &Arc<PathDescriptor>) {
+    pub fn restore(&self, node: &Inode, descriptor: &Arc<PathDescriptor>) {
         lock(&node.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
     }
 
     /// Ensures that an inode, if known, stays reachable after one of its names is removed.
-    pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Node>> {
+    pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Inode>> {
         let node = self.find(identity)?;
         self.descriptor(&node, credentials).ok()?;
         node.nameless.store(true, Ordering::Relaxed);
@@ -543,7 +543,7 @@ impl Nodes {
 
     /// Records that a name of the inode was removed. A concurrent lookup may have cleared the flag set before
     /// the unlink.
-    pub fn unlinked(&self, node: &Node) {
+    pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }
 
@@ -560,12 +560,12 @@ impl Nodes {
     }
 
     /// Closes an unpinned inode's descriptor, so that a mere lookup does not prevent unmounting.
-    pub fn let_go(&self, node: &Node) {
+    pub fn release_descriptor(&self, node: &Inode) {
         close(node);
     }
 
     /// Returns true if the budget allows more long-lived descriptors.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.open_count() < self.budget / 2
     }
 
@@ -583,7 +583,7 @@ impl Nodes {
     }
 
     /// Returns the inodes whose descriptors are evictable and were last used before `limit`.
-    fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Node>)> {
+    fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
         let mut all = Vec::new();
         for shard in &self.by_id {
             let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
@@ -597,7 +597,7 @@ impl Nodes {
     }
 
     /// Closes the least recently used quarter of the descriptors, except that of `spared`.
-    fn evict(&self, spared: &Node) {
+    fn evict(&self, spared: &Inode) {
         let mut candidates = self.candidates(u64::MAX);
         candidates.retain(|(_, node)| node.id != spared.id);
         let count = (self.budget / 4).max(1).min(candidates.len());
@@ -610,14 +610,14 @@ impl Nodes {
         }
     }
 
-    fn reopen(&self, node: &Arc<Node>) -> Result<Arc<PathDescriptor>> {
+    fn reopen(&self, node: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {
         let mut chain = Vec::new();
         let mut current = Arc::clone(node);
         let mut descriptor = loop {
             if let Some(descriptor) = current.resident() {
                 break descriptor;
             }
-            let (parent, name) = match &*lock(&current.place) {
+            let (parent, name) = match &*lock(&current.location) {
                 Some(place) => (place.parent, place.name.clone()),
                 None => return Err(Errno::STALE),
             };
@@ -632,24 +632,24 @@ impl Nodes {
             if Identity::of(&stat_descriptor(&opened)?) != next.identity {
                 return Err(Errno::STALE);
             }
-            descriptor = self.keep(&next, opened);
+            descriptor = self.cache_descriptor(&next, opened);
         }
         Ok(descriptor)
     }
 }
 
-impl Ways for Nodes {
-    fn lend(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+impl InodeAccess for InodeTable {
+    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let descriptor = self.get(node).ok().and_then(|node| node.resident());
         descriptor.map(|descriptor| look(descriptor.as_fd())).is_some()
     }
 
-    fn lend_open(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+    fn with_reader(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let reader = self.get(node).ok().and_then(|node| lock(&node.reader).upgrade());
         reader.map(|reader| look((*reader).as_fd())).is_some()
     }
 
-    fn now(&self, node: u64) -> Option<Attributes> {
+    fn current_attributes(&self, node: u64) -> Option<Attributes> {
         let node = self.get(node).ok()?;
         if node.identity.kind != libc::S_IFREG {
             return None;
@@ -663,7 +663,7 @@ impl Ways for Nodes {
 }
 
 /// Closes an inode's descriptor if it is still evictable. The close happens outside the inode's lock.
-fn close(node: &Node) {
+fn close(node: &Inode) {
     let mut descriptor = lock(&node.descriptor);
     let taken = if node.is_evictable() {
         descriptor.take()

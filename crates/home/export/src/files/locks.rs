@@ -8,7 +8,7 @@
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
-use afield_abi::fuse::{FileLock, LOCK_BEHIND, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
+use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
@@ -17,7 +17,7 @@ use super::decode::{Reply, Request};
 use super::open::Open;
 use super::{FileService, Outcome, Result, sys};
 
-pub use afield_abi::fuse::LOCK_DESCRIPTION;
+pub use afield_abi::fuse::LOCK_OFD;
 
 /// Size of a reply without a body.
 const EMPTY_REPLY_BYTES: u32 = size_of::<ReplyHeader>() as u32;
@@ -40,11 +40,11 @@ pub enum LockKind {
 pub struct LockWait {
     unique: u64,
     open: Open,
-    what: Waiting,
+    what: PendingLock,
 }
 
 #[derive(Debug)]
-enum Waiting {
+enum PendingLock {
     Flock(FlockOperation),
     Description(libc::flock),
 }
@@ -59,8 +59,8 @@ impl LockWait {
     /// handled without `SA_RESTART`, ends the wait with `EINTR`.
     pub fn run(mut self, reply: &mut Vec<u8>) {
         let result = match &mut self.what {
-            Waiting::Flock(operation) => rustix::fs::flock(self.open.as_fd(), *operation),
-            Waiting::Description(lock) => sys::description_lock(self.open.as_fd(), libc::F_OFD_SETLKW, lock),
+            PendingLock::Flock(operation) => rustix::fs::flock(self.open.as_fd(), *operation),
+            PendingLock::Description(lock) => sys::ofd_lock(self.open.as_fd(), libc::F_OFD_SETLKW, lock),
         };
         Reply::new(reply, self.unique).finish(result);
     }
@@ -78,7 +78,7 @@ pub fn is_record_lock(request: &[u8]) -> bool {
     is_lock
         && request
             .record::<LockRequest>()
-            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_DESCRIPTION) == 0)
+            .is_ok_and(|record| record.flags & (LOCK_FLOCK | LOCK_OFD) == 0)
 }
 
 impl FileService {
@@ -90,7 +90,7 @@ impl FileService {
     ) -> Result<Outcome> {
         let record: LockRequest = request.record()?;
         match self.lock_now(request, record, opcode, reply) {
-            Ok(Outcome::Reply) | Err(_) if record.flags & LOCK_BEHIND != 0 => Ok(Outcome::NoReply),
+            Ok(Outcome::Reply) | Err(_) if record.flags & LOCK_ASYNC != 0 => Ok(Outcome::NoReply),
             outcome => outcome,
         }
     }
@@ -104,7 +104,7 @@ impl FileService {
     ) -> Result<Outcome> {
         let node = request.header.node;
         let wait = opcode == Opcode::SetLockWait;
-        let behind = record.flags & LOCK_BEHIND != 0;
+        let behind = record.flags & LOCK_ASYNC != 0;
         if behind && record.lock.kind as i32 != libc::F_UNLCK {
             return Err(Errno::INVAL);
         }
@@ -118,7 +118,7 @@ impl FileService {
         }
         let file = self.open_file(record.handle, node)?;
         let mut lock = to_home(&record.lock)?;
-        if record.flags & LOCK_DESCRIPTION == 0 {
+        if record.flags & LOCK_OFD == 0 {
             return Ok(Outcome::RecordLock {
                 unique: request.header.unique,
                 pid: request.header.pid,
@@ -138,17 +138,17 @@ impl FileService {
         // OFD lock commands require `l_pid` to be zero.
         lock.l_pid = 0;
         if opcode == Opcode::GetLock {
-            sys::description_lock(file.as_fd(), libc::F_OFD_GETLK, &mut lock)?;
+            sys::ofd_lock(file.as_fd(), libc::F_OFD_GETLK, &mut lock)?;
             reply.record(&LockReply {
                 lock: from_home(&lock),
             });
             return Ok(Outcome::Reply);
         }
-        match sys::description_lock(file.as_fd(), libc::F_OFD_SETLK, &mut lock) {
+        match sys::ofd_lock(file.as_fd(), libc::F_OFD_SETLK, &mut lock) {
             Err(Errno::AGAIN | Errno::ACCESS) if wait => Ok(Outcome::Wait(LockWait {
                 unique: request.header.unique,
                 open: Open::File(file),
-                what: Waiting::Description(lock),
+                what: PendingLock::Description(lock),
             })),
             result => result.map(|()| Outcome::Reply),
         }
@@ -169,7 +169,7 @@ fn flock(request: &Request<'_>, record: &LockRequest, wait: bool, open: Open) ->
         Err(Errno::AGAIN) if wait => Ok(Outcome::Wait(LockWait {
             unique: request.header.unique,
             open,
-            what: Waiting::Flock(later),
+            what: PendingLock::Flock(later),
         })),
         result => result.map(|()| Outcome::Reply),
     }

@@ -67,22 +67,22 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::coherence::{self, Coherence};
-use crate::mounts::Names;
+use crate::mounts::MountNames;
 use atime::Mounts;
 pub use attributes::file_system_of;
 use credentials::Credentials;
 use decode::{Reply, Request};
 use devices::Devices;
 pub use inodes::PathDescriptor;
-use inodes::{Identity, Nodes};
-pub use locks::{LOCK_DESCRIPTION, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
+use inodes::{Identity, InodeTable};
+pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 use open::Handles;
-use prefetch::{Early, Generosity};
+use prefetch::{PrefetchBudget, PrefetchState};
 pub use validity::Validity;
 use validity::may_change;
-pub use working_directory::Occupied;
-use working_directory::Starts;
-pub use write_behind::{Began, is_ample};
+use working_directory::StartPaths;
+pub use working_directory::WorkingDirectoryPin;
+pub use write_behind::{WriteTimer, allows_write_behind};
 
 /// Result type of the service. Errors are returned to the caller on the node.
 type Result<T> = std::result::Result<T, Errno>;
@@ -148,14 +148,14 @@ pub enum Outcome {
         /// The directory (`O_PATH`).
         descriptor: OwnedFd,
         /// Guard to hold while the directory is a process's working directory.
-        occupied: Occupied,
+        occupied: WorkingDirectoryPin,
     },
     /// Record the initial working directory of the job of `pid`. There is no reply.
-    Begins {
+    JobStart {
         /// Home pid of the job's first process.
         pid: u32,
         /// Guard to hold while the directory is a process's working directory.
-        occupied: Occupied,
+        occupied: WorkingDirectoryPin,
     },
     /// The lock request must block; no reply was appended. Call [`LockWait::run`] on a dedicated thread to
     /// produce the reply.
@@ -165,14 +165,14 @@ pub enum Outcome {
 /// The file service for one session.
 #[derive(Debug)]
 pub struct FileService {
-    nodes: Arc<Nodes>,
+    inodes: Arc<InodeTable>,
     handles: Handles,
     devices: Arc<Devices>,
     /// Last path components of home's mount points.
-    mount_names: RwLock<Names>,
+    mount_names: RwLock<MountNames>,
     mounts: Mounts,
     credentials: Credentials,
-    starts: Starts,
+    starts: StartPaths,
     placeholders: cgroup::Placeholders,
     aliases: aliases::Aliases,
     /// Whether any guest has changed its credentials or started with non-default capabilities.
@@ -180,14 +180,14 @@ pub struct FileService {
     /// This session's handle to the agent's coherence registry.
     session: Option<coherence::Session>,
     /// Whether the node has a content cache.
-    tells_contents: bool,
+    sends_contents: bool,
     /// Memory shared with an embedded node.
     area: Option<Area>,
     /// Channel for passing file descriptors to an embedded node.
     fd_channel: Option<Arc<FdChannel>>,
-    early: Early,
+    prefetch: PrefetchState,
     /// Number of entries created by guests that were removed before the reply could be built.
-    gone: AtomicU64,
+    placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
 }
@@ -207,33 +207,33 @@ impl FileService {
         let root = rustix::fs::open(root, flags, Mode::empty())?;
         let identity = Identity::of(&inodes::stat_descriptor(&root)?);
         let devices = Arc::new(Devices::new(identity.device));
-        let nodes = Arc::new(Nodes::new(root, identity, budget, Arc::clone(&devices)));
-        let ways: Weak<Nodes> = Arc::downgrade(&nodes);
+        let nodes = Arc::new(InodeTable::new(root, identity, budget, Arc::clone(&devices)));
+        let ways: Weak<InodeTable> = Arc::downgrade(&nodes);
         Ok(Self {
             devices,
             mount_names: RwLock::default(),
             mounts: Mounts::default(),
-            nodes,
+            inodes: nodes,
             session: coherence.map(|coherence| coherence.join(ways)),
             handles: Handles::new(),
             credentials: Credentials::of_this_thread()?,
             rights_differ: AtomicBool::new(false),
-            starts: Starts::default(),
+            starts: StartPaths::default(),
             placeholders: cgroup::Placeholders::default(),
             aliases: aliases::Aliases::default(),
-            tells_contents: false,
+            sends_contents: false,
             area: None,
             fd_channel: None,
-            early: Early::new(Generosity::NONE, false),
-            gone: AtomicU64::new(0),
+            prefetch: PrefetchState::new(PrefetchBudget::NONE, false),
+            placeholder_count: AtomicU64::new(0),
             watched: AtomicU32::new(0),
         })
     }
 
     /// Sets whether the node has a content cache, so that open replies carry hashes or contents.
-    pub fn telling_contents(self, tells_contents: bool) -> Self {
+    pub fn with_content_cache(self, tells_contents: bool) -> Self {
         Self {
-            tells_contents,
+            sends_contents: tells_contents,
             ..self
         }
     }
@@ -249,14 +249,17 @@ impl FileService {
 
     /// Sets the prefetch budget. With `siblings`, a query made for some files of a directory is prefetched
     /// for all of them.
-    pub fn answering_early(self, generosity: Generosity, siblings: bool) -> Self {
-        let early = Early::new(generosity, siblings);
-        Self { early, ..self }
+    pub fn with_prefetch(self, generosity: PrefetchBudget, siblings: bool) -> Self {
+        let early = PrefetchState::new(generosity, siblings);
+        Self {
+            prefetch: early,
+            ..self
+        }
     }
 
     /// Updates the devices that guests see as separate file systems, and the names of home's mount points.
-    pub fn hear_of_mounts(&self, told_apart: Vec<u64>, names: &Names) {
-        self.devices.tell_apart(told_apart);
+    pub fn update_mounts(&self, told_apart: Vec<u64>, names: &MountNames) {
+        self.devices.set_separate(told_apart);
         *self.mount_names.write().unwrap_or_else(PoisonError::into_inner) = names.clone();
     }
 
@@ -285,7 +288,7 @@ impl FileService {
             Ok(request) => request,
             Err(None) => return Outcome::NoReply,
             Err(Some(header)) => {
-                if Opcode::from_wire(header.opcode).is_some_and(is_silent) {
+                if Opcode::from_wire(header.opcode).is_some_and(has_no_reply) {
                     return Outcome::NoReply;
                 }
                 Reply::new(reply, header.unique).finish(Err(Errno::INVAL));
@@ -300,14 +303,14 @@ impl FileService {
             None => Err(Errno::NOSYS),
         };
         match result {
-            _ if opcode.is_some_and(is_silent) => {
+            _ if opcode.is_some_and(has_no_reply) => {
                 answer.cancel();
                 Outcome::NoReply
             }
             Ok(outcome @ (Outcome::Reply | Outcome::Flush { .. } | Outcome::Directory { .. })) => {
                 answer.finish(Ok(()));
                 if let Some(opcode) = opcode {
-                    self.tell_aftermath(opcode, whole, reply, start);
+                    self.append_post_op(opcode, whole, reply, start);
                 }
                 outcome
             }
@@ -329,7 +332,7 @@ impl FileService {
     }
 
     /// Whether a guest watches for any of these events.
-    fn guests_see(&self, events: u32) -> bool {
+    fn guests_watch(&self, events: u32) -> bool {
         self.watched.load(Ordering::Relaxed) & events != 0
     }
 
@@ -341,42 +344,42 @@ impl FileService {
     }
 
     /// Duplicates an inode's cached `O_PATH` descriptor without opening anything. Every open inode has one.
-    pub fn way_at_hand(&self, node: u64) -> Option<OwnedFd> {
-        let way = self.nodes.get(node).ok()?.resident()?;
+    pub fn cached_path_descriptor(&self, node: u64) -> Option<OwnedFd> {
+        let way = self.inodes.get(node).ok()?.resident()?;
         rustix::io::fcntl_dupfd_cloexec(&*way, 0).ok()
     }
 
     /// Duplicates an open file's descriptor and transfers its locks to the caller; the service will no longer
     /// release them.
-    pub fn give_locked(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
+    pub fn transfer_locked_file(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
         let give = || {
             let file = self.open_file(handle, node)?;
-            file.given.store(true, Ordering::Relaxed);
+            file.transferred.store(true, Ordering::Relaxed);
             rustix::io::fcntl_dupfd_cloexec(file.as_fd(), 0)
         };
         give().map_err(Errno::raw_os_error)
     }
 
     /// Returns the FUSE inode ID of `file`, if the node's kernel has looked it up.
-    pub fn number_of(&self, file: impl AsFd) -> Option<u64> {
+    pub fn inode_id_of(&self, file: impl AsFd) -> Option<u64> {
         let status = inodes::stat_descriptor(file).ok()?;
-        Some(self.nodes.find(&Identity::of(&status))?.id)
+        Some(self.inodes.find(&Identity::of(&status))?.id)
     }
 
     /// Returns true if the inode's lookup count exceeds one, meaning that the node's kernel already knew it.
-    pub fn is_known_again(&self, node: u64) -> bool {
-        self.nodes.get(node).is_ok_and(|node| node.lookups() > 1)
+    pub fn was_already_known(&self, node: u64) -> bool {
+        self.inodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }
 
     /// Returns true if caching is enabled but this inode can never be cached.
-    pub fn is_never_kept(&self, node: u64) -> bool {
-        self.session.is_some() && self.nodes.get(node).is_ok_and(|node| node.is_unwatchable())
+    pub fn is_uncacheable(&self, node: u64) -> bool {
+        self.session.is_some() && self.inodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }
 
     /// Closes descriptors that have not been used recently. Call every few seconds, so that an idle session
     /// does not keep mounts busy or deleted files allocated.
     pub fn trim(&self) {
-        self.nodes.trim();
+        self.inodes.trim();
     }
 
     /// Closes all open files and directories and releases their locks. Call when the node is gone.
@@ -386,12 +389,16 @@ impl FileService {
 
     /// Returns the numbers of known inodes, open handles and cached inode descriptors.
     pub fn counts(&self) -> (usize, usize, usize) {
-        (self.nodes.count(), self.handles.count(), self.nodes.open_count())
+        (
+            self.inodes.count(),
+            self.handles.count(),
+            self.inodes.open_count(),
+        )
     }
 
     /// Returns an `O_PATH` descriptor for an inode ID.
     fn descriptor(&self, node: u64) -> Result<Arc<PathDescriptor>> {
-        self.nodes.descriptor(&self.nodes.get(node)?, &self.credentials)
+        self.inodes.descriptor(&self.inodes.get(node)?, &self.credentials)
     }
 
     fn execute(&self, opcode: Opcode, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
@@ -461,7 +468,7 @@ impl FileService {
 }
 
 /// True for requests that never have a reply.
-fn is_silent(opcode: Opcode) -> bool {
+fn has_no_reply(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::Forget | Opcode::BatchForget | Opcode::Interrupt | Opcode::NotifyReply

@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{
     BatchForgetRequest, EntryReply, ForgetOne, ForgetRequest, LinkRequest, MakeDirectoryRequest,
-    MakeNodeRequest, ROOT_NODE, Rename2Request, RenameRequest, device_parts,
+    MakeNodeRequest, ROOT_INODE, Rename2Request, RenameRequest, device_parts,
 };
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
-use super::inodes::{Identity, Node, PathDescriptor, open_path, stat_descriptor, stat_name};
-use super::validity::{Standing, seconds};
+use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor, stat_name};
+use super::validity::{Cacheability, cache_timeout};
 use super::{FileService, READLINK_BYTES_MAX, Result, proc_path};
 
 impl FileService {
@@ -25,17 +25,17 @@ impl FileService {
         parent: u64,
         directory: &Arc<PathDescriptor>,
         name: &CStr,
-    ) -> Result<(Arc<Node>, Statx, Standing)> {
+    ) -> Result<(Arc<Inode>, Statx, Cacheability)> {
         let stamp = self.stamp();
         let mut stat = match stat_name(&**directory, name) {
             Err(Errno::NOENT) => {
                 let descriptor = open_namespace(directory, name).ok_or(Errno::NOENT)?;
                 let stat = stat_descriptor(&descriptor)?;
                 let identity = Identity::of(&stat);
-                self.devices.keep_numbers(identity.device);
-                let node = self.nodes.enter(identity, None);
-                self.nodes.keep(&node, descriptor);
-                return Ok((node, stat, Standing::default()));
+                self.devices.preserve_inode_numbers(identity.device);
+                let node = self.inodes.enter(identity, None);
+                self.inodes.cache_descriptor(&node, descriptor);
+                return Ok((node, stat, Cacheability::default()));
             }
             stat => stat?,
         };
@@ -50,45 +50,45 @@ impl FileService {
         // An inode with a cached descriptor needs only the `statx` above. Others are opened to pin their
         // identity.
         let identity = Identity::of(&stat);
-        self.nodes.supersede(&identity);
-        if let Some(node) = self.nodes.enter_resident(&identity, (parent, name)) {
-            return self.found(node, None, stat, stamp);
+        self.inodes.supersede(&identity);
+        if let Some(node) = self.inodes.enter_resident(&identity, (parent, name)) {
+            return self.finish_lookup(node, None, stat, stamp);
         }
         let descriptor = open_path(&**directory, name)?;
         let stat = stat_descriptor(&descriptor)?;
-        let node = self.nodes.enter(Identity::of(&stat), Some((parent, name)));
-        let descriptor = self.nodes.keep(&node, descriptor);
-        self.found(node, Some(descriptor), stat, stamp)
+        let node = self.inodes.enter(Identity::of(&stat), Some((parent, name)));
+        let descriptor = self.inodes.cache_descriptor(&node, descriptor);
+        self.finish_lookup(node, Some(descriptor), stat, stamp)
     }
 
     /// Completes a lookup by determining what the node may cache. Undoes the lookup count increment on error.
-    fn found(
+    fn finish_lookup(
         &self,
-        node: Arc<Node>,
+        node: Arc<Inode>,
         file: Option<Arc<PathDescriptor>>,
         stat: Statx,
         stamp: u64,
-    ) -> Result<(Arc<Node>, Statx, Standing)> {
+    ) -> Result<(Arc<Inode>, Statx, Cacheability)> {
         let Some(file) = file.or_else(|| node.resident()) else {
-            return Ok((node, stat, Standing::default()));
+            return Ok((node, stat, Cacheability::default()));
         };
-        match self.look(&node, file.as_fd(), stat, stamp) {
+        match self.watch_and_stat(&node, file.as_fd(), stat, stamp) {
             Ok((stat, standing)) => Ok((node, stat, standing)),
             Err(errno) => {
-                self.forget_node(node.id, 1);
+                self.forget_inode(node.id, 1);
                 Err(errno)
             }
         }
     }
 
     /// Builds a FUSE entry reply. If `named` is set, the dentry may be cached until home invalidates it.
-    pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Standing, named: bool) -> EntryReply {
+    pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Cacheability, named: bool) -> EntryReply {
         EntryReply {
             node,
             // Inode IDs are never reused, so the generation can be constant.
             generation: 0,
-            entry_valid: seconds(named && is_kept(stat)),
-            attributes_valid: seconds(standing.attributes),
+            entry_valid: cache_timeout(named && is_dentry_cacheable(stat)),
+            attributes_valid: cache_timeout(standing.attributes),
             entry_valid_nanoseconds: 0,
             attributes_valid_nanoseconds: 0,
             attributes: self.attributes(stat),
@@ -97,36 +97,36 @@ impl FileService {
 
     pub(super) fn lookup(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let name = request.component()?;
-        let parent = self.nodes.get(request.header.node)?;
+        let parent = self.inodes.get(request.header.node)?;
         let hidden = self.starts.find(request.header.pid, parent.id, name);
         if let Some(node) = hidden.or_else(|| self.aliases.find(name)) {
-            let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
+            let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
             let stat = stat_descriptor(&*descriptor)?;
-            self.nodes.enter_again(&node);
+            self.inodes.enter_again(&node);
             // Not cacheable: only the starting job may see this entry.
-            reply.record(&self.entry(node.id, &stat, Standing::default(), false));
+            reply.record(&self.entry(node.id, &stat, Cacheability::default(), false));
             return Ok(());
         }
-        let directory = self.nodes.descriptor(&parent, &self.credentials)?;
-        let named = self.names_hold(&parent, &directory);
+        let directory = self.inodes.descriptor(&parent, &self.credentials)?;
+        let named = self.are_entries_cacheable(&parent, &directory);
         let (node, stat, standing) = match name.to_bytes() {
-            b".." if parent.id != ROOT_NODE => {
+            b".." if parent.id != ROOT_INODE => {
                 let descriptor = open_path(&*directory, name)?;
                 let stat = stat_descriptor(&descriptor)?;
-                let node = self.nodes.enter(Identity::of(&stat), None);
-                self.nodes.keep(&node, descriptor);
-                (node, stat, Standing::default())
+                let node = self.inodes.enter(Identity::of(&stat), None);
+                self.inodes.cache_descriptor(&node, descriptor);
+                (node, stat, Cacheability::default())
             }
             b"." | b".." => {
                 let stat = stat_descriptor(&*directory)?;
-                self.nodes.enter_again(&parent);
-                (Arc::clone(&parent), stat, Standing::default())
+                self.inodes.enter_again(&parent);
+                (Arc::clone(&parent), stat, Cacheability::default())
             }
             _ => match self.find(parent.id, &directory, name) {
                 Err(Errno::NOENT) if named => {
                     // A negative entry, valid until home invalidates it.
                     reply.record(&EntryReply {
-                        entry_valid: seconds(true),
+                        entry_valid: cache_timeout(true),
                         ..EntryReply::default()
                     });
                     return Ok(());
@@ -138,14 +138,14 @@ impl FileService {
         reply.record(&self.entry(node.id, &stat, standing, named));
         if request.header.pid == 0 {
             // Not a guest: sandbox setup looks up every file system, and must not keep them busy.
-            self.nodes.let_go(&node);
-            self.nodes.let_go(&parent);
+            self.inodes.release_descriptor(&node);
+            self.inodes.release_descriptor(&parent);
         }
         Ok(())
     }
 
     /// Replies with a newly created entry of type `kind` (`S_IFMT` bits).
-    fn made(
+    fn reply_created(
         &self,
         parent: u64,
         directory: &Arc<PathDescriptor>,
@@ -153,9 +153,9 @@ impl FileService {
         kind: u32,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
-        let named = self.names_hold(&self.nodes.get(parent)?, directory);
+        let named = self.are_entries_cacheable(&self.inodes.get(parent)?, directory);
         match self.find(parent, directory, name) {
-            Ok((node, _, _)) if node.identity.kind != kind => self.forget_node(node.id, 1),
+            Ok((node, _, _)) if node.identity.kind != kind => self.forget_inode(node.id, 1),
             Ok((node, stat, standing)) => {
                 reply.record(&self.entry(node.id, &stat, standing, named));
                 return Ok(());
@@ -166,16 +166,16 @@ impl FileService {
         // Another process has already removed the entry. The creation still succeeded, so return an
         // unreachable placeholder inode.
         let mut stat = stat_descriptor(&**directory)?;
-        stat.stx_ino = u64::MAX - self.gone.fetch_add(1, Ordering::Relaxed);
+        stat.stx_ino = u64::MAX - self.placeholder_count.fetch_add(1, Ordering::Relaxed);
         stat.stx_mode = (kind | 0o777) as u16;
-        let node = self.nodes.enter(Identity::of(&stat), None);
-        reply.record(&self.entry(node.id, &stat, Standing::default(), false));
+        let node = self.inodes.enter(Identity::of(&stat), None);
+        reply.record(&self.entry(node.id, &stat, Cacheability::default(), false));
         Ok(())
     }
 
     pub(super) fn forget(&self, request: &mut Request<'_>) -> Result<()> {
         let record: ForgetRequest = request.record()?;
-        self.forget_node(request.header.node, record.lookups);
+        self.forget_inode(request.header.node, record.lookups);
         Ok(())
     }
 
@@ -184,17 +184,17 @@ impl FileService {
         for _ in 0..record.count {
             // Stops here if `count` exceeds the number of records.
             let one: ForgetOne = request.record()?;
-            self.forget_node(one.node, one.lookups);
+            self.forget_inode(one.node, one.lookups);
         }
         Ok(())
     }
 
     pub(super) fn read_link(&self, request: &Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
-        let node = self.nodes.get(request.header.node)?;
+        let node = self.inodes.get(request.header.node)?;
         if node.identity.kind != libc::S_IFLNK {
             return Err(Errno::INVAL);
         }
-        let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
+        let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
         let mut target = [0; READLINK_BYTES_MAX];
         let count = rustix::fs::readlinkat_raw(&*descriptor, c"", &mut target)?;
         reply.bytes(&target[..count]);
@@ -206,7 +206,7 @@ impl FileService {
         let parent = request.header.node;
         let directory = self.descriptor(parent)?;
         rustix::fs::symlinkat(target, &*directory, name)?;
-        self.made(parent, &directory, name, libc::S_IFLNK, reply)
+        self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
     pub(super) fn make_node(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
@@ -221,7 +221,7 @@ impl FileService {
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         let (major, minor) = device_parts(record.device);
         rustix::fs::mknodat(&*directory, name, kind, mode, rustix::fs::makedev(major, minor))?;
-        self.made(parent, &directory, name, kind.as_raw_mode(), reply)
+        self.reply_created(parent, &directory, name, kind.as_raw_mode(), reply)
     }
 
     pub(super) fn make_directory(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
@@ -231,14 +231,15 @@ impl FileService {
         let directory = self.descriptor(parent)?;
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         rustix::fs::mkdirat(&*directory, name, mode)?;
-        self.made(parent, &directory, name, libc::S_IFDIR, reply)
+        self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 
     /// Pins an inode's descriptor before its name is removed, since the node's kernel may still use the
     /// inode.
-    fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Node>> {
+    fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Inode>> {
         let stat = stat_name(&**directory, name).ok()?;
-        self.nodes.survive_unlink(&Identity::of(&stat), &self.credentials)
+        self.inodes
+            .survive_unlink(&Identity::of(&stat), &self.credentials)
     }
 
     pub(super) fn remove(&self, request: &mut Request<'_>, flags: AtFlags) -> Result<()> {
@@ -247,7 +248,7 @@ impl FileService {
         let kept = self.keep_reachable(&directory, name);
         rustix::fs::unlinkat(&*directory, name, flags)?;
         if let Some(node) = kept {
-            self.nodes.unlinked(&node);
+            self.inodes.unlinked(&node);
         }
         Ok(())
     }
@@ -279,22 +280,22 @@ impl FileService {
         };
         rustix::fs::renameat_with(&*old_directory, old, &*new_directory, new, flags)?;
         if let Some(node) = replaced {
-            self.nodes.unlinked(&node);
+            self.inodes.unlinked(&node);
         }
         // Inodes are reopened by name, so update their recorded locations.
-        self.note_place(new_parent, &new_directory, new);
+        self.update_location(new_parent, &new_directory, new);
         if flags.contains(RenameFlags::EXCHANGE) {
-            self.note_place(old_parent, &old_directory, old);
+            self.update_location(old_parent, &old_directory, old);
         }
         Ok(())
     }
 
     /// Updates the recorded location of the inode now at `name`, after a rename.
-    fn note_place(&self, parent: u64, directory: &Arc<PathDescriptor>, name: &CStr) {
+    fn update_location(&self, parent: u64, directory: &Arc<PathDescriptor>, name: &CStr) {
         let stat = stat_name(&**directory, name);
-        let node = stat.ok().and_then(|stat| self.nodes.find(&Identity::of(&stat)));
+        let node = stat.ok().and_then(|stat| self.inodes.find(&Identity::of(&stat)));
         if let Some(node) = node {
-            self.nodes.place(&node, Some((parent, name)));
+            self.inodes.set_location(&node, Some((parent, name)));
         }
     }
 
@@ -302,8 +303,8 @@ impl FileService {
         let record: LinkRequest = request.record()?;
         let name = request.name()?;
         let parent = request.header.node;
-        let old_node = self.nodes.get(record.old_node)?;
-        let old = self.nodes.descriptor(&old_node, &self.credentials)?;
+        let old_node = self.inodes.get(record.old_node)?;
+        let old = self.inodes.descriptor(&old_node, &self.credentials)?;
         let directory = self.descriptor(parent)?;
         // Following the link in /proc leads to the inode itself, even if that is a symbolic link.
         rustix::fs::linkat(
@@ -313,14 +314,14 @@ impl FileService {
             name,
             AtFlags::SYMLINK_FOLLOW,
         )?;
-        self.made(parent, &directory, name, old_node.identity.kind, reply)
+        self.reply_created(parent, &directory, name, old_node.identity.kind, reply)
     }
 }
 
 /// Returns true if dentries of this file type are reported as cacheable. FIFOs and block devices must be
 /// looked up on every call. The node's kernel does not cache character devices either, but the session
 /// remembers the controlling terminal's entry.
-fn is_kept(stat: &Statx) -> bool {
+fn is_dentry_cacheable(stat: &Statx) -> bool {
     matches!(
         u32::from(stat.stx_mode) & libc::S_IFMT,
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFLNK | libc::S_IFCHR

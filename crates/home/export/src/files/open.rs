@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use afield_abi::fuse::{
-    ACCESS_BEGINS, AccessRequest, CREATE_LOCKED, CreateRequest, FLUSH_BEHIND, FlushRequest, LOCK_BEHIND,
-    LockRequest, OPEN_FOR_EXECUTION, OPEN_PROMISED, Opcode, OpenReply, OpenRequest, ReleaseRequest,
-    ReplyHeader, SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag, write_flag,
+    ACCESS_JOB_START, AccessRequest, CREATE_LOCKED, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
+    LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, ReplyHeader,
+    SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag, write_flag,
 };
 use rustix::fs::{Access, AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -22,8 +22,8 @@ use super::decode::{Reply, Request};
 use super::devices::Class;
 use super::directory::OpenDirectory;
 use super::hash::Mixing;
-use super::inodes::{Identity, Node, Pin, stat_descriptor};
-use super::validity::Standing;
+use super::inodes::{Identity, Inode, Pin, stat_descriptor};
+use super::validity::Cacheability;
 use super::{FileService, Outcome, Result, proc_path, sys, write_behind};
 use crate::coherence;
 
@@ -40,7 +40,7 @@ const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::NOATIME);
 
 /// Flags needed to reopen a suspended read-only handle.
-const RESTING_FLAGS: OFlags = OFlags::NONBLOCK
+const REOPEN_FLAGS: OFlags = OFlags::NONBLOCK
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME)
     .union(OFlags::DIRECTORY);
@@ -64,7 +64,7 @@ pub struct OpenFile {
     /// Whether a `flock` or OFD lock has been requested on this open file.
     pub locks: AtomicBool,
     /// Whether the open file and its locks have been handed to another owner.
-    pub given: AtomicBool,
+    pub transferred: AtomicBool,
     /// Keeps the inode reachable.
     pub node: Pin,
 }
@@ -102,7 +102,7 @@ impl Open {
 
 impl Open {
     /// Returns true if only the table and the caller hold a reference, and no lock was ever requested.
-    fn is_at_rest(&self) -> bool {
+    fn is_idle(&self) -> bool {
         match self {
             Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
             Self::Directory(directory) => {
@@ -132,14 +132,14 @@ pub struct Handles {
 #[derive(Debug)]
 enum Slot {
     Open(Open),
-    Resting(Arc<Resting>),
+    Suspended(Arc<SuspendedHandle>),
 }
 
 impl Slot {
     fn node(&self) -> u64 {
         match self {
             Self::Open(open) => open.node(),
-            Self::Resting(resting) => resting.node.0.id,
+            Self::Suspended(resting) => resting.node.0.id,
         }
     }
 }
@@ -154,11 +154,11 @@ impl Handles {
     }
 
     /// Looks up a handle. The inner result is `Err` if the handle is suspended.
-    fn find(&self, handle: u64, node: u64) -> Result<std::result::Result<Open, Arc<Resting>>> {
+    fn find(&self, handle: u64, node: u64) -> Result<std::result::Result<Open, Arc<SuspendedHandle>>> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.get(&handle).filter(|slot| slot.node() == node) {
             Some(Slot::Open(open)) => Ok(Ok(open.clone())),
-            Some(Slot::Resting(resting)) => Ok(Err(Arc::clone(resting))),
+            Some(Slot::Suspended(resting)) => Ok(Err(Arc::clone(resting))),
             None => Err(Errno::BADF),
         }
     }
@@ -188,11 +188,11 @@ impl Handles {
 
     /// Suspends a handle and returns the old entry for the caller to close. Fails if another thread is using
     /// the file or if it has been locked, since closing would release the lock.
-    fn rest(&self, handle: u64, open: &Open, resting: Resting) -> Result<Slot> {
+    fn suspend(&self, handle: u64, open: &Open, resting: SuspendedHandle) -> Result<Slot> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
-            Some(slot @ Slot::Open(_)) if open.is_at_rest() => {
-                Ok(std::mem::replace(slot, Slot::Resting(Arc::new(resting))))
+            Some(slot @ Slot::Open(_)) if open.is_idle() => {
+                Ok(std::mem::replace(slot, Slot::Suspended(Arc::new(resting))))
             }
             _ => Err(Errno::BUSY),
         }
@@ -200,10 +200,10 @@ impl Handles {
 
     /// Installs the reopened file for a suspended handle, unless another thread did so first. Returns the
     /// handle's open file.
-    fn wake(&self, handle: u64, resting: &Arc<Resting>, open: Open) -> Result<Open> {
+    fn resume(&self, handle: u64, resting: &Arc<SuspendedHandle>, open: Open) -> Result<Open> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
-            Some(Slot::Resting(other)) if Arc::ptr_eq(other, resting) => {
+            Some(Slot::Suspended(other)) if Arc::ptr_eq(other, resting) => {
                 table.insert(handle, Slot::Open(open.clone()));
                 Ok(open)
             }
@@ -215,7 +215,7 @@ impl Handles {
 
 /// A suspended handle: an idle file that has been closed and is reopened on its next use.
 #[derive(Debug)]
-struct Resting {
+struct SuspendedHandle {
     flags: OFlags,
     /// Keeps the inode reachable even if it is renamed or unlinked.
     node: Pin,
@@ -229,13 +229,13 @@ impl FileService {
             Err(resting) => resting,
         };
         let pin = resting.node.clone();
-        let open = self.credentials.as_service(|| self.open_again(&resting, pin))?;
-        self.handles.wake(handle, &resting, open)
+        let open = self.credentials.as_service(|| self.reopen(&resting, pin))?;
+        self.handles.resume(handle, &resting, open)
     }
 
     /// Reopens a suspended handle. The cacheability granted by the original open lasts until invalidated.
-    fn open_again(&self, resting: &Resting, pin: Pin) -> Result<Open> {
-        let reached = self.nodes.descriptor(&resting.node.0, &self.credentials)?;
+    fn reopen(&self, resting: &SuspendedHandle, pin: Pin) -> Result<Open> {
+        let reached = self.inodes.descriptor(&resting.node.0, &self.credentials)?;
         let (path, flags) = (proc_path(&*reached), resting.flags);
         let open = || rustix::fs::openat(rustix::fs::CWD, &*path, flags | OPEN_ALWAYS, Mode::empty());
         if pin.0.is_directory() {
@@ -247,7 +247,7 @@ impl FileService {
             appends: false,
             writes: false,
             locks: AtomicBool::new(false),
-            given: AtomicBool::new(false),
+            transferred: AtomicBool::new(false),
             node: pin,
         });
         file.node.0.set_reader(&file);
@@ -272,7 +272,7 @@ impl FileService {
 
     /// Suspends an idle handle: closes the file but keeps its inode pinned. Fails with `EBUSY` if the pin
     /// could block an unmount, or unless the file is read-only and cacheable.
-    pub(super) fn rest(&self, handle: u64, node: u64) -> Result<()> {
+    pub(super) fn suspend(&self, handle: u64, node: u64) -> Result<()> {
         let Ok(open) = self.handles.find(handle, node)? else {
             return Ok(());
         };
@@ -281,15 +281,15 @@ impl FileService {
             Open::Directory(directory) => (&directory.node, directory.cached),
         };
         let state = self.session.as_ref().map_or(0, coherence::Session::resets);
-        let stays = self.mounts.stays(pin.0.identity.mount, state);
-        if !is_plain || !stays || !self.nodes.has_room() {
+        let stays = self.mounts.is_permanent(pin.0.identity.mount, state);
+        if !is_plain || !stays || !self.inodes.has_capacity() {
             return Err(Errno::BUSY);
         }
-        let resting = Resting {
-            flags: rustix::fs::fcntl_getfl(&open)? & RESTING_FLAGS,
+        let resting = SuspendedHandle {
+            flags: rustix::fs::fcntl_getfl(&open)? & REOPEN_FLAGS,
             node: pin.clone(),
         };
-        let closed = self.handles.rest(handle, &open, resting)?;
+        let closed = self.handles.suspend(handle, &open, resting)?;
         drop((open, closed));
         Ok(())
     }
@@ -305,17 +305,20 @@ impl FileService {
         let direct = match self.devices.class(pin.0.identity.device, &descriptor) {
             // Appends bypass the cache, because the node's kernel does not know the current end of the file.
             Class::Real => flags.contains(OFlags::APPEND) && flags & OFlags::RWMODE == OFlags::WRONLY,
-            Class::Made => true,
+            Class::Pseudo => true,
             Class::Unknown => !fresh && stat_descriptor(&descriptor)?.stx_size == 0,
         };
         let mut open_flags = if direct { open_reply_flag::DIRECT_IO } else { 0 };
         let waits = OFlags::SYNC | OFlags::DSYNC | OFlags::DIRECT;
         let writes = flags & OFlags::RWMODE != OFlags::RDONLY;
-        if writes && !flags.intersects(waits) && write_behind::is_ample(&descriptor) {
+        if writes && !flags.intersects(waits) && write_behind::allows_write_behind(&descriptor) {
             open_flags |= open_reply_flag::BEHIND;
         }
         // Start watching before any data is read.
-        let cached = !direct && self.standing_of_open(&pin.0, descriptor.as_fd(), flags).contents;
+        let cached = !direct
+            && self
+                .cacheability_of_open(&pin.0, descriptor.as_fd(), flags)
+                .contents;
         if cached {
             open_flags |= open_reply_flag::KEEP_CACHE;
         }
@@ -325,7 +328,7 @@ impl FileService {
             appends: flags.contains(OFlags::APPEND),
             writes,
             locks: AtomicBool::new(false),
-            given: AtomicBool::new(false),
+            transferred: AtomicBool::new(false),
             node: pin,
         });
         if !writes {
@@ -339,7 +342,7 @@ impl FileService {
     }
 
     /// Opens an inode at home, regardless of its current name.
-    fn open_node(&self, node: &Arc<Node>, flags: u32) -> Result<OpenReply> {
+    fn open_inode(&self, node: &Arc<Inode>, flags: u32) -> Result<OpenReply> {
         match node.identity.kind {
             libc::S_IFREG => {}
             libc::S_IFDIR => return Err(Errno::ISDIR),
@@ -348,7 +351,7 @@ impl FileService {
             _ => return Err(Errno::NXIO),
         }
         let pin = node.pin();
-        let reached = self.nodes.descriptor(node, &self.credentials)?;
+        let reached = self.inodes.descriptor(node, &self.credentials)?;
         let path = proc_path(&*reached);
         if flags & OPEN_FOR_EXECUTION != 0 {
             rustix::fs::accessat(rustix::fs::CWD, &*path, Access::EXEC_OK, AtFlags::EACCESS)?;
@@ -361,19 +364,19 @@ impl FileService {
         if asked & OPEN_FOR_EXECUTION != 0 && is_32_bit(&file) {
             return Err(Errno::NOEXEC);
         }
-        self.nodes.restore(node, &reached);
+        self.inodes.restore(node, &reached);
         self.opened(pin, file, flags, false)
     }
 
     pub(super) fn open(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: OpenRequest = request.record()?;
-        let node = self.nodes.get(request.header.node)?;
+        let node = self.inodes.get(request.header.node)?;
         let mut flags = record.flags;
-        if record.open_flags & OPEN_PROMISED != 0 {
+        if record.open_flags & OPEN_ASYNC != 0 {
             // Must not block: later requests are queued behind this one.
             flags |= libc::O_NONBLOCK as u32;
         }
-        let mut open = self.open_node(&node, flags)?;
+        let mut open = self.open_inode(&node, flags)?;
         if flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
             && open.open_flags & open_reply_flag::KEEP_CACHE == 0
             && let Some(file) = self.limit_file(&node, request.header.pid)
@@ -384,10 +387,10 @@ impl FileService {
             self.hash_needed(node.id);
         }
         reply.record(&open);
-        if record.open_flags & OPEN_PROMISED == 0
+        if record.open_flags & OPEN_ASYNC == 0
             && let Ok(file) = self.open_file(open.handle, node.id)
         {
-            self.tell_contents(&node, &file, &open, reply);
+            self.append_contents(&node, &file, &open, reply);
         }
         Ok(())
     }
@@ -445,7 +448,7 @@ impl FileService {
                 Err(errno) => return Err(errno),
             };
             let opened = match node.identity.kind {
-                libc::S_IFREG => self.open_node(&node, record.flags),
+                libc::S_IFREG => self.open_inode(&node, record.flags),
                 libc::S_IFDIR => Err(Errno::ISDIR),
                 // `ESTALE` makes the node's kernel repeat the lookup, and follow or open the result.
                 _ => Err(Errno::STALE),
@@ -457,7 +460,7 @@ impl FileService {
                     return Ok(());
                 }
                 Err(errno) => {
-                    self.forget_node(node.id, 1);
+                    self.forget_inode(node.id, 1);
                     return Err(errno);
                 }
             }
@@ -488,20 +491,20 @@ impl FileService {
         let stat = stat_descriptor(&file)?;
         let path_flags = OFlags::PATH | OFlags::CLOEXEC;
         let reached = rustix::fs::openat(rustix::fs::CWD, &*proc_path(&file), path_flags, Mode::empty())?;
-        let node = self.nodes.enter(Identity::of(&stat), place);
+        let node = self.inodes.enter(Identity::of(&stat), place);
         let pin = node.pin();
-        let reached = self.nodes.keep(&node, reached);
+        let reached = self.inodes.cache_descriptor(&node, reached);
         let opened = self.opened(pin, file, flags, true);
         let look = || {
             let named = match place {
                 Some((parent, _)) if self.coherence().is_some() => {
-                    let parent = self.nodes.get(parent)?;
-                    let directory = self.nodes.descriptor(&parent, &self.credentials)?;
-                    self.names_hold(&parent, &directory)
+                    let parent = self.inodes.get(parent)?;
+                    let directory = self.inodes.descriptor(&parent, &self.credentials)?;
+                    self.are_entries_cacheable(&parent, &directory)
                 }
                 _ => false,
             };
-            let (stat, standing) = self.look(&node, reached.as_fd(), stat, 0)?;
+            let (stat, standing) = self.watch_and_stat(&node, reached.as_fd(), stat, 0)?;
             Ok::<_, Errno>(self.entry(node.id, &stat, standing, named))
         };
         match opened {
@@ -510,13 +513,14 @@ impl FileService {
                     open.open_flags |= open_reply_flag::LOCKED;
                     file.locks.store(true, Ordering::Relaxed);
                 }
-                let entry = look().unwrap_or_else(|_| self.entry(node.id, &stat, Standing::default(), false));
+                let entry =
+                    look().unwrap_or_else(|_| self.entry(node.id, &stat, Cacheability::default(), false));
                 reply.record(&entry);
                 reply.record(&open);
                 Ok(())
             }
             Err(errno) => {
-                self.forget_node(node.id, 1);
+                self.forget_inode(node.id, 1);
                 Err(errno)
             }
         }
@@ -524,17 +528,17 @@ impl FileService {
 
     pub(super) fn open_directory(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: OpenRequest = request.record()?;
-        let node = self.nodes.get(request.header.node)?;
+        let node = self.inodes.get(request.header.node)?;
         if !node.is_directory() {
             return Err(Errno::NOTDIR);
         }
         let pin = node.pin();
-        let reached = self.nodes.descriptor(&node, &self.credentials)?;
+        let reached = self.inodes.descriptor(&node, &self.credentials)?;
         let flags = OFlags::from_bits_retain(record.flags) & OFlags::NOATIME;
         let flags = flags | OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let descriptor = rustix::fs::openat(rustix::fs::CWD, &*proc_path(&*reached), flags, Mode::empty())?;
-        self.nodes.restore(&node, &reached);
-        let cached = self.standing(&node, Some(reached.as_fd())).contents;
+        self.inodes.restore(&node, &reached);
+        let cached = self.cacheability(&node, Some(reached.as_fd())).contents;
         let directory = OpenDirectory::new(descriptor, pin, cached);
         reply.record(&OpenReply {
             handle: self.handles.insert(Open::Directory(Arc::new(directory))),
@@ -545,20 +549,20 @@ impl FileService {
     }
 
     /// Closes a handle that was never sent to the node.
-    pub(super) fn close_early(&self, handle: u64) {
+    pub(super) fn close_unsent(&self, handle: u64) {
         drop(self.handles.remove(handle));
     }
 
     pub(super) fn release(&self, request: &mut Request<'_>) -> Result<()> {
         let record: ReleaseRequest = request.record()?;
-        if record.release_flags & release_flag::REST != 0 {
-            return self.rest(record.handle, request.header.node);
+        if record.release_flags & release_flag::SUSPEND != 0 {
+            return self.suspend(record.handle, request.header.node);
         }
         let Ok(open) = self.handles.find(record.handle, request.header.node)? else {
             drop(self.handles.remove(record.handle));
             return Ok(());
         };
-        if matches!(&open, Open::File(file) if file.given.load(Ordering::Relaxed)) {
+        if matches!(&open, Open::File(file) if file.transferred.load(Ordering::Relaxed)) {
             drop(open);
             drop(self.handles.remove(record.handle));
             return Ok(());
@@ -577,7 +581,7 @@ impl FileService {
                 l_len: 0,
                 l_pid: 0,
             };
-            let _ = sys::description_lock(file.as_fd(), libc::F_OFD_SETLK, &mut all);
+            let _ = sys::ofd_lock(file.as_fd(), libc::F_OFD_SETLK, &mut all);
         }
         drop(open);
         // Closing may write to a network file system; it happens here, outside of the table's lock.
@@ -601,19 +605,19 @@ impl FileService {
                 .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),
             Some(Opcode::SetLock | Opcode::SetLockWait) => request
                 .record::<LockRequest>()
-                .is_ok_and(|record| record.flags & LOCK_BEHIND != 0),
+                .is_ok_and(|record| record.flags & LOCK_ASYNC != 0),
             Some(Opcode::Flush) => request
                 .record::<FlushRequest>()
-                .is_ok_and(|record| record.flags & FLUSH_BEHIND != 0),
+                .is_ok_and(|record| record.flags & FLUSH_ASYNC != 0),
             Some(Opcode::Release | Opcode::ReleaseDirectory) => self.closes_in_order(&mut request),
             // `IN_DELETE_SELF` fires only when the last reference to a deleted file is dropped.
-            Some(Opcode::Forget | Opcode::BatchForget) => self.guests_see(libc::IN_DELETE_SELF),
+            Some(Opcode::Forget | Opcode::BatchForget) => self.guests_watch(libc::IN_DELETE_SELF),
             Some(Opcode::Open) => request
                 .record::<OpenRequest>()
-                .is_ok_and(|record| record.open_flags & OPEN_PROMISED != 0),
+                .is_ok_and(|record| record.open_flags & OPEN_ASYNC != 0),
             Some(Opcode::Access) => request
                 .record::<AccessRequest>()
-                .is_ok_and(|record| record.mask & ACCESS_BEGINS != 0),
+                .is_ok_and(|record| record.mask & ACCESS_JOB_START != 0),
             _ => false,
         }
     }
@@ -621,7 +625,7 @@ impl FileService {
     /// Returns true if a close is observable: the file holds a lock, blocks `execve` by being open for
     /// writing, or a guest watches for close events.
     fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
-        if self.guests_see(libc::IN_CLOSE_NOWRITE) {
+        if self.guests_watch(libc::IN_CLOSE_NOWRITE) {
             return true;
         }
         let Ok(record) = request.record::<ReleaseRequest>() else {

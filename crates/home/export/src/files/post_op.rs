@@ -7,7 +7,9 @@ use afield_abi::fuse::{
     AccessRequest, CreateRequest, EntryReply, FlushRequest, LinkRequest, Opcode, OpenReply, OpenRequest,
     Rename2Request, RenameRequest, ReplyHeader,
 };
-use afield_link::post_op::{After, BORN, EMPTY, NAMES, PLAIN, WRITABLE};
+use afield_link::post_op::{
+    EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes, WRITABLE,
+};
 use rustix::fs::{Dir, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
@@ -21,7 +23,7 @@ const CAPABILITIES: &str = "security.capability";
 
 impl FileService {
     /// Appends post-operation attributes to a reply, if the request modified any inodes.
-    pub(super) fn tell_aftermath(
+    pub(super) fn append_post_op(
         &self,
         opcode: Opcode,
         mut request: Request<'_>,
@@ -61,7 +63,7 @@ impl FileService {
             Opcode::Link => {
                 after.extend(self.after_directory(node));
                 if let Ok(link) = request.record::<LinkRequest>() {
-                    after.extend(self.after(link.old_node, 0));
+                    after.extend(self.post_op_attributes(link.old_node, 0));
                 }
             }
             Opcode::Unlink | Opcode::RemoveDirectory => after.extend(self.after_directory(node)),
@@ -83,15 +85,15 @@ impl FileService {
                 if let Ok(FlushRequest { handle, .. }) = request.record()
                     && self.open_file(handle, node).is_ok_and(|file| file.writes())
                 {
-                    after.extend(self.after(node, 0));
+                    after.extend(self.post_op_attributes(node, 0));
                 }
             }
-            Opcode::SetExtended | Opcode::RemoveExtended => after.extend(self.after(node, 0)),
+            Opcode::SetExtended | Opcode::RemoveExtended => after.extend(self.post_op_attributes(node, 0)),
             Opcode::Access => {
                 if let Ok(AccessRequest { mask, .. }) = request.record()
                     && mask & libc::W_OK as u32 != 0
                 {
-                    after.extend(self.after_vouching(node));
+                    after.extend(self.after_write_access(node));
                 }
             }
             _ => {}
@@ -103,52 +105,57 @@ impl FileService {
 
     /// Returns an inode's post-operation attributes, if they are cacheable. The inode is watched before it is
     /// examined.
-    fn after(&self, node: u64, flags: u32) -> Option<After> {
-        let node = self.nodes.get(node).ok()?;
-        if !self.standing(&node, None).attributes {
+    fn post_op_attributes(&self, node: u64, flags: u32) -> Option<PostOpAttributes> {
+        let node = self.inodes.get(node).ok()?;
+        if !self.cacheability(&node, None).attributes {
             return None;
         }
-        let stat = self.nodes.stat(&node, &self.credentials).ok()?;
+        let stat = self.inodes.stat(&node, &self.credentials).ok()?;
         let is_born = stat.stx_mask & StatxFlags::BTIME.bits() != 0;
         let (birth, birth_nanoseconds) = match is_born {
             true => (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec),
             false => (0, 0),
         };
-        Some(After {
-            node: node.id,
-            flags: flags | if is_born { BORN } else { 0 },
+        Some(PostOpAttributes {
+            inode: node.id,
+            flags: flags | if is_born { HAS_BIRTH_TIME } else { 0 },
             birth_nanoseconds,
             birth,
             attributes: self.attributes(&stat),
         })
     }
 
-    fn after_directory(&self, node: u64) -> Option<After> {
-        let directory = self.nodes.get(node).ok()?;
-        let descriptor = self.nodes.descriptor(&directory, &self.credentials).ok()?;
-        let flags = match self.names_hold(&directory, &descriptor) {
-            true => NAMES,
+    fn after_directory(&self, node: u64) -> Option<PostOpAttributes> {
+        let directory = self.inodes.get(node).ok()?;
+        let descriptor = self.inodes.descriptor(&directory, &self.credentials).ok()?;
+        let flags = match self.are_entries_cacheable(&directory, &descriptor) {
+            true => ENTRIES_WATCHED,
             false => 0,
         };
-        self.after(node, flags)
+        self.post_op_attributes(node, flags)
     }
 
     /// Returns post-operation attributes that mark a directory as writable, if home can report when that
     /// changes.
-    fn after_vouching(&self, node: u64) -> Option<After> {
-        let directory = self.nodes.get(node).ok().filter(|node| node.is_directory())?;
-        let after = self.after(node, WRITABLE)?;
-        let descriptor = self.nodes.descriptor(&directory, &self.credentials).ok()?;
-        self.coherence()?.vouch(node, descriptor).then_some(after)
+    fn after_write_access(&self, node: u64) -> Option<PostOpAttributes> {
+        let directory = self.inodes.get(node).ok().filter(|node| node.is_directory())?;
+        let after = self.post_op_attributes(node, WRITABLE)?;
+        let descriptor = self.inodes.descriptor(&directory, &self.credentials).ok()?;
+        self.coherence()?
+            .track_writable(node, descriptor)
+            .then_some(after)
     }
 
     /// Returns the post-operation attributes of a new directory, including whether it is empty. The directory
     /// is watched before it is read, since other processes may already be adding entries. The check is
     /// skipped for a node on this machine, where a lookup is cheaper and watchers of the parent would see the
     /// read.
-    fn after_new_directory(&self, node: u64) -> Option<After> {
+    fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
-        if after.flags & NAMES != 0 && self.is_early() && self.is_empty(node).unwrap_or(false) {
+        if after.flags & ENTRIES_WATCHED != 0
+            && self.is_prefetch_enabled()
+            && self.is_empty(node).unwrap_or(false)
+        {
             after.flags |= EMPTY;
         }
         Some(after)
@@ -167,7 +174,7 @@ impl FileService {
 
     /// Returns the post-operation attributes of a file opened for writing or truncation. `reply` starts with
     /// the `OpenReply`.
-    fn after_open(&self, node: u64, flags: u32, reply: &[u8]) -> Option<After> {
+    fn after_open(&self, node: u64, flags: u32, reply: &[u8]) -> Option<PostOpAttributes> {
         let flags = OFlags::from_bits_retain(flags);
         if flags & OFlags::RWMODE == OFlags::RDONLY && !flags.contains(OFlags::TRUNC) {
             return None;
@@ -176,15 +183,19 @@ impl FileService {
         let file = self.open_file(open.handle, node).ok()?;
         let capabilities = rustix::fs::fgetxattr(file.as_fd(), CAPABILITIES, &mut [0_u8; 0][..]);
         let flags = match capabilities {
-            Err(Errno::NODATA) => PLAIN,
+            Err(Errno::NODATA) => NO_CAPABILITIES,
             _ => 0,
         };
-        self.after(node, flags)
+        self.post_op_attributes(node, flags)
     }
 
     /// Returns the post-operation attributes of both directories of a rename and of the moved inode.
     /// `request` must be positioned at the old and new names.
-    fn after_move(&self, request: &mut Request<'_>, to: u64) -> impl Iterator<Item = After> + use<> {
+    fn after_move(
+        &self,
+        request: &mut Request<'_>,
+        to: u64,
+    ) -> impl Iterator<Item = PostOpAttributes> + use<> {
         let node = request.header.node;
         let mut from = self.after_directory(node);
         let names = request.name().and_then(|old| Ok((old, request.name()?)));
@@ -196,12 +207,12 @@ impl FileService {
             && !matches!(look(node, old), Err(Errno::NOENT))
         {
             // The old name still exists: both names are links to one file, or they were exchanged.
-            from.flags &= !NAMES;
+            from.flags &= !ENTRIES_WATCHED;
         }
         let moved = look(to, new)
             .ok()
-            .and_then(|stat| self.nodes.find(&Identity::of(&stat)))
-            .and_then(|moved| self.after(moved.id, 0));
+            .and_then(|stat| self.inodes.find(&Identity::of(&stat)))
+            .and_then(|moved| self.post_op_attributes(moved.id, 0));
         let to = (to != node).then(|| self.after_directory(to)).flatten();
         [from, to, moved].into_iter().flatten()
     }

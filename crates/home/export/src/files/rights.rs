@@ -87,14 +87,14 @@ pub fn set_capabilities(sets: [u64; 3]) -> Result<()> {
 
 /// Guests whose capabilities differ from the default for their uid.
 #[derive(Debug, Default)]
-pub struct Unusual {
+pub struct CapabilityOverrides {
     /// Whether any guest has ever been recorded; avoids locking otherwise.
     any: AtomicBool,
     /// The guests' effective capabilities, by home pid.
     guests: RwLock<HashMap<u32, u64>>,
 }
 
-impl Unusual {
+impl CapabilityOverrides {
     /// Records a guest's current capabilities. `all` is the default set for a root guest.
     pub fn note(&self, pid: u32, rights: &Rights, all: u64) {
         let usual = if rights.users[2] == 0 { all } else { 0 };
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn only_unusual_guests_are_noted() {
-        let unusual = Unusual::default();
+        let unusual = CapabilityOverrides::default();
         unusual.note(1, &root(), ALL);
         assert_eq!(unusual.of(1), None);
         unusual.note(

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 
-use afield_link::sys::{Data, Room};
+use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::io::{Errno, ReadWriteFlags};
 
 type Result<T> = std::result::Result<T, Errno>;
@@ -33,7 +33,7 @@ pub fn read_append(file: BorrowedFd<'_>, target: &mut Vec<u8>, size: usize, offs
 }
 
 /// Reads into the buffer `room` with `pread`. Returns the count, or 0 at end of file.
-pub fn read_to(file: BorrowedFd<'_>, room: &Room<'_>, offset: u64) -> Result<usize> {
+pub fn read_to(file: BorrowedFd<'_>, room: &RawSliceMut<'_>, offset: u64) -> Result<usize> {
     // SAFETY: the kernel writes at most `room.length()` bytes to `room`.
     let count = unsafe {
         libc::pread(
@@ -47,7 +47,7 @@ pub fn read_to(file: BorrowedFd<'_>, room: &Room<'_>, offset: u64) -> Result<usi
 }
 
 /// `pwrite`, or `pwritev2` with flags.
-pub fn write(file: BorrowedFd<'_>, data: Data<'_>, offset: u64, how: ReadWriteFlags) -> Result<usize> {
+pub fn write(file: BorrowedFd<'_>, data: RawSlice<'_>, offset: u64, how: ReadWriteFlags) -> Result<usize> {
     let piece = libc::iovec {
         iov_base: data.start().cast_mut().cast(),
         iov_len: data.length(),
@@ -112,7 +112,7 @@ pub fn ioctl(file: impl AsFd, command: u32, memory: &mut [u8]) -> Result<i32> {
 }
 
 /// `fcntl` with one of the open-file-description lock commands.
-pub fn description_lock(file: BorrowedFd<'_>, command: i32, lock: &mut libc::flock) -> Result<()> {
+pub fn ofd_lock(file: BorrowedFd<'_>, command: i32, lock: &mut libc::flock) -> Result<()> {
     assert!(matches!(
         command,
         libc::F_OFD_GETLK | libc::F_OFD_SETLK | libc::F_OFD_SETLKW
@@ -259,7 +259,7 @@ pub fn set_thread_capabilities(sets: &CapabilitySets) -> Result<()> {
 }
 
 /// Returns the calling thread's number of voluntary context switches. Preemption is not counted.
-pub fn waits() -> i64 {
+pub fn voluntary_switches() -> i64 {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
     // SAFETY: the kernel fills a `rusage` struct, for which all zeros is also a valid value.
     unsafe {

@@ -12,20 +12,20 @@ use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 
 use super::decode::Request;
-use super::inodes::{Node, PathDescriptor, stat_descriptor};
+use super::inodes::{Inode, PathDescriptor, stat_descriptor};
 use super::open::OpenFile;
-use super::rights::{Rights, Unusual};
+use super::rights::{CapabilityOverrides, Rights};
 use super::{FileService, Result};
-use crate::coherence::{self, Begun, Mark, Writers};
+use crate::coherence::{self, LogPosition, Mark, Writers};
 
 /// Returns the FUSE cache timeout: unlimited if `holds`, otherwise zero.
-pub(super) fn seconds(holds: bool) -> u64 {
+pub(super) fn cache_timeout(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
 
 /// Which parts of an inode a node may cache until home invalidates them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct Cacheability {
     /// Whether the attributes are cacheable.
     pub attributes: bool,
     /// Whether the file data or directory listing is cacheable.
@@ -35,13 +35,13 @@ pub(super) struct Standing {
 /// Per-request state that determines which invalidations must follow the reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
-    begun: Begun,
+    begun: LogPosition,
     hot: Option<u64>,
 }
 
 impl Validity {
     /// Returns the inode whose data is in the reply, if other processes may be changing it without events.
-    pub fn about(&self) -> Option<u64> {
+    pub fn hot_inode(&self) -> Option<u64> {
         self.hot
     }
 }
@@ -59,7 +59,7 @@ impl FileService {
     }
 
     /// Updates `validity` for the data that a request returned. Call after executing the request.
-    pub fn promised(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
+    pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
             return Some(validity);
@@ -75,7 +75,7 @@ impl FileService {
                 let fills = record.read_flags & READ_LOCK_OWNER == 0;
                 if let Ok(file) = self.open_file(record.handle, node)
                     && (file.cached || fills)
-                    && !self.stays_quiet(&file)
+                    && !self.has_no_external_writers(&file)
                 {
                     validity.hot = Some(node);
                 }
@@ -106,15 +106,15 @@ impl FileService {
 
     /// Invalidates an inode's attributes after a change that raises no fanotify event.
     pub(super) fn changed_silently(&self, node: u64) {
-        let mark = self.nodes.get(node).ok().and_then(|node| node.mark());
+        let mark = self.inodes.get(node).ok().and_then(|node| node.mark());
         if let (Some(session), Some(mark)) = (&self.session, mark) {
-            session.tell_attributes(&mark);
+            session.invalidate_attributes(&mark);
         }
     }
 
     /// Returns true if a file that was just read has no external writers. Checking after the read is enough:
     /// a writer that has closed the file since then caused an invalidation.
-    pub(super) fn stays_quiet(&self, file: &OpenFile) -> bool {
+    pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
             && mark.is_alive()
@@ -122,8 +122,8 @@ impl FileService {
             let mut writers = Writers::Unknown;
             let settle = || {
                 writers = match file.writes() {
-                    true => session.settle_own_writer(&mark, file.as_fd()),
-                    false => session.settle_reader(&mark, file.as_fd()),
+                    true => session.probe_via_writer(&mark, file.as_fd()),
+                    false => session.probe_via_reader(&mark, file.as_fd()),
                 };
                 Ok(())
             };
@@ -134,21 +134,21 @@ impl FileService {
             return writers == Writers::None;
         }
         // Restore the watch for the next read.
-        let _ = self.standing(node, None);
+        let _ = self.cacheability(node, None);
         false
     }
 
-    fn is_watched(&self, node: &Arc<Node>) -> bool {
+    fn is_watched(&self, node: &Arc<Inode>) -> bool {
         node.mark().is_some_and(|mark| mark.is_alive())
     }
 
-    /// Returns a stamp for [`look`](Self::look). Call before reading an inode's state.
+    /// Returns a stamp for [`watch_and_stat`](Self::watch_and_stat). Call before reading an inode's state.
     pub(super) fn stamp(&self) -> u64 {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
 
     /// Watches an inode if possible, and returns its mark.
-    fn watched(&self, node: &Arc<Node>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
+    fn watched(&self, node: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
         let session = self.session.as_ref()?;
         if let Some(mark) = node.mark()
             && mark.is_alive()
@@ -164,7 +164,7 @@ impl FileService {
         let file = match file {
             Some(file) => file,
             None => {
-                descriptor = self.nodes.descriptor(node, &self.credentials).ok()?;
+                descriptor = self.inodes.descriptor(node, &self.credentials).ok()?;
                 descriptor.as_fd()
             }
         };
@@ -186,7 +186,7 @@ impl FileService {
         node.set_mark(&mark);
         // If the inode was forgotten concurrently, the watch would leak.
         if !self
-            .nodes
+            .inodes
             .get(node.id)
             .is_ok_and(|known| Arc::ptr_eq(&known, node))
         {
@@ -198,12 +198,12 @@ impl FileService {
 
     /// Watches an inode and determines what the node may cache. `file` is its `O_PATH` descriptor, if
     /// available.
-    pub(super) fn standing(&self, node: &Arc<Node>, file: Option<BorrowedFd<'_>>) -> Standing {
+    pub(super) fn cacheability(&self, node: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Cacheability {
         let (Some(session), Some(mark)) = (&self.session, self.watched(node, file)) else {
-            return Standing::default();
+            return Cacheability::default();
         };
         if node.identity.kind != libc::S_IFREG {
-            return Standing {
+            return Cacheability {
                 attributes: true,
                 contents: true,
             };
@@ -214,17 +214,17 @@ impl FileService {
                 let file = match file {
                     Some(file) => file,
                     None => {
-                        descriptor = self.nodes.descriptor(node, &self.credentials)?;
+                        descriptor = self.inodes.descriptor(node, &self.credentials)?;
                         descriptor.as_fd()
                     }
                 };
-                session.settle_writers(&mark, file);
+                session.probe_writers(&mark, file);
                 Ok(())
             };
             let _ = self.credentials.as_service(settle);
         }
         let quiet = mark.is_alive() && mark.writers() == Writers::None;
-        Standing {
+        Cacheability {
             attributes: quiet,
             contents: quiet,
         }
@@ -232,16 +232,21 @@ impl FileService {
 
     /// Watches a newly opened file and determines what the node may cache, probing for writers through
     /// `open`.
-    pub(super) fn standing_of_open(&self, node: &Arc<Node>, open: BorrowedFd<'_>, flags: OFlags) -> Standing {
+    pub(super) fn cacheability_of_open(
+        &self,
+        node: &Arc<Inode>,
+        open: BorrowedFd<'_>,
+        flags: OFlags,
+    ) -> Cacheability {
         let (Some(session), Some(mark)) = (&self.session, self.watched(node, None)) else {
-            return Standing::default();
+            return Cacheability::default();
         };
         let writes = flags & OFlags::RWMODE != OFlags::RDONLY;
         let settle = || {
             if writes {
-                session.settle_own_writer(&mark, open);
+                session.probe_via_writer(&mark, open);
             } else {
-                session.settle_reader(&mark, open);
+                session.probe_via_reader(&mark, open);
             }
             Ok(())
         };
@@ -249,34 +254,34 @@ impl FileService {
             let _ = self.credentials.as_service(settle);
         }
         let quiet = mark.is_alive() && mark.writers() == Writers::None;
-        Standing {
+        Cacheability {
             attributes: quiet,
             contents: quiet,
         }
     }
 
     /// Returns true if subsequent lookups in a directory may be cached for all guests.
-    pub(super) fn names_hold(&self, directory: &Arc<Node>, file: &PathDescriptor) -> bool {
+    pub(super) fn are_entries_cacheable(&self, directory: &Arc<Inode>, file: &PathDescriptor) -> bool {
         let (Some(session), Some(mark)) = (&self.session, self.watched(directory, Some(file.as_fd()))) else {
             return false;
         };
-        directory.is_directory() && session.settle_search(&mark, file.as_fd())
+        directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
     /// Determines what the node may cache of an inode whose `stat` was taken after `stamp`. Repeats the stat
     /// if the inode was not yet watched then.
-    pub(super) fn look(
+    pub(super) fn watch_and_stat(
         &self,
-        node: &Arc<Node>,
+        node: &Arc<Inode>,
         file: BorrowedFd<'_>,
         stat: Statx,
         stamp: u64,
-    ) -> Result<(Statx, Standing)> {
+    ) -> Result<(Statx, Cacheability)> {
         if self.session.is_none() {
-            return Ok((stat, Standing::default()));
+            return Ok((stat, Cacheability::default()));
         }
-        let held = node.mark().is_some_and(|mark| mark.holds_since(stamp));
-        let standing = self.standing(node, Some(file));
+        let held = node.mark().is_some_and(|mark| mark.is_active_since(stamp));
+        let standing = self.cacheability(node, Some(file));
         if held || !standing.attributes {
             return Ok((stat, standing));
         }
@@ -284,8 +289,8 @@ impl FileService {
     }
 
     /// Decreases an inode's lookup count, and stops watching the inode at zero.
-    pub(super) fn forget_node(&self, id: u64, lookups: u64) {
-        let Some(node) = self.nodes.forget(id, lookups) else {
+    pub(super) fn forget_inode(&self, id: u64, lookups: u64) {
+        let Some(node) = self.inodes.forget(id, lookups) else {
             return;
         };
         if let (Some(session), Some(mark)) = (&self.session, node.mark()) {
@@ -306,7 +311,7 @@ impl FileService {
             && uid != u32::MAX
             && gid != u32::MAX
         {
-            session.mix();
+            session.set_mixed_credentials();
         }
     }
 
@@ -318,19 +323,19 @@ impl FileService {
         {
             self.credentials.note(pid, &rights);
         }
-        let is_unusual = self.credentials.unusual().of(pid).is_some();
+        let is_unusual = self.credentials.overrides().of(pid).is_some();
         if is_unusual {
-            self.mix();
+            self.set_mixed_credentials();
         }
         is_unusual
     }
 
     /// Records that a guest is about to change its IDs or capabilities, so that cached lookups may no longer
     /// be valid for all guests.
-    pub fn mix(&self) {
+    pub fn set_mixed_credentials(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
         if let Some(session) = &self.session {
-            session.mix();
+            session.set_mixed_credentials();
         }
     }
 
@@ -354,8 +359,8 @@ impl FileService {
     }
 
     /// Returns the table of guests with non-default capabilities, to be updated on fork and exit.
-    pub fn unusual(&self) -> &Unusual {
-        self.credentials.unusual()
+    pub fn capability_overrides(&self) -> &CapabilityOverrides {
+        self.credentials.overrides()
     }
 
     /// Calls `open`. If a non-blocking open fails with `EAGAIN`, retries with the agent's own lease probes

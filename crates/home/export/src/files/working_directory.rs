@@ -5,7 +5,7 @@
 //!
 //! A job starts in its shell's working directory even if no path resolves to it, because it was removed or an
 //! ancestor is not searchable. The node's kernel must still walk a path to it. Until the job's program is
-//! executed, its lookups are therefore answered from a path reconstructed from both ends ([`Starts`]).
+//! executed, its lookups are therefore answered from a path reconstructed from both ends ([`StartPaths`]).
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
@@ -13,50 +13,50 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use afield_abi::fuse::{ACCESS_BEGINS, ACCESS_DIRECTORY, AccessRequest, ROOT_NODE};
+use afield_abi::fuse::{ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, ROOT_INODE};
 use rustix::fs::{Access, AtFlags};
 use rustix::io::Errno;
 
 use super::decode::Request;
-use super::inodes::{Identity, Node, Pin, open_path, stat_descriptor};
+use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor};
 use super::{FileService, Outcome, Result, proc_path};
 
 /// Guard that keeps a process's working directory reachable.
 #[derive(Debug, Clone)]
-pub struct Occupied(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
+pub struct WorkingDirectoryPin(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
 
 /// One component of the path to a working directory.
 #[derive(Debug)]
 struct Step {
     parent: u64,
     name: CString,
-    node: Arc<Node>,
+    node: Arc<Inode>,
     pin: Pin,
 }
 
 /// The trailing components of the path to a working directory.
 #[derive(Debug, Default)]
-struct Way {
+struct StartPath {
     steps: Vec<Step>,
     /// Whether a normal lookup of the path fails or resolves to a different directory.
-    is_astray: bool,
+    is_unreachable: bool,
 }
 
 /// Paths to the working directories of starting jobs, by job pid.
 #[derive(Debug, Default)]
-pub struct Starts {
-    ways: Mutex<HashMap<u32, Way>>,
+pub struct StartPaths {
+    paths: Mutex<HashMap<u32, StartPath>>,
     /// Whether `ways` is non-empty; avoids locking otherwise.
     any: AtomicBool,
 }
 
-impl Starts {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u32, Way>> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+impl StartPaths {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u32, StartPath>> {
+        self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves `name` if it is on the working directory path of the starting job `pid`.
-    pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Node>> {
+    pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
         if !self.any.load(Ordering::Relaxed) {
             return None;
         }
@@ -71,13 +71,17 @@ impl Starts {
 
     /// Returns true if a starting job sees different entries in `directory` than other processes do.
     pub(super) fn differs(&self, directory: u64) -> bool {
-        let leads_on = |way: &Way| way.steps.iter().any(|step| step.parent == directory);
-        self.any.load(Ordering::Relaxed) && self.lock().values().any(|way| way.is_astray && leads_on(way))
+        let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
+        self.any.load(Ordering::Relaxed)
+            && self
+                .lock()
+                .values()
+                .any(|way| way.is_unreachable && leads_on(way))
     }
 
     /// Returns true if a starting job's working directory is not normally reachable by its path.
-    pub(super) fn is_astray(&self, pid: u32) -> bool {
-        self.lock().get(&pid).is_some_and(|way| way.is_astray)
+    pub(super) fn is_unreachable(&self, pid: u32) -> bool {
+        self.lock().get(&pid).is_some_and(|way| way.is_unreachable)
     }
 }
 
@@ -89,17 +93,19 @@ impl FileService {
     ///
     /// Returns the errno for a component that is unreachable from both the root and the directory.
     pub fn begin_start(&self, pid: u32, directory: OwnedFd, path: &[u8]) -> std::result::Result<(), i32> {
-        let way = self.way_to(directory, path).map_err(Errno::raw_os_error)?;
+        let way = self
+            .reconstruct_path(directory, path)
+            .map_err(Errno::raw_os_error)?;
         let mut ways = self.starts.lock();
         let old = ways.insert(pid, way);
         self.starts.any.store(true, Ordering::Relaxed);
         drop(ways);
-        self.leave(old.unwrap_or_default());
+        self.release_path(old.unwrap_or_default());
         Ok(())
     }
 
     /// Removes a job's lookup overrides once it has started or failed to start.
-    pub fn end_start(&self, pid: u32) -> Vec<Occupied> {
+    pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();
         }
@@ -107,20 +113,20 @@ impl FileService {
         let way = ways.remove(&pid);
         self.starts.any.store(!ways.is_empty(), Ordering::Relaxed);
         drop(ways);
-        self.leave(way.unwrap_or_default())
+        self.release_path(way.unwrap_or_default())
     }
 
-    fn leave(&self, way: Way) -> Vec<Occupied> {
+    fn release_path(&self, way: StartPath) -> Vec<WorkingDirectoryPin> {
         way.steps
             .into_iter()
             .map(|step| {
-                self.forget_node(step.node.id, 1);
-                Occupied(step.pin)
+                self.forget_inode(step.node.id, 1);
+                WorkingDirectoryPin(step.pin)
             })
             .collect()
     }
 
-    fn way_to(&self, directory: OwnedFd, path: &[u8]) -> Result<Way> {
+    fn reconstruct_path(&self, directory: OwnedFd, path: &[u8]) -> Result<StartPath> {
         let names = path
             .strip_prefix(b"/")
             .ok_or(Errno::NOENT)?
@@ -129,7 +135,7 @@ impl FileService {
             .map(|name| CString::new(name).map_err(|_| Errno::INVAL))
             .collect::<Result<Vec<_>>>()?;
         // Walk down from the root as far as possible. `above[n]` is the directory that contains `names[n]`.
-        let root = self.descriptor(ROOT_NODE)?;
+        let root = self.descriptor(ROOT_INODE)?;
         let mut above = vec![open_path(&*root, c".")?];
         for name in &names {
             match open_path(&above[above.len() - 1], name) {
@@ -168,10 +174,10 @@ impl FileService {
         let mut held = above.swap_remove(meeting);
         let mut way = Vec::new();
         let mut parent = match meeting {
-            0 => ROOT_NODE,
+            0 => ROOT_INODE,
             _ => {
-                let node = self.nodes.enter(Identity::of(&stat_descriptor(&held)?), None);
-                self.nodes.keep(&node, held);
+                let node = self.inodes.enter(Identity::of(&stat_descriptor(&held)?), None);
+                self.inodes.cache_descriptor(&node, held);
                 let id = node.id;
                 // The node will look this directory up; until then its inode ID must stay the same.
                 way.push(Step {
@@ -186,8 +192,8 @@ impl FileService {
         for (name, directory) in names[meeting..].iter().zip(below.into_iter().rev()) {
             held = directory;
             let identity = Identity::of(&stat_descriptor(&held)?);
-            let node = self.nodes.enter(identity, Some((parent, name)));
-            self.nodes.keep(&node, held);
+            let node = self.inodes.enter(identity, Some((parent, name)));
+            self.inodes.cache_descriptor(&node, held);
             let step = Step {
                 parent,
                 name: name.clone(),
@@ -197,26 +203,26 @@ impl FileService {
             parent = step.node.id;
             way.push(step);
         }
-        Ok(Way {
+        Ok(StartPath {
             steps: way,
-            is_astray: !leads_there,
+            is_unreachable: !leads_there,
         })
     }
 
     pub(super) fn access(&self, request: &mut Request<'_>) -> Result<Outcome> {
         let record: AccessRequest = request.record()?;
         let pid = request.header.pid;
-        let node = self.nodes.get(request.header.node)?;
-        let marks = ACCESS_DIRECTORY | ACCESS_BEGINS;
+        let node = self.inodes.get(request.header.node)?;
+        let marks = ACCESS_CHDIR | ACCESS_JOB_START;
         let access = Access::from_bits(record.mask & !marks).ok_or(Errno::INVAL)?;
-        let enters = record.mask & ACCESS_DIRECTORY != 0;
+        let enters = record.mask & ACCESS_CHDIR != 0;
         let pin = node.pin();
-        let descriptor = self.nodes.descriptor(&node, &self.credentials)?;
+        let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
         if record.mask & marks == marks {
-            self.nodes.restore(&node, &descriptor);
-            return Ok(Outcome::Begins {
+            self.inodes.restore(&node, &descriptor);
+            return Ok(Outcome::JobStart {
                 pid,
-                occupied: Occupied(pin),
+                occupied: WorkingDirectoryPin(pin),
             });
         }
         // The service has already assumed the request's IDs as its effective ones.
@@ -229,11 +235,11 @@ impl FileService {
         if !enters {
             return Ok(Outcome::Reply);
         }
-        self.nodes.restore(&node, &descriptor);
+        self.inodes.restore(&node, &descriptor);
         Ok(Outcome::Directory {
             pid,
             descriptor: rustix::io::fcntl_dupfd_cloexec(&*descriptor, 0)?,
-            occupied: Occupied(pin),
+            occupied: WorkingDirectoryPin(pin),
         })
     }
 }

@@ -24,42 +24,42 @@ const SLOW: Duration = Duration::from_millis(5);
 
 /// A timer that detects slow writes.
 #[derive(Debug, Clone, Copy)]
-pub struct Began {
+pub struct WriteTimer {
     time: Instant,
     waits: i64,
 }
 
-impl Began {
+impl WriteTimer {
     /// Starts timing a write on the calling thread.
     pub fn now() -> Self {
         Self {
             time: Instant::now(),
-            waits: sys::waits(),
+            waits: sys::voluntary_switches(),
         }
     }
 
     /// Returns true if the write was slow and blocked on the disk. A delay due only to preemption does not
     /// count.
     pub fn was_slow(&self) -> bool {
-        self.time.elapsed() >= SLOW && sys::waits() != self.waits
+        self.time.elapsed() >= SLOW && sys::voluntary_switches() != self.waits
     }
 }
 
 /// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
-const ROOM_BYTES_MIN: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Minimum block size in bytes. It ensures that the file system's maximum file size exceeds any size for
 /// which sessions use write-behind.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.
-pub fn is_ample(file: impl AsFd) -> bool {
+pub fn allows_write_behind(file: impl AsFd) -> bool {
     let Ok(figures) = rustix::fs::fstatfs(&file) else {
         return false;
     };
     is_known(figures.f_type as u32)
         && figures.f_bsize >= BLOCK_BYTES_MIN
-        && figures.f_bavail.saturating_mul(figures.f_bsize as u64) >= ROOM_BYTES_MIN
+        && figures.f_bavail.saturating_mul(figures.f_bsize as u64) >= FREE_BYTES_MIN
         && !sys::has_quota(file.as_fd())
 }
 

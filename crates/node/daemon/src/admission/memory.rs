@@ -15,13 +15,13 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
-const TAKEN_BYTES_PER_SECOND: u64 = 4 << 30;
+const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 
 /// How long a killed guest's memory is assumed to be about to be freed.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Polling uses at most 1/`LOOKING_PART` of one CPU.
-const LOOKING_PART: u32 = 20;
+/// Polling uses at most 1/`SLEEP_TO_POLL_RATIO` of one CPU.
+const SLEEP_TO_POLL_RATIO: u32 = 20;
 
 /// Enforces the memory limit for the life of the session, polling more often as usage approaches it.
 pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
@@ -29,14 +29,14 @@ pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
     let mut ended = None;
     loop {
         let began = Instant::now();
-        let left = look(shared, most_bytes, &mut ended);
-        std::thread::sleep(pause(left, cpus).max(began.elapsed() * LOOKING_PART));
+        let left = enforce_limit(shared, most_bytes, &mut ended);
+        std::thread::sleep(pause(left, cpus).max(began.elapsed() * SLEEP_TO_POLL_RATIO));
     }
 }
 
 /// Returns the polling interval: the minimum time in which guests on `cpus` CPUs could allocate `left_bytes`.
 fn pause(left_bytes: u64, cpus: u64) -> Duration {
-    let seconds = left_bytes as f64 / (TAKEN_BYTES_PER_SECOND * cpus) as f64;
+    let seconds = left_bytes as f64 / (ALLOCATION_BYTES_PER_SECOND * cpus) as f64;
     Duration::from_secs_f64(seconds).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
@@ -55,7 +55,7 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
 
 /// Kills the largest guest if the total exceeds the limit, and returns the remaining headroom in bytes. The
 /// most recently killed guest (`ended`) is not counted while it releases its memory.
-fn look(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)>) -> u64 {
+fn enforce_limit(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)>) -> u64 {
     let mut guests = shared.guests.leaders();
     if let Some((gone, when)) = ended
         && when.elapsed() < ENDING_TIME_MAX

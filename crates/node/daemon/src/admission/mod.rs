@@ -23,9 +23,9 @@ mod memory;
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::Fingerprint;
-use afield_link::secure::files::{self, FileError, Others};
+use afield_link::secure::files::{self, FileError, OthersAccess};
 
-pub use afield_guests::quota::{Ledger, Quota, SESSIONS_MAX, Seat, too_many};
+pub use afield_guests::quota::{Quota, QuotaPermit, QuotaTable, SESSIONS_MAX, limit_message};
 pub use hours::{Hours, Moment};
 pub use memory::{refusal as refuse_memory, resident_bytes, watch as watch_memory};
 
@@ -87,7 +87,7 @@ impl AuthorizedHomes {
     /// # Errors
     /// Fails if the file is unreadable, or writable by other users.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        let text = match files::read(path, Others::Read) {
+        let text = match files::read(path, OthersAccess::Read) {
             Err(error) if error.is_missing() => String::new(),
             other => other?,
         };
@@ -133,7 +133,7 @@ impl AuthorizedHomes {
     }
 
     /// Returns an error message for each invalid line.
-    pub fn mistakes(&self) -> impl Iterator<Item = String> {
+    pub fn parse_errors(&self) -> impl Iterator<Item = String> {
         self.lines.iter().filter_map(|(number, _, entry)| {
             let why = entry.as_ref().err()?;
             Some(format!("{}:{number}: {why}", self.path.display()))

@@ -25,7 +25,7 @@ fn lines_are_read() {
     assert_eq!(homes.admit(OTHER.parse().unwrap()), Ok(Limits::default()));
     let remarks: Vec<&str> = homes.homes().map(|home| home.remark.as_str()).collect();
     assert_eq!(remarks, ["me at home", ""]);
-    assert_eq!(homes.mistakes().count(), 0);
+    assert_eq!(homes.parse_errors().count(), 0);
     let noon = Moment {
         day: 3,
         minute: 12 * 60 + 5,
@@ -58,7 +58,7 @@ fn a_line_that_makes_no_sense_admits_nobody() {
         let homes = parse(&format!("\n{options} {KEY} x\n{OTHER}"));
         let why = homes.admit(key()).unwrap_err();
         assert!(why.contains("a:2: ") && why.contains(word), "{options}: {why}");
-        assert_eq!(homes.mistakes().count(), 1);
+        assert_eq!(homes.parse_errors().count(), 1);
         assert!(homes.admit(OTHER.parse().unwrap()).is_ok());
     }
     // A later valid line does not override an invalid one.
@@ -97,7 +97,7 @@ fn any_text_is_read() {
             });
         }
         assert_eq!(
-            homes.mistakes().count() + homes.homes().count(),
+            homes.parse_errors().count() + homes.homes().count(),
             homes.lines.len()
         );
     }

@@ -5,19 +5,19 @@ use std::ffi::CString;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use afield_guests::OfChildren;
-use afield_guests::descriptors::{Shown, read_name};
+use afield_guests::SigchldDisposition;
+use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Image, MappedFile};
-use afield_intercept::{Doors, circuits};
+use afield_intercept::{SupervisorState, circuits};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Descriptor;
 use afield_rpc::Answer;
 use afield_trace::Order;
 use tracing::debug;
 
-use super::departure::{LOOK_FIRST, STILL_TIME_MAX};
+use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MIN};
 use super::{Moves, Step, renewal, reply, sharing};
 use crate::admission::refuse_memory;
 use crate::spawner::Task;
@@ -96,7 +96,7 @@ pub(super) fn arrive(
                 if let Err(refusal) = doors.tracer.run(move |tracer| tracer.run_here(pid)) {
                     debug!("{pid} does not run: {refusal}");
                 }
-                moves.hurry(pid, false);
+                moves.set_priority_boost(pid, false);
                 return;
             }
             other => other.refuse("it has not arrived yet"),
@@ -117,25 +117,25 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let doors = &moves.doors;
     // The copy of an earlier move has been killed, but may still have the pid.
-    let until = Instant::now() + STILL_TIME_MAX;
+    let until = Instant::now() + PAUSE_TIMEOUT;
     while doors.mount.guests.process(pid).is_some() {
         if Instant::now() >= until {
             return Err(Refusal::new("another process on the node has its pid"));
         }
-        std::thread::sleep(LOOK_FIRST);
+        std::thread::sleep(POLL_INTERVAL_MIN);
     }
     let (sender, started) = channel();
     doors.tracer.note_arrival(pid, sender);
-    doors.tracer.give(Order::ExpectMoved { pid });
+    doors.tracer.send(Order::ExpectMoved { pid });
     // The spawner lives as long as the session.
     let _ = moves.spawner.send(task);
     started
         .recv_timeout(START_TIME_MAX)
         .map_err(|_| Refusal::new("its process does not start"))?
         .map_err(|error| Refusal::new(error.to_string()))?;
-    moves.hurry(pid, true);
+    moves.set_priority_boost(pid, true);
     if let Some(leader) = doors.mount.guests.leader_of(pid) {
-        credentials::ask_for_files_as(leader)?;
+        credentials::assume_fs_ids(leader)?;
     }
     Ok(())
 }
@@ -149,7 +149,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         mapped,
         sharers,
         locked,
-        of_children,
+        sigchld_disposition: of_children,
         death_signal,
         mailboxes,
         image,
@@ -188,22 +188,22 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
 }
 
 /// Records that the files behind the guest's descriptors `locked` may be locked.
-pub(super) fn note_locks(doors: &Doors, pid: u32, locked: &[u32]) {
+pub(super) fn note_locks(doors: &SupervisorState, pid: u32, locked: &[u32]) {
     let Some(leader) = doors.mount.guests.leader_of(pid) else {
         return;
     };
     for number in locked {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
-        if let Some((_, node)) = fuse_node(&path) {
+        if let Some((_, node)) = fuse_inode(&path) {
             doors.mount.files.home.note_locks(node);
         }
     }
 }
 
 /// Restores the session's bookkeeping for an arriving guest.
-pub(super) fn note(doors: &Doors, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
+pub(super) fn note(doors: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
-        process.of_children = OfChildren {
+        process.sigchld = SigchldDisposition {
             ignored: of_children.0,
             flags: of_children.1,
         };
@@ -214,7 +214,7 @@ pub(super) fn note(doors: &Doors, pid: u32, (of_children, death_signal): ((bool,
 }
 
 /// Has the kernel poll a guest's home objects again: a process from home had no deputy to watch them while it was restored.
-fn poll_again(doors: &Doors, pid: u32) {
+fn poll_again(doors: &SupervisorState, pid: u32) {
     for (_, link) in doors
         .mount
         .guests
@@ -222,7 +222,7 @@ fn poll_again(doors: &Doors, pid: u32) {
         .into_iter()
         .flat_map(super::common::descriptors_of)
     {
-        if let Shown::Handle(handle) = read_name(&link) {
+        if let DescriptorKind::Handle(handle) = classify_link(&link) {
             doors.mount.files.wake(handle);
         }
     }

@@ -8,28 +8,31 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use afield_guests::descriptors::{Descriptor, is_directory, look_up};
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::Answer;
-use afield_intercept::Doors;
+use afield_intercept::SupervisorState;
 use afield_intercept::sockets::promotion::{
-    Apart, ApartKind as Kind, Common, give_home, locked_file, take_turn,
+    ApartKind as Kind, SharedDescriptors, UnsharedObjects, acquire_guard, locked_file, promote_shared,
 };
 use afield_link::migration::Refusal;
 use afield_link::open_files;
 use afield_link::sys::compare::same_open_file;
-use afield_mount::fs::OWN;
-use afield_trace::{ForcedCall, Order, Task, Waiting};
+use afield_mount::fs::RESERVED_BITS;
+use afield_trace::{BlockedThread, InjectedCall, Order, Task};
 
-use super::departure::{LOOK_FIRST, LOOK_MAX, STILL_TIME_MAX, keep_still};
+use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, pause_guest};
 
 /// The beginning of a memfd's name in `/proc/PID/fd`.
 pub(super) const MEMFD: &[u8] = b"/memfd:";
 
 /// Timeout for converting a guest's shared descriptors into home objects.
-const GIVE_TIME_MAX: Duration = Duration::from_secs(10);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Recreates a guest's shared objects at home and replaces the descriptors in all guests that hold them.
-pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Result<(), Refusal> {
+pub(super) fn promote_descriptors(
+    doors: &Arc<SupervisorState>,
+    (pid, leader): (u32, i32),
+) -> Result<(), Refusal> {
     // With one table, every descriptor would count as shared.
     if doors
         .mount
@@ -40,22 +43,22 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
     {
         open_files::check_table(leader, doors.mount.guests.leaders())?;
     }
-    if find(doors, (pid, leader)) == Common::default() {
+    if find(doors, (pid, leader)) == SharedDescriptors::default() {
         return Ok(());
     }
     doors.tracer.run(move |tracer| tracer.check_movable(pid))??;
-    let waiting = have_wait(doors, pid)?;
+    let waiting = block_in_notification(doors, pid)?;
     // Search again: the guest was running and may have closed some descriptors.
     let common = find(doors, (pid, leader));
-    if common == Common::default() {
+    if common == SharedDescriptors::default() {
         let _ = waiting.listener.answer(waiting.notification, Answer::Result(0));
         return Ok(());
     }
     let (sender, given) = channel();
     // The receiver may have timed out.
     let then = move |result| drop(sender.send(result));
-    give_home(doors, (pid, waiting), common, Box::new(then));
-    match given.recv_timeout(GIVE_TIME_MAX) {
+    promote_shared(doors, (pid, waiting), common, Box::new(then));
+    match given.recv_timeout(PROMOTION_TIMEOUT) {
         Ok(result) => result.map_err(|refusal| Refusal {
             why: format!(
                 "one of its descriptors cannot be transferred to home: {}",
@@ -66,21 +69,21 @@ pub(super) fn become_homes(doors: &Arc<Doors>, (pid, leader): (u32, i32)) -> Res
         Err(RecvTimeoutError::Timeout) => Err(Refusal::temporary(
             "home did not accept the objects that it shares with another process",
         )),
-        // The conversion continues in the guest's threads without reporting back. The next `take_turn` waits
+        // The conversion continues in the guest's threads without reporting back. The next `acquire_guard` waits
         // for it.
         Err(RecvTimeoutError::Disconnected) => Ok(()),
     }
 }
 
 /// Blocks one thread of a guest in a seccomp notification, through which descriptors can be installed.
-fn have_wait(doors: &Arc<Doors>, pid: u32) -> Result<Waiting, Refusal> {
-    let turn = take_turn(doors, STILL_TIME_MAX)
+fn block_in_notification(doors: &Arc<SupervisorState>, pid: u32) -> Result<BlockedThread, Refusal> {
+    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     // Calls that are blocked at home are interrupted and restarted.
     doors.mount.guests.lock().set_departing(pid, true);
-    let waiting = keep_still(&turn, pid).and_then(|()| {
-        let until = Instant::now() + STILL_TIME_MAX;
-        let mut pause = LOOK_FIRST;
+    let waiting = pause_guest(&turn, pid).and_then(|()| {
+        let until = Instant::now() + PAUSE_TIMEOUT;
+        let mut pause = POLL_INTERVAL_MIN;
         loop {
             doors.interrupt_calls_of(pid);
             if let Some(waiting) = force(doors, pid)? {
@@ -90,7 +93,7 @@ fn have_wait(doors: &Arc<Doors>, pid: u32) -> Result<Waiting, Refusal> {
                 return Err(Refusal::temporary("its threads do not stop"));
             }
             std::thread::sleep(pause);
-            pause = (2 * pause).min(LOOK_MAX);
+            pause = (2 * pause).min(POLL_INTERVAL_MAX);
         }
     });
     doors.mount.guests.lock().set_departing(pid, false);
@@ -99,30 +102,30 @@ fn have_wait(doors: &Arc<Doors>, pid: u32) -> Result<Waiting, Refusal> {
 }
 
 /// Injects a notifying call into a paused guest. Returns `None` if none of its threads can make one now.
-fn force(doors: &Doors, pid: u32) -> Result<Option<Waiting>, Refusal> {
+fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
     let (sender, forced) = channel();
-    let then = move |waiting: Vec<Waiting>| {
+    let then = move |waiting: Vec<BlockedThread>| {
         // The requester has timed out, so release the thread.
         for unwanted in sender.send(waiting).err().into_iter().flat_map(|unsent| unsent.0) {
             let _ = unwanted.listener.answer(unwanted.notification, Answer::Result(0));
         }
     };
-    doors.tracer.give(Order::Force {
-        calls: vec![(pid, vec![ForcedCall::take()])],
+    doors.tracer.send(Order::InjectCalls {
+        calls: vec![(pid, vec![InjectedCall::take()])],
         then: Task(Box::new(then)),
     });
-    let waiting = forced.recv_timeout(STILL_TIME_MAX);
+    let waiting = forced.recv_timeout(PAUSE_TIMEOUT);
     let waiting = waiting.map_err(|_| Refusal::temporary("its threads do not stop"))?;
     Ok(waiting.into_iter().next())
 }
 
 /// Finds the descriptors of a guest that are shared with other guests, unlinked or locked.
-fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
-    let mut common = Common::default();
+fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors {
+    let mut common = SharedDescriptors::default();
     // Home's files by inode ID, and node-local objects by link target.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<(u32, Vec<u8>)> = Vec::new();
-    let guest = Apart { doors, leader };
+    let guest = UnsharedObjects { doors, leader };
     let leaves = leaves_behind(doors, (pid, leader));
     for (number, link) in descriptors_of(leader).filter(|(number, _)| !leaves(*number)) {
         match Kind::of(&link) {
@@ -134,7 +137,7 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
             Some(_) => {}
             None if link.starts_with(MEMFD) => common.own.push(number),
             None if is_directory(leader, number) => {}
-            None => match node_of(doors, leader, number) {
+            None => match inode_of(doors, leader, number) {
                 Some(node) if link.ends_with(b" (deleted)") || locked_file(doors, pid, number).is_some() => {
                     let same = |other: u32| same_open_file((leader, other), (leader, number));
                     if !common.files.iter().any(|&(other, of)| of == node && same(other)) {
@@ -169,7 +172,7 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
                 }
                 continue;
             }
-            let Some(node) = node_of(doors, thread, number).filter(|_| !files.is_empty()) else {
+            let Some(node) = inode_of(doors, thread, number).filter(|_| !files.is_empty()) else {
                 continue;
             };
             if let Some(&mine) = files
@@ -186,11 +189,13 @@ fn find(doors: &Doors, (pid, leader): (u32, i32)) -> Common {
 
 /// Which descriptors a guest does not take along: what is closed when it executes a program, if it goes for that. Also those
 /// of shared memory, which are described with its group.
-pub(super) fn leaves_behind(doors: &Doors, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
+pub(super) fn leaves_behind(doors: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
     let deferred = super::sharing::deferred(doors, (pid, leader));
     let executes = {
         let register = doors.mount.guests.lock();
-        register.process(pid).is_some_and(|process| process.takes_copy)
+        register
+            .process(pid)
+            .is_some_and(|process| process.moves_for_exec)
     };
     let is_closed = |file: Descriptor| file.flags & libc::O_CLOEXEC as u64 != 0;
     move |number| deferred.contains(&number) || executes && look_up(leader, number).is_some_and(is_closed)
@@ -202,8 +207,8 @@ pub(super) fn descriptors_of(leader: i32) -> impl Iterator<Item = (u32, Vec<u8>)
 }
 
 /// Returns the FUSE inode ID of a descriptor if it refers to one of home's files.
-pub(super) fn node_of(doors: &Doors, leader: i32, number: u32) -> Option<u64> {
+pub(super) fn inode_of(doors: &SupervisorState, leader: i32, number: u32) -> Option<u64> {
     let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
-    let (mount, node) = fuse_node(&path)?;
-    (doors.mount.files.places.is_mount(mount) && node & OWN == 0).then_some(node)
+    let (mount, node) = fuse_inode(&path)?;
+    (doors.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0).then_some(node)
 }

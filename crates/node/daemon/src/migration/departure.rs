@@ -6,26 +6,26 @@ use std::time::{Duration, Instant};
 
 use afield_guests::status::limits_of;
 use afield_guests::sys::credentials;
-use afield_image::{Image, Pages, Sleepers, Tracking};
-use afield_intercept::sockets::promotion::{Turn, take_turn};
-use afield_intercept::{Doors, circuits, waits};
+use afield_image::{Image, Pages, SleepSamples, Tracking};
+use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
+use afield_intercept::{SupervisorState, circuits, waits};
 use afield_link::frame::Kind;
-use afield_link::migration::{MovedGuest, PIECE_BYTES_MAX, Refusal};
+use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal};
 use afield_link::wire::{DeviceNumbers, Spawn};
 use afield_mount::fs::{self, mapped};
 use afield_rpc::Answer;
-use afield_trace::NotStill;
+use afield_trace::CaptureError;
 use tracing::debug;
 
 use super::descriptors::{self, Table};
 use super::{Moves, Step, common, reply, sharing};
 
 /// Timeout for a guest's threads to stop.
-pub(super) const STILL_TIME_MAX: Duration = Duration::from_secs(5);
+pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Initial and maximum polling interval while waiting for threads to stop.
-pub(super) const LOOK_FIRST: Duration = Duration::from_micros(100);
-pub(super) const LOOK_MAX: Duration = Duration::from_millis(10);
+pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
+pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// Runs all steps of an outgoing move. With `precopy`, most memory has already been sent; the tracker is
 /// returned if the guest is temporarily unable to leave.
@@ -75,8 +75,13 @@ pub(super) fn depart(
 }
 
 /// Sends the next chunk of a guest's memory. Returns its length, or 0 at the end.
-pub(super) fn send(doors: &Doors, pid: u32, pages: &mut Pages, piece: &mut Vec<u8>) -> Result<u32, String> {
-    let there = pages.next(PIECE_BYTES_MAX, piece);
+pub(super) fn send(
+    doors: &SupervisorState,
+    pid: u32,
+    pages: &mut Pages,
+    piece: &mut Vec<u8>,
+) -> Result<u32, String> {
+    let there = pages.next(CHUNK_BYTES_MAX, piece);
     if !there.map_err(|error| format!("reading its memory: {}", Refusal::from(error)))? {
         return Ok(0);
     }
@@ -89,16 +94,16 @@ pub(super) fn send(doors: &Doors, pid: u32, pages: &mut Pages, piece: &mut Vec<u
 pub(super) fn stay(moves: &Moves, pid: u32) {
     let doors = &moves.doors;
     doors.mount.guests.lock().set_departing(pid, false);
-    circuits::migration::stay(doors, pid);
-    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.go_on_here(pid)) {
+    circuits::migration::abort_departure(doors, pid);
+    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.resume_captured(pid)) {
         debug!("{pid} stays: {refusal}");
     }
-    moves.hurry(pid, false);
+    moves.set_priority_boost(pid, false);
 }
 
 /// Kills the local copy of a guest that now runs elsewhere. Home knows that the resulting closes do not apply
 /// to the deputy.
-fn end(doors: &Doors, pid: u32) {
+fn end(doors: &SupervisorState, pid: u32) {
     sharing::disown_mutexes(&doors.mount.guests, pid);
     if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
         debug!("{pid} has left: {refusal}");
@@ -107,7 +112,7 @@ fn end(doors: &Doors, pid: u32) {
 
 /// The registry data of a guest that is being moved.
 #[derive(Debug, Clone)]
-pub(super) struct Registered {
+pub(super) struct DepartingGuest {
     pub pid: u32,
     pub leader: i32,
     of_children: (bool, u32),
@@ -115,25 +120,30 @@ pub(super) struct Registered {
     devices: DeviceNumbers,
 }
 
-impl Registered {
-    pub(super) fn look(doors: &Doors, pid: u32) -> Result<Self, Refusal> {
+impl DepartingGuest {
+    pub(super) fn from_registry(doors: &SupervisorState, pid: u32) -> Result<Self, Refusal> {
         let register = doors.mount.guests.lock();
         let process = register.process(pid).filter(|process| process.executed);
         let process = process.ok_or_else(|| Refusal::temporary("it has not started yet, or has ended"))?;
         Ok(Self {
             pid,
             leader: process.leader,
-            of_children: (process.of_children.ignored, process.of_children.flags),
+            of_children: (process.sigchld.ignored, process.sigchld.flags),
             death_signal: process.death_signal,
             devices: process
                 .devices
                 .clone()
-                .unwrap_or_else(|| doors.mount.files.places.device_numbers()),
+                .unwrap_or_else(|| doors.mount.files.mount_points.device_numbers()),
         })
     }
 
     /// Builds the description of the guest that is sent to the target.
-    pub(super) fn describe(&self, doors: &Doors, image: &Image, open: Table) -> Result<MovedGuest, Refusal> {
+    pub(super) fn describe(
+        &self,
+        doors: &SupervisorState,
+        image: &Image,
+        open: Table,
+    ) -> Result<MovedGuest, Refusal> {
         let files = image.files.iter().filter(|file| !file.memory);
         let mapped = files.map(|file| sharing::mapped_file(doors, file));
         Ok(MovedGuest {
@@ -161,7 +171,7 @@ impl Registered {
             sharers: Vec::new(),
             // Filled in by home.
             locked: Vec::new(),
-            of_children: self.of_children,
+            sigchld_disposition: self.of_children,
             death_signal: self.death_signal,
             mailboxes: Vec::new(),
             image: image.encode().map_err(|error| Refusal::new(error.to_string()))?,
@@ -176,30 +186,30 @@ fn leave(
     precopy: &mut Option<Tracking>,
 ) -> Result<(MovedGuest, Pages, Image), Refusal> {
     let doors = &moves.doors;
-    let guest = Registered::look(doors, pid)?;
+    let guest = DepartingGuest::from_registry(doors, pid)?;
     let leader = guest.leader;
-    moves.hurry(pid, true);
+    moves.set_priority_boost(pid, true);
     // From now on, home handles `wait` calls both by this guest and by its parent.
-    waits::leave(doors, pid);
+    waits::defer_to_home(doors, pid);
     let parent = doors.families.lock().parent_of(pid);
     if let Some(parent) = parent {
-        waits::leave(doors, parent);
+        waits::defer_to_home(doors, parent);
     }
     circuits::migration::depart(doors, leader)?;
-    common::become_homes(doors, (pid, leader))?;
+    common::promote_descriptors(doors, (pid, leader))?;
     // Exclude other operations that pause guests or replace descriptors until the capture is done.
-    let turn = take_turn(doors, STILL_TIME_MAX)
+    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
-    let sleepers = Arc::new(Sleepers::sample(leader));
-    keep_still(&turn, pid)?;
+    let sleepers = Arc::new(SleepSamples::sample(leader));
+    pause_guest(&turn, pid)?;
     let mut image = capture(doors, pid, &sleepers)?;
     sharing::check_address_space(&doors.mount.guests, (pid, leader))?;
     // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
     if doors.mount.files.mapped.is_active() {
         mapped::flush(&doors.mount, None);
     }
-    fs::settle(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
-    let open = descriptors::give(doors, (pid, leader), &mut image)?;
+    fs::drain_requests(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
+    let open = descriptors::describe_table(doors, (pid, leader), &mut image)?;
     let pages = match precopy.take() {
         Some(tracking) => tracking.finish(&mut image)?,
         None => Pages::new(leader, &image)?,
@@ -214,8 +224,8 @@ fn leave(
 }
 
 /// Waits until every thread of a guest is stopped or blocked in a call at home.
-pub(super) fn keep_still(turn: &Turn, pid: u32) -> Result<(), Refusal> {
-    match turn.keep_still(pid, STILL_TIME_MAX) {
+pub(super) fn pause_guest(turn: &QuiesceGuard, pid: u32) -> Result<(), Refusal> {
+    match turn.quiesce(pid, PAUSE_TIMEOUT) {
         true => Ok(()),
         false => Err(Refusal::temporary("its threads do not stop")),
     }
@@ -223,20 +233,24 @@ pub(super) fn keep_still(turn: &Turn, pid: u32) -> Result<(), Refusal> {
 
 /// Captures a guest as soon as all its threads are at a safe point. Calls blocked at home are interrupted:
 /// completed ones keep their results, and the others are restarted.
-pub(super) fn capture(doors: &Doors, pid: u32, sleepers: &Arc<Sleepers>) -> Result<Image, Refusal> {
-    let until = Instant::now() + STILL_TIME_MAX;
-    let mut pause = LOOK_FIRST;
+pub(super) fn capture(
+    doors: &SupervisorState,
+    pid: u32,
+    sleepers: &Arc<SleepSamples>,
+) -> Result<Image, Refusal> {
+    let until = Instant::now() + PAUSE_TIMEOUT;
+    let mut pause = POLL_INTERVAL_MIN;
     doors.mount.guests.lock().set_departing(pid, true);
     loop {
         doors.interrupt_calls_of(pid);
         let sleepers = Arc::clone(sleepers);
         match doors.tracer.run(move |tracer| tracer.capture(pid, &sleepers))? {
             Ok(image) => return Ok(image),
-            Err(NotStill::Never(why)) => return Err(Refusal::new(why)),
-            Err(NotStill::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),
-            Err(NotStill::Busy(_)) => std::thread::sleep(pause),
+            Err(CaptureError::Never(why)) => return Err(Refusal::new(why)),
+            Err(CaptureError::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),
+            Err(CaptureError::Busy(_)) => std::thread::sleep(pause),
         }
-        pause = (2 * pause).min(LOOK_MAX);
+        pause = (2 * pause).min(POLL_INTERVAL_MAX);
     }
 }
 

@@ -11,11 +11,11 @@ use std::os::fd::AsFd;
 use afield_abi::state::descriptors as rows;
 use afield_guests::Guests;
 use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up};
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::descriptor_of;
 use afield_image::{Binding, Image};
-use afield_intercept::Doors;
-use afield_intercept::sockets::promotion::{Apart, ApartKind as Kind};
+use afield_intercept::SupervisorState;
+use afield_intercept::sockets::promotion::{ApartKind as Kind, UnsharedObjects};
 use afield_link::migration::Refusal;
 use afield_link::open_files::{self, refuse};
 use afield_link::sys::compare::same_open_file;
@@ -35,7 +35,7 @@ pub struct Table {
 }
 
 /// A descriptor for a node-local object such as a pipe.
-struct Own {
+struct LocalDescriptor {
     number: u32,
     link: Vec<u8>,
     kind: Kind,
@@ -43,24 +43,28 @@ struct Own {
 }
 
 /// Lists a guest's descriptors whose file offset is maintained at home.
-pub fn with_offsets_at_home(doors: &Doors, leader: i32) -> Vec<Descriptor> {
+pub fn with_offsets_at_home(doors: &SupervisorState, leader: i32) -> Vec<Descriptor> {
     let open = descriptors_of(leader).filter_map(|(number, _)| {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
-        let (mount, node) = fuse_node(&path)?;
-        let is_object = doors.mount.files.places.is_mount(mount) && node & (HANDLE | SPECIAL) != 0;
+        let (mount, node) = fuse_inode(&path)?;
+        let is_object = doors.mount.files.mount_points.is_mount(mount) && node & (HANDLE | SPECIAL) != 0;
         let handle = doors.mount.files.object_of(node).filter(|_| is_object)?;
         let object = doors
             .mount
             .files
             .handles
-            .give(handle, &look_up(leader, number)?)?;
+            .export(handle, &look_up(leader, number)?)?;
         matches!(object, Inherited::Handle { stream: false, .. }).then_some(Descriptor { number, object })
     });
     open.collect()
 }
 
 /// Describes the descriptor table of a stopped guest.
-pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Result<Table, Refusal> {
+pub fn describe_table(
+    doors: &SupervisorState,
+    (pid, leader): (u32, i32),
+    image: &mut Image,
+) -> Result<Table, Refusal> {
     open_files::check_table(leader, doors.mount.guests.leaders())?;
     let mut numbers = open_files::numbers_in(&format!("/proc/{leader}/fd"))?;
     let leaves = leaves_behind(doors, (pid, leader));
@@ -68,7 +72,7 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
     let mut table = Table::default();
     // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
-    let mut own: Vec<Own> = Vec::new();
+    let mut own: Vec<LocalDescriptor> = Vec::new();
     let mut positioned: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut kernel_files: Vec<Descriptor> = Vec::new();
     for number in numbers {
@@ -83,12 +87,12 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
         let mut flags = file.flags as u32;
         let node = CString::new(place.as_str())
             .ok()
-            .and_then(|path| fuse_node(&path));
+            .and_then(|path| fuse_inode(&path));
         let object = match node {
-            Some((mount, node)) if doors.mount.files.places.is_mount(mount) => match node {
+            Some((mount, node)) if doors.mount.files.mount_points.is_mount(mount) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
                     let handle = doors.mount.files.object_of(node);
-                    let given = handle.and_then(|handle| doors.mount.files.handles.give(handle, &file));
+                    let given = handle.and_then(|handle| doors.mount.files.handles.export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }
                 _ if node & PROC != 0 => {
@@ -100,7 +104,7 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
                 _ => {
                     let known = files.entry(node).or_default();
                     if let Some(&other) = known.iter().find(|other| same(**other)) {
-                        table.add(number, Inherited::Same { number: other }, &file);
+                        table.add(number, Inherited::Duplicate { number: other }, &file);
                         continue;
                     }
                     known.push(number);
@@ -129,10 +133,10 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
                 (None, Some(kind)) => {
                     let earlier = own.iter().find(|other| other.link == text && same(other.number));
                     if let Some(other) = earlier {
-                        table.add(number, Inherited::Same { number: other.number }, &file);
+                        table.add(number, Inherited::Duplicate { number: other.number }, &file);
                         continue;
                     }
-                    own.push(Own {
+                    own.push(LocalDescriptor {
                         number,
                         link: text,
                         kind,
@@ -151,7 +155,7 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
                         if *object == Inherited::Proc {
                             image.bindings.push(Binding::Duplicate { number, of, flags });
                         }
-                        Inherited::Same { number: of }
+                        Inherited::Duplicate { number: of }
                     }
                     None => {
                         let object = kernel_file(pid, (number, &text), &file, image)?;
@@ -166,8 +170,8 @@ pub fn give(doors: &Doors, (pid, leader): (u32, i32), image: &mut Image) -> Resu
         };
         table.add(number, object, &file);
     }
-    alone(&doors.mount.guests, pid, leader, &positioned)?;
-    table.add_own(Apart { doors, leader }, pid, &own, image)?;
+    check_unshared(&doors.mount.guests, pid, leader, &positioned)?;
+    table.add_own(UnsharedObjects { doors, leader }, pid, &own, image)?;
     table.descriptors.sort_by_key(|descriptor| descriptor.number);
     Ok(table)
 }
@@ -181,7 +185,13 @@ impl Table {
     }
 
     /// Adds the node-local objects, which the target recreates. Fails if another guest holds any of them.
-    fn add_own(&mut self, guest: Apart<'_>, pid: u32, all: &[Own], image: &mut Image) -> Result<(), Refusal> {
+    fn add_own(
+        &mut self,
+        guest: UnsharedObjects<'_>,
+        pid: u32,
+        all: &[LocalDescriptor],
+        image: &mut Image,
+    ) -> Result<(), Refusal> {
         let promoted = all
             .iter()
             .filter(|own| matches!(own.kind, Kind::Pipe | Kind::Pair | Kind::Counter));
@@ -225,23 +235,24 @@ impl Table {
                 ));
             }
             image.bindings.extend(own.signals(guest, pid, file.flags as u32)?);
-            if own.kind == Kind::Watches {
+            if own.kind == Kind::Epoll {
                 let watched = open_files::epoll_registrations((guest.leader, own.number), sharer)?;
                 image.bind_signal_watches(own.number, &watched, &signalfds);
                 let flags = file.flags as u32;
-                self.add(own.number, Inherited::Watches { flags, watched }, &file);
+                self.add(own.number, Inherited::Epoll { flags, watched }, &file);
                 continue;
             }
             // Find the ends that the guest holds, and which end this descriptor is.
             let (sockets, ends, end) = match own.kind {
                 Kind::Pipe => {
-                    let end =
-                        |writes| same_kind(all, |other| other.link == own.link && other.writes == writes);
+                    let end = |writes| {
+                        first_matching(all, |other| other.link == own.link && other.writes == writes)
+                    };
                     ([0; 2], [end(false), end(true)], usize::from(own.writes))
                 }
                 Kind::Pair => {
                     let (sockets, links) = &pairs[&own.number];
-                    let end = |link: &Vec<u8>| same_kind(all, |other| other.link == *link);
+                    let end = |link: &Vec<u8>| first_matching(all, |other| other.link == *link);
                     (
                         *sockets,
                         [end(&links[0]), end(&links[1])],
@@ -255,13 +266,13 @@ impl Table {
             }
             let object = ends.into_iter().flatten().min().unwrap_or(own.number);
             let making = match object == own.number {
-                true => guest.making(own.kind, ends, sockets).map_err(why)?,
+                true => guest.serialize(own.kind, ends, sockets).map_err(why)?,
                 false => Vec::new(),
             };
-            let object = Inherited::Own {
+            let object = Inherited::NodeLocal {
                 object: object.into(),
                 end: end as u8,
-                making,
+                spec: making,
             };
             self.add(own.number, object, &file);
         }
@@ -269,9 +280,9 @@ impl Table {
     }
 }
 
-impl Own {
+impl LocalDescriptor {
     /// The binding that restores its signal-driven I/O, if it has any.
-    fn signals(&self, guest: Apart<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
+    fn signals(&self, guest: UnsharedObjects<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
         if !matches!(self.kind, Kind::Pipe | Kind::Pair) {
             return Ok(None);
         }
@@ -326,7 +337,7 @@ fn kernel_file(
 }
 
 /// Returns the number of the first descriptor that matches `is_such`.
-fn same_kind(all: &[Own], is_such: impl Fn(&&Own) -> bool) -> Option<u32> {
+fn first_matching(all: &[LocalDescriptor], is_such: impl Fn(&&LocalDescriptor) -> bool) -> Option<u32> {
     all.iter().find(is_such).map(|own| own.number)
 }
 
@@ -353,7 +364,12 @@ fn device(place: &str, flags: u32) -> Option<Inherited> {
 }
 
 /// Checks that no other guest shares these open files, whose offsets are maintained on the node.
-fn alone(guests: &Guests, pid: u32, leader: i32, files: &HashMap<u64, Vec<u32>>) -> Result<(), Refusal> {
+fn check_unshared(
+    guests: &Guests,
+    pid: u32,
+    leader: i32,
+    files: &HashMap<u64, Vec<u32>>,
+) -> Result<(), Refusal> {
     for (other, thread) in guests.leaders() {
         if other == pid || files.is_empty() {
             continue;
@@ -368,7 +384,7 @@ fn alone(guests: &Guests, pid: u32, leader: i32, files: &HashMap<u64, Vec<u32>>)
                 .and_then(|name| name.parse::<u32>().ok());
             let Some(number) = number else { continue };
             let path = CString::new(format!("/proc/{thread}/fd/{number}")).unwrap_or_default();
-            let node = fuse_node(&path).map_or(0, |(_, node)| node);
+            let node = fuse_inode(&path).map_or(0, |(_, node)| node);
             let same = |own: &&u32| same_open_file((leader, **own), (thread, number));
             if let Some(own) = files.get(&node).and_then(|own| own.iter().find(same)) {
                 return Err(Refusal::temporary(format!(

@@ -18,8 +18,8 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_guests::sys::process;
-use afield_intercept::Doors;
-use afield_link::migration::{FRAME_BYTES_MAX, MovedGuest, PIECES_MAX, Refusal};
+use afield_intercept::SupervisorState;
+use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal};
 use afield_link::sharing::SharedDescriptors;
 use afield_rpc::Answer;
 use tracing::debug;
@@ -70,14 +70,14 @@ impl Step {
     }
 }
 
-/// Capacity of a move worker's queue. Home sends at most [`PIECES_MAX`] unacknowledged chunks, and few other
+/// Capacity of a move worker's queue. Home sends at most [`CHUNKS_IN_FLIGHT_MAX`] unacknowledged chunks, and few other
 /// steps.
-const STEPS_MAX: usize = 4 * PIECES_MAX;
+const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 
 /// The guests of a session that are being moved.
 #[derive(Debug)]
 pub struct Moves {
-    doors: Arc<Doors>,
+    doors: Arc<SupervisorState>,
     /// Channel to the spawner, which creates the processes of arriving guests.
     spawner: Sender<Task>,
     /// Whether guests run at normal instead of idle priority.
@@ -106,7 +106,12 @@ struct Worker {
 
 impl Moves {
     /// Creates a session's move state.
-    pub fn new(doors: Arc<Doors>, spawner: Sender<Task>, compete: bool, memory_bytes: Option<u64>) -> Self {
+    pub fn new(
+        doors: Arc<SupervisorState>,
+        spawner: Sender<Task>,
+        compete: bool,
+        memory_bytes: Option<u64>,
+    ) -> Self {
         Self {
             doors,
             spawner,
@@ -147,7 +152,7 @@ impl Moves {
     }
 
     /// Queues a step for a guest's move worker. Returns the step if there is no worker or its queue is full.
-    fn give(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
+    fn queue_step(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
         match self
             .lock()
             .threads
@@ -161,12 +166,13 @@ impl Moves {
 
     /// Dispatches a move step from home. Called by the link reader.
     pub fn step(&self, pid: u32, step: Step) {
-        let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.give(pid, step) {
+        let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.queue_step(pid, step) {
             Ok(()) => return,
             Err(unsent) => unsent,
         };
         // The link reader must not write to the link, so reply from another thread.
-        let refuse = move |_: &Arc<Doors>| step.refuse(&format!("process {pid} is not being moved"));
+        let refuse =
+            move |_: &Arc<SupervisorState>| step.refuse(&format!("process {pid} is not being moved"));
         self.doors.with_memory(Box::new(refuse));
     }
 
@@ -177,7 +183,7 @@ impl Moves {
     pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let bytes = piece.len();
         let given = match u32::try_from(pid) {
-            Ok(pid) if bytes <= FRAME_BYTES_MAX => self.give(pid, Step::Fill(piece)),
+            Ok(pid) if bytes <= FRAME_BYTES_MAX => self.queue_step(pid, Step::Fill(piece)),
             _ => Err(TrySendError::Full(Step::Fill(piece))),
         };
         match given {
@@ -233,7 +239,7 @@ impl Moves {
             let previous = state.threads.insert(pid, Worker { number, steps, end });
             (number, previous.map(|worker| worker.end))
         };
-        self.doors.mount.facts.end();
+        self.doors.mount.facts.disable();
         let working = Arc::clone(self);
         let started = start("move", move || {
             // Home begins a move only after it has ended the last one, whose thread may still have steps in its queue.
@@ -253,7 +259,7 @@ impl Moves {
 
     /// Switches a guest's threads between normal and idle priority. During capture and restore they execute
     /// injected calls, which hold up the tracer and the move.
-    fn hurry(&self, pid: u32, hurries: bool) {
+    fn set_priority_boost(&self, pid: u32, hurries: bool) {
         let leader = self.doors.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {
             return;
@@ -262,8 +268,8 @@ impl Moves {
         for thread in threads.into_iter().flatten().flatten() {
             let thread = thread.file_name().to_str().and_then(|name| name.parse().ok());
             let set = match hurries {
-                true => thread.map(process::compute_as_usual),
-                false => thread.map(process::compute_when_idle),
+                true => thread.map(process::set_normal_policy),
+                false => thread.map(process::set_idle_policy),
             };
             if let Some(Err(error)) = set {
                 debug!("priority of {pid}: {error}");

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
-use afield_image::{Sleepers, Tracking};
-use afield_intercept::sockets::promotion::take_turn;
+use afield_image::{SleepSamples, Tracking};
+use afield_intercept::sockets::promotion::acquire_guard;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_rpc::Answer;
 
-use super::departure::{self, Registered, STILL_TIME_MAX, capture, keep_still, stay};
+use super::departure::{self, DepartingGuest, PAUSE_TIMEOUT, capture, pause_guest, stay};
 use super::descriptors::{self, Table};
 use super::{Moves, Step, common, reply};
 
@@ -60,14 +60,14 @@ pub(super) fn send(
 /// Briefly stops a guest to capture it and start dirty-page tracking. Also returns the pause in nanoseconds.
 fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal> {
     let doors = &moves.doors;
-    let guest = Registered::look(doors, pid)?;
-    common::become_homes(doors, (pid, guest.leader))?;
-    let turn = take_turn(doors, STILL_TIME_MAX)
+    let guest = DepartingGuest::from_registry(doors, pid)?;
+    common::promote_descriptors(doors, (pid, guest.leader))?;
+    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
-    moves.hurry(pid, true);
-    let sleepers = Arc::new(Sleepers::sample(guest.leader));
+    moves.set_priority_boost(pid, true);
+    let sleepers = Arc::new(SleepSamples::sample(guest.leader));
     let begun = Instant::now();
-    let looked = keep_still(&turn, pid).and_then(|()| {
+    let looked = pause_guest(&turn, pid).and_then(|()| {
         let image = Arc::new(capture(doors, pid, &sleepers)?);
         let tracked = Arc::clone(&image);
         let tracking = doors.tracer.run(move |tracer| tracer.track(pid, &tracked))?;

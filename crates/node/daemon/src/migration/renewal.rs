@@ -13,17 +13,17 @@ use afield_image::Restore;
 use afield_intercept::circuits;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
-use afield_trace::Renewal;
+use afield_trace::PrecopyState;
 
 use super::{Moves, arrival, sharing};
-use crate::spawner::{Furnishing, Prepared, Task};
+use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
 /// Upper bound on the first descriptor number used for mapped files. The guest's own descriptors lie below
 /// that number.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
-const FURNISH_TIME_MAX: Duration = Duration::from_secs(60);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The target process of a pre-copy.
 pub(super) struct Precopy {
@@ -78,7 +78,7 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
     let object = Inherited::Channel;
     spawn.descriptors.push(Descriptor { number, object });
     let (ours, its) = UnixStream::pair()?;
-    let prepared = Prepared {
+    let prepared = PrecopySpawn {
         spawn: spawn.clone(),
         seekable: seekable.clone(),
         channel: its.into(),
@@ -114,7 +114,7 @@ impl Precopy {
             mapped,
             sharers: _,
             locked,
-            of_children,
+            sigchld_disposition: of_children,
             death_signal,
             mailboxes,
             image,
@@ -144,7 +144,7 @@ impl Precopy {
         if number > self.first {
             return Err(Refusal::new("it has many more files open than before"));
         }
-        let renewal = Renewal {
+        let renewal = PrecopyState {
             channel: self.number,
             unused: (0..number)
                 .filter(|number| !descriptors.iter().any(|descriptor| descriptor.number == *number))
@@ -156,20 +156,20 @@ impl Precopy {
         };
         arrival::note(doors, pid, (of_children, death_signal));
         let (answer, sent) = channel();
-        let furnishing = Furnishing {
+        let furnishing = DescriptorTransfer {
             descriptors,
             channel: self.channel,
             answer,
         };
         // The spawner lives as long as the session.
-        let _ = moves.spawner.send(Task::Furnish(furnishing));
-        sent.recv_timeout(FURNISH_TIME_MAX)
+        let _ = moves.spawner.send(Task::SendDescriptors(furnishing));
+        sent.recv_timeout(REOPEN_TIMEOUT)
             .map_err(|_| Refusal::new("timed out reopening its files"))?
             .map_err(|error| Refusal::new(error.to_string()))?;
         sharing::note_writable(doors, pid, &writable);
         let renewed = doors
             .tracer
-            .run(move |tracer| tracer.renew(pid, restore, image, &renewal))?;
+            .run(move |tracer| tracer.finish_precopy(pid, restore, image, &renewal))?;
         arrival::note_locks(doors, pid, &locked);
         circuits::migration::arrive(doors, pid, mailboxes);
         renewed.map_err(Refusal::new)

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use afield_guests::{Guests, descriptors};
 use afield_image::sys::{memory, ptrace};
 use afield_image::{Image, MappedFile, Pages};
-use afield_intercept::Doors;
+use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
 use afield_link::sharing::{ObjectId, SharedDescriptors, Sharers};
 use afield_link::wire::{Descriptor, Inherited};
@@ -13,14 +13,14 @@ use afield_mount::fs::{HANDLE, mapped};
 use afield_sharing::{OpenFile, Process, Survey, may_share};
 
 use super::Moves;
-use super::common::{descriptors_of, node_of};
+use super::common::{descriptors_of, inode_of};
 
 /// Whether a guest can be a member of a group. A debugger's `vfork` child leaves with a copy of its memory, only to execute a program.
 fn takes_part(guests: &Guests, pid: u32) -> bool {
     let register = guests.lock();
     register
         .process(pid)
-        .is_some_and(|process| process.executed && !process.has_left && !process.takes_copy)
+        .is_some_and(|process| process.executed && !process.has_left && !process.moves_for_exec)
 }
 
 fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
@@ -58,22 +58,22 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
 }
 
 /// Whether a departing guest needs [`describe`].
-pub(super) fn is_involved(doors: &Doors, (pid, leader): (u32, i32)) -> bool {
+pub(super) fn is_involved(doors: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
     takes_part(&doors.mount.guests, pid) && may_share(leader)
 }
 
-fn carried<'a>(doors: &Doors, survey: &'a Survey, pid: u32) -> Vec<&'a OpenFile> {
+fn carried<'a>(doors: &SupervisorState, survey: &'a Survey, pid: u32) -> Vec<&'a OpenFile> {
     let mut files = survey.carried(pid);
     // Locks on files are in home's kernel, where the survey does not see them.
     let is_unlocked = |node| !doors.mount.files.home.may_be_locked(node);
     files.retain(|file| {
-        file.object.is_memory || node_of(doors, file.tid, file.number).is_some_and(is_unlocked)
+        file.object.is_memory || inode_of(doors, file.tid, file.number).is_some_and(is_unlocked)
     });
     files
 }
 
 /// The descriptors that a departure leaves to [`describe`].
-pub(super) fn deferred(doors: &Doors, (pid, leader): (u32, i32)) -> Vec<u32> {
+pub(super) fn deferred(doors: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
     if !is_involved(doors, (pid, leader)) {
         return Vec::new();
     }
@@ -86,7 +86,7 @@ pub(super) fn deferred(doors: &Doors, (pid, leader): (u32, i32)) -> Vec<u32> {
 
 /// Completes a departure once the whole group (`order`) is stopped. `given` are the descriptors that are described already.
 pub(super) fn describe(
-    doors: &Doors,
+    doors: &SupervisorState,
     (pid, order): (u32, &[u32]),
     (image, given): (&Image, &[u32]),
     pages: &mut Pages,
@@ -106,14 +106,14 @@ pub(super) fn describe(
     survey.assign_pages((pid, order), image, pages);
     survey.describe((pid, order), &files, |file| {
         Ok((
-            node_of(doors, file.tid, file.number).ok_or_else(changed)?,
+            inode_of(doors, file.tid, file.number).ok_or_else(changed)?,
             Vec::new(),
         ))
     })
 }
 
 /// How the target opens a mapped file: by its path, or by its handle if it was mapped through a descriptor from home.
-pub(super) fn mapped_file(doors: &Doors, file: &MappedFile) -> Inherited {
+pub(super) fn mapped_file(doors: &SupervisorState, file: &MappedFile) -> Inherited {
     let flags = match file.writable {
         true => libc::O_RDWR as u32,
         false => libc::O_RDONLY as u32,
@@ -123,7 +123,7 @@ pub(super) fn mapped_file(doors: &Doors, file: &MappedFile) -> Inherited {
         ..Default::default()
     };
     let handle =
-        (file.inode & HANDLE != 0).then(|| doors.mount.files.handles.give(file.inode & !HANDLE, &open));
+        (file.inode & HANDLE != 0).then(|| doors.mount.files.handles.export(file.inode & !HANDLE, &open));
     handle.flatten().unwrap_or_else(|| Inherited::File {
         node: 0,
         path: file.path.clone(),
@@ -147,7 +147,7 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
 }
 
 /// Starts write-back for the result of [`writable`], once the files are open.
-pub(super) fn note_writable(doors: &Doors, pid: u32, files: &[Option<u64>]) {
+pub(super) fn note_writable(doors: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
         mapped::note(&doors.mount, pid, handle);
     }

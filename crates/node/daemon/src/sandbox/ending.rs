@@ -2,7 +2,7 @@
 //!
 //! Each FUSE connection has two devices. Closing one aborts the requests read from it, and closing the last
 //! aborts the connection. Requests arrive on the session's device. The thread that sends invalidations
-//! ([`Notices`](afield_mount::fs::coherent::notifier::Notices)) can block on such a request, immune even to
+//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on such a request, immune even to
 //! `SIGKILL`. It therefore has its own descriptor table, so that the session's device can close without it
 //! and unblock it.
 //!
@@ -20,23 +20,30 @@ use rustix::io::{Errno, ioctl_fionbio, read, retry_on_intr, write};
 use rustix::pipe::{PipeFlags, pipe_with};
 use zerocopy::FromBytes;
 
-use super::{Step, WorldError};
+use super::{SandboxError, Step};
 
 /// Pipes through which the stage process observes the session's teardown.
 #[derive(Debug)]
 pub struct SessionEnd {
     /// Reaches EOF when the session's descriptors are closed.
-    life: OwnedFd,
+    session_alive: OwnedFd,
     /// Reaches EOF when the invalidation thread has exited.
-    telling: OwnedFd,
+    notifier_alive: OwnedFd,
 }
 
 impl SessionEnd {
     /// Creates the pipes. Also returns their write ends, for the session and for its invalidation thread.
-    pub fn new() -> Result<(Self, OwnedFd, OwnedFd), WorldError> {
+    pub fn new() -> Result<(Self, OwnedFd, OwnedFd), SandboxError> {
         let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
-        Ok((Self { life, telling }, lives, tells))
+        Ok((
+            Self {
+                session_alive: life,
+                notifier_alive: telling,
+            },
+            lives,
+            tells,
+        ))
     }
 
     /// Waits for the session to end, then fails FUSE requests until the invalidation thread exits or all
@@ -45,16 +52,16 @@ impl SessionEnd {
     /// # Errors
     /// Fails if a system call fails.
     pub fn watch(&self, mut devices: Vec<OwnedFd>) -> Result<(), Errno> {
-        let own = [self.life.as_raw_fd(), self.telling.as_raw_fd()];
+        let own = [self.session_alive.as_raw_fd(), self.notifier_alive.as_raw_fd()];
         let kept = devices.iter().map(AsRawFd::as_raw_fd).chain(own);
         close_all_but(kept.collect());
-        wait_for(&mut [PollFd::new(&self.life, PollFlags::IN)])?;
+        wait_for(&mut [PollFd::new(&self.session_alive, PollFlags::IN)])?;
         let mut buffer = vec![0; REQUEST_BYTES];
         for device in &devices {
             ioctl_fionbio(device, true)?;
         }
         while !devices.is_empty() {
-            let all = [&self.telling].into_iter().chain(&devices);
+            let all = [&self.notifier_alive].into_iter().chain(&devices);
             let mut polls: Vec<_> = all.map(|file| PollFd::new(file, PollFlags::IN)).collect();
             wait_for(&mut polls)?;
             let mut ready = polls.iter().map(|poll| !poll.revents().is_empty());

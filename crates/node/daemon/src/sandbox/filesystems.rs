@@ -14,16 +14,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use afield_guests::sys::clone;
-use afield_guests::sys::inodes::fuse_node_of;
+use afield_guests::sys::inodes::fuse_inode_of;
 use afield_guests::sys::process::{self, exit_now};
 use afield_link::wire::{FILE_SYSTEMS_MAX, Hello, MOUNT_POINTS_MAX, MountPoint};
-use afield_mount::fs::mount_points::{MAKER, PLACE_PREFIX};
+use afield_mount::fs::mount_points::{MOUNT_HELPER, PLACE_PREFIX};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::retry_on_intr;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
-use super::{Step, WorldError};
+use super::{SandboxError, Step};
 
 /// First kernel version that can expire a FUSE entry without detaching the mounts on it. On older ones,
 /// guests see a single file system.
@@ -33,7 +33,7 @@ const KERNEL_MIN: (u32, u32) = (6, 2);
 const SPARE: usize = 4;
 
 /// How long init waits for file systems whose server may hang.
-const PATIENCE: Timespec = Timespec {
+const HUNG_MOUNT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
 };
@@ -49,7 +49,7 @@ pub fn connection_count(hello: &Hello) -> usize {
     if !can_expire(&rustix::system::uname().release().to_string_lossy()) {
         return 1;
     }
-    let last = plain(&hello.mounts).map(|point| point.file_system).max();
+    let last = valid_points(&hello.mounts).map(|point| point.file_system).max();
     (1 + last.unwrap_or(0) as usize + SPARE).min(FILE_SYSTEMS_MAX)
 }
 
@@ -63,7 +63,7 @@ fn can_expire(release: &str) -> bool {
 }
 
 /// Filters home's mount points to those that are well-formed and within limits.
-fn plain(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
+fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     let is_plain = |point: &&MountPoint| {
         point.path.starts_with(b"/")
             && point.path.len() > 1
@@ -80,7 +80,7 @@ fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&M
     let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
     // The enclosing mounts, each with the level at which its children are mounted.
     let mut around: Vec<(&MountPoint, usize)> = Vec::new();
-    for point in plain(points).filter(|point| (point.file_system as usize) < count) {
+    for point in valid_points(points).filter(|point| (point.file_system as usize) < count) {
         around.retain(|(outer, _)| point.path == outer.path || is_below(&point.path, &outer.path));
         let (system, level) = match around.last() {
             Some((outer, level)) => (outer.file_system, *level),
@@ -121,12 +121,12 @@ pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + S
 }
 
 /// Looks up `path` below `root` to warm the kernel's dentry cache briefly.
-pub(super) fn look_ahead(path: &str, root: &OwnedFd) {
-    drop(open_way(root, path.as_bytes()));
+pub(super) fn warm_dentries(path: &str, root: &OwnedFd) {
+    drop(open_beneath(root, path.as_bytes()));
 }
 
 /// Opens `path` below `root` with `O_PATH`, without following symlinks.
-fn open_way(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
+fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
@@ -141,7 +141,7 @@ pub fn mount_all(
     root: &OwnedFd,
     roots: &[OwnedFd],
     threads: usize,
-) -> Result<(), WorldError> {
+) -> Result<(), SandboxError> {
     let (levels, later) = sorted(points, roots.len());
     for level in levels {
         for_each(&level, threads, |point| {
@@ -154,7 +154,7 @@ pub fn mount_all(
     }
     // A wait for a hung server cannot be interrupted, so use a separate process.
     let (done, doing) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).step("pipe")?;
-    let Ok(maker) = clone::fork_with(0, libc::SIGCHLD, Some(MAKER)) else {
+    let Ok(maker) = clone::fork_with(0, libc::SIGCHLD, Some(MOUNT_HELPER)) else {
         // The pid is taken by a guest, or by an earlier mount process that still hangs.
         return Ok(());
     };
@@ -167,8 +167,8 @@ pub fn mount_all(
     }
     drop(doing);
     let mut polls = [PollFd::new(&done, PollFlags::IN)];
-    if retry_on_intr(|| poll(&mut polls, Some(&PATIENCE))).step("poll")? > 0 {
-        process::wait_for_end(maker);
+    if retry_on_intr(|| poll(&mut polls, Some(&HUNG_MOUNT_TIMEOUT))).step("poll")? > 0 {
+        process::wait_for_exit(maker);
     }
     Ok(())
 }
@@ -180,7 +180,7 @@ fn is_below(path: &[u8], outer: &[u8]) -> bool {
 
 fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
     let unexpected = || io::Error::from(io::ErrorKind::InvalidInput);
-    let target = open_way(root, &point.path[1..])?;
+    let target = open_beneath(root, &point.path[1..])?;
     // The attributes are cached from the lookup, so this sends no request.
     let look = |file: &OwnedFd| {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
@@ -196,7 +196,7 @@ fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Resul
     if device(&look(system)?) == device(&found) {
         return Ok(());
     }
-    let (_, node) = fuse_node_of(target.as_fd()).ok_or_else(unexpected)?;
+    let (_, node) = fuse_inode_of(target.as_fd()).ok_or_else(unexpected)?;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let source = rustix::fs::openat(system, format!("{PLACE_PREFIX}{node}"), flags, Mode::empty())?;
     move_onto(source.as_fd(), target.as_fd())

@@ -6,7 +6,7 @@
 //! On failure it sends `E` and an error.
 //!
 //! A guest that moves here with pre-copy starts with only its mapped files and a channel. [Another
-//! process](furnish) later opens its descriptors in the same way and sends them over that channel.
+//! process](send_descriptors) later opens its descriptors in the same way and sends them over that channel.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -17,7 +17,7 @@ use std::os::unix::net::UnixStream;
 use afield_abi::filter::{self, FilterOptions};
 use afield_guests::sys::{credentials, namespaces, process, seccomp, sockets};
 use afield_link::open_files;
-use afield_link::recreate::{self, OwnObjects};
+use afield_link::recreate::{self, RecreatedObjects};
 use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError};
 use afield_mount::fs::handles::HIDDEN_PROC;
 use rustix::event::epoll::{self, CreateFlags};
@@ -68,7 +68,7 @@ fn prepare_and_execute(
     hidden: &OwnedFd,
     answers: UnixStream,
 ) -> Result<(), Failure> {
-    let mut answers = match out_of_the_way(answers, &spawn.descriptors) {
+    let mut answers = match relocate_channel(answers, &spawn.descriptors) {
         Ok(answers) => answers,
         Err(answers) => {
             return Err(fail(
@@ -110,7 +110,7 @@ fn first_free(descriptors: &[Descriptor]) -> RawFd {
 }
 
 /// Moves the session channel above the job's descriptor numbers.
-fn out_of_the_way(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
+fn relocate_channel(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
     // The job's numbers may exceed the soft limit here. The guest's own limit is set later.
     let limit = getrlimit(Resource::Nofile);
     let most = Rlimit {
@@ -134,7 +134,7 @@ fn prepare(
     step: &mut String,
 ) -> io::Result<()> {
     "hello".clone_into(step);
-    let given = say_and_hear(answers, b"H")?;
+    let given = send_and_receive(answers, b"H")?;
     open_all(&spawn.descriptors, hidden, given, step)?;
     *step = format!("chdir {}", String::from_utf8_lossy(&spawn.directory));
     namespaces::change_directory(std::path::Path::new(std::ffi::OsStr::from_bytes(
@@ -167,11 +167,11 @@ fn prepare(
     });
     // Set capabilities first: once the filter is installed, such calls are forwarded to home.
     credentials::keep_guest_capabilities(spawn.ipc_owner)?;
-    credentials::gain_nothing()?;
+    credentials::set_no_new_privs()?;
     let listener = seccomp::install(&program)?;
     let mut message = vec![b'F'];
     message.extend_from_slice(&listener.as_raw_fd().to_le_bytes());
-    say_and_wait(answers, &message)?;
+    send_and_wait(answers, &message)?;
     drop(listener);
     process::set_blocked(spawn.blocked)
 }
@@ -187,7 +187,7 @@ fn open_all(
     let base = first_free(descriptors);
     let mut opened: Vec<(RawFd, OwnedFd)> = Vec::with_capacity(descriptors.len());
     let mut handles = HashMap::new();
-    let mut own = OwnObjects::default();
+    let mut own = RecreatedObjects::default();
     let mut memory = afield_sharing::MemoryFiles::default();
     for descriptor in descriptors {
         *step = format!("descriptor {}", descriptor.number);
@@ -200,7 +200,7 @@ fn open_all(
         };
         // Descriptors that share an open file at home share one here.
         let shared = match descriptor.object {
-            Inherited::Same { number } => opened.iter().find(|(other, _)| *other == number as RawFd),
+            Inherited::Duplicate { number } => opened.iter().find(|(other, _)| *other == number as RawFd),
             _ => handle
                 .and_then(|handle| handles.get(&handle))
                 .and_then(|&index: &usize| opened.get(index)),
@@ -211,7 +211,14 @@ fn open_all(
                 let given = given.take().ok_or(io::ErrorKind::InvalidInput)?;
                 rustix::io::fcntl_dupfd_cloexec(&given, base)?
             }
-            (None, Inherited::Own { object, end, making }) => {
+            (
+                None,
+                Inherited::NodeLocal {
+                    object,
+                    end,
+                    spec: making,
+                },
+            ) => {
                 let end = own.take(*object, *end, making)?;
                 rustix::io::fcntl_dupfd_cloexec(&end, base)?
             }
@@ -240,9 +247,9 @@ fn open_all(
 /// Opens a guest's descriptors and sends them to its pre-copy target process, over a channel received from
 /// the session, or reports the failure. Each descriptor's position in the sequence is its number; gaps are
 /// filled with placeholders.
-pub(super) fn furnish(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
+pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
-    match out_of_the_way(answers, descriptors) {
+    match relocate_channel(answers, descriptors) {
         Ok(answers) => {
             if let Err(error) = open_and_send(descriptors, hidden, &answers, &mut step) {
                 report(
@@ -273,7 +280,7 @@ fn open_and_send(
 ) -> io::Result<()> {
     "hello".clone_into(step);
     let base = first_free(descriptors);
-    let channel = say_and_hear(answers, b"H")?.ok_or(io::ErrorKind::InvalidInput)?;
+    let channel = send_and_receive(answers, b"H")?.ok_or(io::ErrorKind::InvalidInput)?;
     let above = rustix::io::fcntl_dupfd_cloexec(&channel, base)?;
     drop(channel);
     open_all(descriptors, hidden, None, step)?;
@@ -293,7 +300,7 @@ fn open_and_send(
 /// Restores the interest lists of `epoll` instances, once all descriptors are installed.
 fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
     for descriptor in descriptors {
-        let Inherited::Watches { watched, .. } = &descriptor.object else {
+        let Inherited::Epoll { watched, .. } = &descriptor.object else {
             continue;
         };
         open_files::register(process::borrow(descriptor.number), watched, process::borrow)?;
@@ -301,7 +308,7 @@ fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
     Ok(())
 }
 
-fn say_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
+fn send_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
     write_all(answers, message)?;
     match rustix::io::retry_on_intr(|| rustix::io::read(answers, &mut [0]))? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -310,7 +317,7 @@ fn say_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
 }
 
 /// Sends `message` to the session, waits for the reply and returns its attached descriptor, if any.
-fn say_and_hear(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
+fn send_and_receive(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
     write_all(answers, message)?;
     let received = sockets::receive_with(answers, &mut [0])?;
     match received.count {
@@ -374,14 +381,17 @@ fn open(descriptor: &Descriptor, hidden: &OwnedFd, base: RawFd) -> io::Result<Ow
         Inherited::Proc => {
             rustix::fs::openat(hidden, HIDDEN_PROC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
         }
-        Inherited::Watches { flags, .. } => {
+        Inherited::Epoll { flags, .. } => {
             let epoll = epoll::create(CreateFlags::CLOEXEC)?;
             recreate::set_flags(&epoll, *flags)?;
             epoll
         }
         Inherited::Borrowed { pid, number } => afield_sharing::borrow(*pid, *number)?,
-        // `open_all` handles these; `Same` must refer to a descriptor opened earlier.
-        Inherited::Same { .. } | Inherited::Own { .. } | Inherited::Channel | Inherited::Memory(_) => {
+        // `open_all` handles these; `Duplicate` must refer to a descriptor opened earlier.
+        Inherited::Duplicate { .. }
+        | Inherited::NodeLocal { .. }
+        | Inherited::Channel
+        | Inherited::Memory(_) => {
             return Err(io::ErrorKind::InvalidInput.into());
         }
     };

@@ -16,9 +16,9 @@ use rustix::process::{Pid, WaitId, WaitIdOptions};
 
 use super::clocks::ChildClocks;
 use super::ending::SessionEnd;
-use super::mounts::{self, Places};
+use super::mounts::{self, SandboxDirectories};
 use super::{
-    Command, GuestCommand, Ids, Step, WorldError, become_home_user, filesystems, guest, write_failure,
+    Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, guest, write_failure,
 };
 
 /// The two devices of a FUSE connection: the session's, and the one that is mounted.
@@ -34,7 +34,7 @@ pub(super) fn stage(
     session: u32,
     channel: UnixStream,
     session_end: SessionEnd,
-) -> Result<(), WorldError> {
+) -> Result<(), SandboxError> {
     match enter(hello, session, &channel) {
         Ok(devices) => {
             drop(channel);
@@ -51,14 +51,14 @@ pub(super) fn stage(
 }
 
 /// Opens the FUSE devices, sets the clocks and forks init. Returns the devices that init mounts.
-fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, WorldError> {
+fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, SandboxError> {
     // The session writes the id maps first.
     let mut go = [0; 1];
-    channel.read_exact(&mut go).map_err(|_| WorldError::Died)?;
+    channel.read_exact(&mut go).map_err(|_| SandboxError::Died)?;
     let ids = if go[0] == 1 { Ids::Range } else { Ids::Single };
     // The device must be opened in the user namespace that mounts it, and before the IDs change: on a node
     // run as root, /dev/fuse may be accessible only to root.
-    let device = || -> Result<OwnedFd, WorldError> {
+    let device = || -> Result<OwnedFd, SandboxError> {
         Ok(std::fs::File::options()
             .read(true)
             .write(true)
@@ -82,7 +82,7 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
     let init = clone::fork_with((namespaces | libc::CLONE_PARENT) as u64, 0, None)
         .step("clone into mount, pid, net, ipc and uts namespaces")?;
     if init == 0 {
-        if let Err(error) = inhabit(hello, session, ids, devices, channel) {
+        if let Err(error) = run_init(hello, session, ids, devices, channel) {
             write_failure(channel, &error);
         }
         exit_now(1);
@@ -91,13 +91,13 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
 }
 
 /// Body of the init process. Returns when the session is gone, or on error.
-fn inhabit(
+fn run_init(
     hello: &Hello,
     session: u32,
     ids: Ids,
     devices: Vec<Device>,
     mut channel: &UnixStream,
-) -> Result<(), WorldError> {
+) -> Result<(), SandboxError> {
     namespaces::die_with_parent(None).step("PR_SET_PDEATHSIG")?;
     // The parent is outside our pid namespace, so its pid reads as 0. If the session died before the line
     // above, the channel is closed and our first read ends this process.
@@ -139,11 +139,15 @@ fn inhabit(
 }
 
 /// Executes the session's commands and reaps children until the session is gone.
-fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> Result<(), WorldError> {
+fn serve(
+    mut channel: &UnixStream,
+    places: &SandboxDirectories,
+    mut clocks: ChildClocks,
+) -> Result<(), SandboxError> {
     let children = signals::child_descriptor().step("signalfd")?;
     let mut helper: Option<Helper> = None;
     // The session starts one guest at a time.
-    let mut late: Option<Late> = None;
+    let mut late: Option<DeferredGuest> = None;
     let mut looker = None;
     loop {
         let mut polls = vec![
@@ -174,7 +178,7 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
                 return Ok(());
             }
         }
-        if let Some(Late { guest, answers }) = late.take() {
+        if let Some(DeferredGuest { guest, answers }) = late.take() {
             late = make_guest(guest, &places.hidden, answers);
         }
         if !command {
@@ -204,8 +208,8 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
                     },
                 ),
             },
-            Ok(Command::Furnish(descriptors)) => match clone::fork_with(0, libc::SIGCHLD, None) {
-                Ok(0) => guest::furnish(&descriptors, &places.hidden, answers),
+            Ok(Command::SendDescriptors(descriptors)) => match clone::fork_with(0, libc::SIGCHLD, None) {
+                Ok(0) => guest::send_descriptors(&descriptors, &places.hidden, answers),
                 Ok(_) => {}
                 Err(error) => guest::report(
                     &answers,
@@ -215,11 +219,11 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
                     },
                 ),
             },
-            Ok(Command::Look) => {
+            Ok(Command::StartRevalidator) => {
                 let started = revalidator::start(answers.into(), &places.roots);
                 looker = Some(started.step("start of the revalidation helper")?);
             }
-            Ok(Command::Help) => helper = Some(Helper::new(answers)),
+            Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,
             Err(error) => guest::report(
                 &answers,
@@ -233,14 +237,14 @@ fn serve(mut channel: &UnixStream, places: &Places, mut clocks: ChildClocks) -> 
 }
 
 /// A guest whose start is deferred until an exiting guest frees its pid.
-struct Late {
+struct DeferredGuest {
     guest: Box<GuestCommand>,
     answers: UnixStream,
 }
 
 /// Forks a guest, or defers it if an earlier guest with its pid has not been reaped. That happens when a
 /// process at home retries after a failed `execve`, or when home reuses a killed process's pid.
-fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<Late> {
+fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<DeferredGuest> {
     let pid = guest.spawn.pid;
     match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
         Ok(0) => {
@@ -253,7 +257,7 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
         }
         Ok(_) => None,
         Err(error) if error.raw_os_error() == Some(libc::EEXIST) && is_child(pid) => {
-            Some(Late { guest, answers })
+            Some(DeferredGuest { guest, answers })
         }
         Err(error) => {
             let error = SpawnError::at_clone(pid, afield_guests::sys::errno(&error));

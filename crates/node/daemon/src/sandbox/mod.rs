@@ -28,8 +28,8 @@ use std::os::unix::net::UnixStream;
 use afield_guests::sys::{clone, credentials, process, sockets};
 use afield_intercept::segments::Segments;
 use afield_link::wire::{Descriptor, Hello, MountPoint, Spawn};
-use afield_mount::fs::coherent::notifier::Notices;
-use afield_mount::fs::mount_points::Made;
+use afield_mount::fs::coherent::notifier::NotifierDescriptors;
+use afield_mount::fs::mount_points::MountIds;
 pub use afield_mount::fs::owners::Ids;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ const SHIFTED_IDS: (u32, u32) = (0x8000_0000, 0x7fff_ffff);
 
 /// An error while creating the sandbox.
 #[derive(Debug, Error)]
-pub enum WorldError {
+pub enum SandboxError {
     /// A setup step failed.
     #[error(
         "{step}: {}",
@@ -61,7 +61,7 @@ pub enum WorldError {
     Died,
 }
 
-impl WorldError {
+impl SandboxError {
     /// Adds the settings that can explain a step that was denied. Runs in the session, outside the sandbox.
     fn with_advice(self) -> Self {
         use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
@@ -83,12 +83,12 @@ impl WorldError {
 
 pub(crate) trait Step<T> {
     /// Labels an error with the step that failed.
-    fn step(self, step: impl Into<String>) -> Result<T, WorldError>;
+    fn step(self, step: impl Into<String>) -> Result<T, SandboxError>;
 }
 
 impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
-    fn step(self, step: impl Into<String>) -> Result<T, WorldError> {
-        self.map_err(|source| WorldError::Step {
+    fn step(self, step: impl Into<String>) -> Result<T, SandboxError> {
+        self.map_err(|source| SandboxError::Step {
             step: step.into(),
             source: source.into(),
         })
@@ -97,11 +97,11 @@ impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
 
 /// A sandbox that can run guests once its FUSE devices are served.
 #[derive(Debug)]
-pub struct World {
+pub struct Sandbox {
     /// The FUSE devices for requests and replies, one per connection, root file system first.
     pub devices: Vec<OwnedFd>,
     /// Descriptors for sending cache invalidations to the kernel.
-    pub notices: Option<Notices>,
+    pub notices: Option<NotifierDescriptors>,
     /// Chooses the IDs of the sandbox's System V shared memory segments.
     pub segments: Option<Segments>,
     /// The directory of POSIX message queues.
@@ -109,7 +109,7 @@ pub struct World {
     /// A pipe whose closing tells the stage process that the session has ended.
     _life: OwnedFd,
     /// The revalidation helper's end of its socket, until the helper is started.
-    looker: Option<UnixStream>,
+    revalidator: Option<UnixStream>,
     /// Command socket to init.
     pub commands: UnixStream,
     /// Pid of init in the session's pid namespace.
@@ -118,17 +118,17 @@ pub struct World {
     pub ids: Ids,
 }
 
-impl World {
+impl Sandbox {
     /// Creates the sandbox. The calling process must be single-threaded, and that thread must live as long as
     /// the session.
     ///
     /// Returns when init is about to mount; from then on the FUSE devices must be served.
-    /// [`World::wait_until_mounted`] reports whether mounting succeeded.
-    pub fn create(hello: &Hello) -> Result<Self, WorldError> {
-        Self::start_init(hello).map_err(WorldError::with_advice)
+    /// [`Sandbox::wait_until_mounted`] reports whether mounting succeeded.
+    pub fn create(hello: &Hello) -> Result<Self, SandboxError> {
+        Self::start_init(hello).map_err(SandboxError::with_advice)
     }
 
-    fn start_init(hello: &Hello) -> Result<Self, WorldError> {
+    fn start_init(hello: &Hello) -> Result<Self, SandboxError> {
         let session = std::process::id();
         let (ours, theirs) = UnixStream::pair().step("socketpair")?;
         sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
@@ -154,23 +154,23 @@ impl World {
         let outcome = match (received.count, received.descriptor, received.sender) {
             (1, Some(device), Some(init)) if buffer[0] == b'I' => Ok((device, init)),
             (1, ..) if buffer[0] == b'E' => Err(read_failure(&mut commands)),
-            _ => Err(WorldError::Died),
+            _ => Err(SandboxError::Died),
         };
         // Init is our child through CLONE_PARENT. The stage process now waits for our exit, or has exited.
         let (device, init) = match outcome {
             Ok(world) => world,
             Err(error) => {
                 drop((life, telling));
-                process::wait_for_end(stage);
+                process::wait_for_exit(stage);
                 return Err(error);
             }
         };
         let mut devices = vec![device];
         let (looker, theirs) = UnixStream::pair().step("socketpair")?;
-        let mut notices = Notices {
+        let mut notices = NotifierDescriptors {
             devices: Vec::new(),
-            telling,
-            looker: looker.into(),
+            liveness: telling,
+            revalidator: looker.into(),
         };
         for more in 1..2 * filesystems::connection_count(hello) {
             let expected = if more % 2 == 0 { b'I' } else { b'N' };
@@ -179,7 +179,7 @@ impl World {
                 (1, Some(device)) if buffer[0] == expected && expected == b'I' => devices.push(device),
                 (1, Some(device)) if buffer[0] == expected => notices.devices.push(device),
                 (1, _) if buffer[0] == b'E' => return Err(read_failure(&mut commands)),
-                _ => return Err(WorldError::Died),
+                _ => return Err(SandboxError::Died),
             }
         }
         let mut receive_optional = || {
@@ -187,7 +187,7 @@ impl World {
             match (received.count, buffer[0]) {
                 (1, b'S') => Ok(received.descriptor),
                 (1, b'E') => Err(read_failure(&mut commands)),
-                _ => Err(WorldError::Died),
+                _ => Err(SandboxError::Died),
             }
         };
         let segments = Segments::new(receive_optional()?);
@@ -198,7 +198,7 @@ impl World {
             segments: Some(segments),
             queues,
             _life: life,
-            looker: Some(theirs),
+            revalidator: Some(theirs),
             commands,
             init: init as u32,
             ids,
@@ -206,17 +206,19 @@ impl World {
     }
 
     /// Waits until init has mounted everything. The FUSE server must be running.
-    pub fn wait_until_mounted(&mut self) -> Result<Made, WorldError> {
+    pub fn wait_until_mounted(&mut self) -> Result<MountIds, SandboxError> {
         let mut tag = [0; 1];
-        self.commands.read_exact(&mut tag).map_err(|_| WorldError::Died)?;
+        self.commands
+            .read_exact(&mut tag)
+            .map_err(|_| SandboxError::Died)?;
         if tag[0] != b'R' {
             return Err(read_failure(&mut self.commands).with_advice());
         }
-        mounts::read_report(&mut self.commands).map_err(|_| WorldError::Died)
+        mounts::read_report(&mut self.commands).map_err(|_| SandboxError::Died)
     }
 
     /// Asks init to apply home's current mount table.
-    pub fn mount(&self, points: Vec<MountPoint>) -> io::Result<Made> {
+    pub fn mount(&self, points: Vec<MountPoint>) -> io::Result<MountIds> {
         let (mut ours, theirs) = UnixStream::pair()?;
         self.command(&Command::Mount(points), &theirs)?;
         drop(theirs);
@@ -245,20 +247,20 @@ impl World {
     }
 
     /// Asks init to open a guest's descriptors for its pre-copy target process.
-    pub fn furnish(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
-        self.command(&Command::Furnish(descriptors), channel)
+    pub fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
+        self.command(&Command::SendDescriptors(descriptors), channel)
     }
 
     /// Asks init to install descriptors in guests as [`afield_intercept::installer`] requests on `channel`.
-    pub fn help_with(&self, channel: &UnixStream) -> io::Result<()> {
-        self.command(&Command::Help, channel)
+    pub fn start_installer(&self, channel: &UnixStream) -> io::Result<()> {
+        self.command(&Command::StartInstaller, channel)
     }
 
     /// Asks init to start the revalidation helper, which makes the kernel refresh the attributes of changed
     /// files.
-    pub fn start_looker(&mut self) -> io::Result<()> {
-        match self.looker.take() {
-            Some(channel) => self.command(&Command::Look, &channel),
+    pub fn start_revalidator(&mut self) -> io::Result<()> {
+        match self.revalidator.take() {
+            Some(channel) => self.command(&Command::StartRevalidator, &channel),
             None => Ok(()),
         }
     }
@@ -280,11 +282,11 @@ enum Command {
     /// Fork a guest that runs the startup handshake on the channel.
     Spawn(Box<GuestCommand>),
     /// Open these descriptors for an existing process, and report on the channel.
-    Furnish(Vec<Descriptor>),
+    SendDescriptors(Vec<Descriptor>),
     /// Install descriptors in guests as [`afield_intercept::installer`] requests on the channel.
-    Help,
+    StartInstaller,
     /// Start the revalidation helper ([`afield_mount::fs::revalidator`]), which takes requests on the channel.
-    Look,
+    StartRevalidator,
     /// Apply home's current mount table, and report on the channel.
     Mount(Vec<MountPoint>),
 }
@@ -298,24 +300,24 @@ struct GuestCommand {
 }
 
 /// Reads the error that the stage or init process reported.
-fn read_failure(commands: &mut UnixStream) -> WorldError {
+fn read_failure(commands: &mut UnixStream) -> SandboxError {
     let mut text = Vec::new();
     // The writer exits after the message or has died, so use whatever arrived.
     let _ = commands.take(4096).read_to_end(&mut text);
     match afield_link::wire::decode::<(String, i32)>(&text) {
-        Ok((step, errno)) => WorldError::Step {
+        Ok((step, errno)) => SandboxError::Step {
             step,
             source: io::Error::from_raw_os_error(errno),
         },
-        Err(_) => WorldError::Died,
+        Err(_) => SandboxError::Died,
     }
 }
 
 /// Reports a failed step on `channel`, in the format that [`read_failure`] reads.
-fn write_failure(mut channel: &UnixStream, error: &WorldError) {
+fn write_failure(mut channel: &UnixStream, error: &SandboxError) {
     let (step, errno) = match error {
-        WorldError::Step { step, source } => (step.clone(), afield_guests::sys::errno(source)),
-        WorldError::Died => (error.to_string(), libc::EIO),
+        SandboxError::Step { step, source } => (step.clone(), afield_guests::sys::errno(source)),
+        SandboxError::Died => (error.to_string(), libc::EIO),
     };
     if let Ok(text) = afield_link::wire::encode(&(step, errno)) {
         // Ignore failure: the session is no longer listening.
@@ -328,7 +330,7 @@ fn write_failure(mut channel: &UnixStream, error: &WorldError) {
 /// A node run as root maps a whole shifted range, so that no guest ID is the node's real root. An
 /// unprivileged node maps its user's subordinate IDs if home's user is unprivileged too (all guests then run
 /// as that user). Otherwise only home's user is mapped.
-fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
+fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, SandboxError> {
     let proc = format!("/proc/{stage}");
     let (uid, gid) = (
         rustix::process::geteuid().as_raw(),
@@ -367,7 +369,7 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, WorldError> {
 }
 
 /// Switches to home's user inside the user namespace, keeping all capabilities there.
-fn become_home_user(hello: &Hello, ids: Ids) -> Result<(), WorldError> {
+fn become_home_user(hello: &Hello, ids: Ids) -> Result<(), SandboxError> {
     credentials::detach_ids_from_capabilities().step("PR_SET_SECUREBITS")?;
     if ids == Ids::Range {
         credentials::clear_groups().step("setgroups")?;

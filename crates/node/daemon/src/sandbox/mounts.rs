@@ -13,11 +13,11 @@ use afield_intercept::NODE_DIRECTORIES;
 use afield_link::wire::{Hello, MountPoint};
 pub use afield_mount::fs::OWN_DEVICES;
 use afield_mount::fs::handles::{HIDDEN_PROC, HIDDEN_ROOTS};
-use afield_mount::fs::mount_points::Made;
+use afield_mount::fs::mount_points::MountIds;
 use afield_mount::fs::proc::NODE_FACTS;
 use rustix::fs::{CWD, Mode, OFlags};
 
-use super::{Step, WorldError, filesystems};
+use super::{SandboxError, Step, filesystems};
 
 /// Staging directory for the new root: a private tmpfs over a directory that every system has.
 const BUILD: &str = "/tmp";
@@ -34,7 +34,7 @@ const MOUNTERS_MAX: usize = 16;
 
 /// The directories of the sandbox that init keeps open.
 #[derive(Debug)]
-pub struct Places {
+pub struct SandboxDirectories {
     /// The hidden directory that holds the proxy files of home objects.
     pub hidden: OwnedFd,
     /// A directory of each FUSE connection.
@@ -43,7 +43,7 @@ pub struct Places {
     root: OwnedFd,
 }
 
-impl Places {
+impl SandboxDirectories {
     /// Returns the descriptor numbers of all these directories.
     pub(super) fn numbers(&self) -> impl Iterator<Item = RawFd> {
         let others = [self.hidden.as_raw_fd(), self.root.as_raw_fd()];
@@ -51,15 +51,15 @@ impl Places {
     }
 
     /// Mounts home's file systems at `points` and reports all current mounts on `channel`.
-    pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), WorldError> {
+    pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), SandboxError> {
         filesystems::mount_all(points, &self.root, &self.roots, 1)?;
         self.report(channel)
     }
 
     /// Reports the current mounts in the format that [`read_report`] reads.
-    pub(super) fn report(&self, mut channel: &UnixStream) -> Result<(), WorldError> {
+    pub(super) fn report(&self, mut channel: &UnixStream) -> Result<(), SandboxError> {
         let list = fs::read(format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}/self/mountinfo"));
-        let mut made = Made {
+        let mut made = MountIds {
             mounts: numbers(&list.step("read the list of mounts")?),
             devices: Vec::new(),
         };
@@ -78,7 +78,7 @@ impl Places {
 }
 
 /// Reads init's report of the current mounts.
-pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<Made> {
+pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<MountIds> {
     let mut length = [0; 4];
     channel.read_exact(&mut length)?;
     let mut text = vec![0; u32::from_le_bytes(length) as usize];
@@ -98,7 +98,7 @@ fn directory(connection: usize) -> String {
 pub(super) fn prepare<'a>(
     devices: impl Iterator<Item = &'a OwnedFd>,
     (uid, gid): (u32, u32),
-) -> Result<(), WorldError> {
+) -> Result<(), SandboxError> {
     let private = libc::MS_REC | libc::MS_PRIVATE;
     mount(c"", c"/", c"", private, c"").step("make mounts private")?;
     let guarded = libc::MS_NOSUID | libc::MS_NODEV;
@@ -125,7 +125,7 @@ pub(super) fn prepare<'a>(
 }
 
 /// Mounts home's other file systems and the node-local paths on the FUSE root, then pivots to it.
-pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
+pub(super) fn complete(hello: &Hello) -> Result<SandboxDirectories, SandboxError> {
     let strict = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     let open = |path: &str| {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -162,7 +162,7 @@ pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     let (sources, targets): (Vec<String>, Vec<String>) = places.unzip();
     filesystems::mount_all(&hello.mounts, &root, &roots, MOUNTERS_MAX)?;
     filesystems::for_each(&targets, MOUNTERS_MAX, |path| {
-        filesystems::look_ahead(path, &root)
+        filesystems::warm_dentries(path, &root)
     });
     for (source, target) in sources.iter().zip(&targets) {
         bind(source, &format!("{ROOT}/{target}"))?;
@@ -177,7 +177,7 @@ pub(super) fn complete(hello: &Hello) -> Result<Places, WorldError> {
     }
     std::env::set_current_dir(ROOT).step("chdir to the new root")?;
     pivot_here().step("pivot_root")?;
-    Ok(Places { hidden, roots, root })
+    Ok(SandboxDirectories { hidden, roots, root })
 }
 
 /// Returns the IDs of the sandbox's FUSE mounts in a `mountinfo` listing.
@@ -208,7 +208,7 @@ fn keep_pids_apart(proc: &str) {
 }
 
 /// Bind-mounts a file or directory of the node over home's, if both exist.
-fn bind(source: &str, target: &str) -> Result<(), WorldError> {
+fn bind(source: &str, target: &str) -> Result<(), SandboxError> {
     // Use `O_PATH`: a `stat` would cost a round trip to home.
     let is_there = |path: &str| {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -221,6 +221,6 @@ fn bind(source: &str, target: &str) -> Result<(), WorldError> {
     mount(&from, &to, c"", libc::MS_BIND | libc::MS_REC, c"").step(format!("bind {source}"))
 }
 
-fn c_string(text: String) -> Result<CString, WorldError> {
+fn c_string(text: String) -> Result<CString, SandboxError> {
     CString::new(text).map_err(std::io::Error::from).step("path")
 }

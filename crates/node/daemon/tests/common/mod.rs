@@ -6,7 +6,7 @@
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 
-use afield_abi::fuse::{Attributes, AttributesReply, Opcode, ROOT_NODE, ReplyHeader, RequestHeader};
+use afield_abi::fuse::{Attributes, AttributesReply, Opcode, ROOT_INODE, ReplyHeader, RequestHeader};
 use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::Kind;
 use afield_link::stream::{self, Reader, Socket, Writer};
@@ -91,7 +91,7 @@ pub fn answer(request: &[u8]) -> Vec<u8> {
     let (header, _) = RequestHeader::read_from_prefix(request).unwrap();
     let attributes = AttributesReply {
         attributes: Attributes {
-            inode: ROOT_NODE,
+            inode: ROOT_INODE,
             mode: libc::S_IFDIR | 0o755,
             links: 2,
             ..Attributes::default()

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Maximum wait for joined threads to finish exiting.
-const LEAVING_TIME_MAX: Duration = Duration::from_millis(200);
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// `struct clone_args` of clone3(2), version 2 (88 bytes).
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -50,8 +50,8 @@ pub const CLONE_ARGUMENTS_BYTES: usize = size_of::<CloneArguments>();
 /// clone(2)
 pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<u32>) -> io::Result<u32> {
     // A joined thread may still be exiting in the kernel, but holds no locks by then.
-    let deadline = Instant::now() + LEAVING_TIME_MAX;
-    while !is_alone() {
+    let deadline = Instant::now() + THREAD_EXIT_TIMEOUT;
+    while !is_single_threaded() {
         if Instant::now() >= deadline {
             return Err(io::Error::from_raw_os_error(libc::EBUSY));
         }
@@ -80,7 +80,7 @@ pub fn fork_with(flags: u64, exit_signal: i32, pid: Option<u32>) -> io::Result<u
 ///
 /// # References
 /// unshare(2): `CLONE_THREAD` has no effect, but fails in a multithreaded process.
-fn is_alone() -> bool {
+fn is_single_threaded() -> bool {
     // SAFETY: takes no pointers, and changes nothing.
     unsafe { libc::unshare(libc::CLONE_THREAD) == 0 }
 }

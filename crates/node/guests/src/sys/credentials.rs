@@ -34,7 +34,7 @@ const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
 /// Sets the calling thread's fsuid and fsgid to those of a guest. Accessing guest memory may fault in a file
 /// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a session
 /// running as root.
-pub fn ask_for_files_as(guest: i32) -> io::Result<()> {
+pub fn assume_fs_ids(guest: i32) -> io::Result<()> {
     let status = afield_link::machine::read_proc(format!("/proc/{guest}/status"))?;
     for (name, call) in [("Gid:", libc::SYS_setfsgid), ("Uid:", libc::SYS_setfsuid)] {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -46,8 +46,8 @@ pub fn ask_for_files_as(guest: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// Restores the fsuid and fsgid after [`ask_for_files_as`].
-pub fn ask_for_files_as_before() {
+/// Restores the fsuid and fsgid after [`assume_fs_ids`].
+pub fn restore_fs_ids() {
     // SAFETY: integers only, and only this thread is affected. The effective IDs are always permitted.
     unsafe {
         libc::syscall(libc::SYS_setfsuid, libc::geteuid());
@@ -165,7 +165,7 @@ pub fn set_ids_if_changed(ids: [u32; 6]) -> io::Result<()> {
 
 /// Sets `no_new_privs`, so that more seccomp filters can be added later. Nothing is lost, because all mounts
 /// in the sandbox are `nosuid`. A guest that queries the flag gets home's value.
-pub fn gain_nothing() -> io::Result<()> {
+pub fn set_no_new_privs() -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) }.into()).map(drop)
 }
@@ -201,7 +201,7 @@ pub fn set_limit(resource: u32, soft: u64, hard: u64) -> io::Result<()> {
 }
 
 /// Removes the `RLIMIT_MEMLOCK` limit of a thread's process. Requires root.
-pub fn lift_memory_limit(tid: i32) -> io::Result<()> {
+pub fn lift_memlock_limit(tid: i32) -> io::Result<()> {
     let none = libc::rlimit64 {
         rlim_cur: UNLIMITED,
         rlim_max: UNLIMITED,

@@ -17,16 +17,16 @@ struct Handle {
 
 /// Returns the mount ID and FUSE inode ID of `path`, following symlinks, or `None` if it is unreachable or
 /// not on FUSE. Sends no request to the FUSE server.
-pub fn fuse_node(path: &CStr) -> Option<(u64, u64)> {
-    fuse_node_at(libc::AT_FDCWD, path, libc::AT_SYMLINK_FOLLOW)
+pub fn fuse_inode(path: &CStr) -> Option<(u64, u64)> {
+    fuse_inode_at(libc::AT_FDCWD, path, libc::AT_SYMLINK_FOLLOW)
 }
 
 /// Returns the mount ID and FUSE inode ID of an open file, or `None` if it is not on FUSE.
-pub fn fuse_node_of(file: BorrowedFd<'_>) -> Option<(u64, u64)> {
-    fuse_node_at(file.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
+pub fn fuse_inode_of(file: BorrowedFd<'_>) -> Option<(u64, u64)> {
+    fuse_inode_at(file.as_raw_fd(), c"", libc::AT_EMPTY_PATH)
 }
 
-fn fuse_node_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)> {
+fn fuse_inode_at(directory: RawFd, path: &CStr, flags: i32) -> Option<(u64, u64)> {
     let mut handle = Handle {
         bytes: size_of::<[u32; 3]>() as u32,
         ..Handle::default()

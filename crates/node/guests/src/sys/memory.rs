@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use afield_link::sys::{Data, Room};
+use afield_link::sys::{RawSlice, RawSliceMut};
 
 use super::credentials;
 
@@ -19,9 +19,9 @@ fn as_guest<T>(tid: i32, error: io::Error, copy: impl Fn() -> io::Result<T>) -> 
     if error.raw_os_error() != Some(libc::EFAULT) {
         return Err(error);
     }
-    credentials::ask_for_files_as(tid).map_err(|_| error)?;
+    credentials::assume_fs_ids(tid).map_err(|_| error)?;
     let result = copy();
-    credentials::ask_for_files_as_before();
+    credentials::restore_fs_ids();
     result
 }
 
@@ -56,7 +56,7 @@ pub fn read(tid: i32, address: u64, target: &mut [u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be read.
-pub fn read_to(tid: i32, address: u64, room: &Room<'_>) -> io::Result<()> {
+pub fn read_to(tid: i32, address: u64, room: &RawSliceMut<'_>) -> io::Result<()> {
     let mut done = 0;
     while done < room.length() {
         let local = libc::iovec {
@@ -90,7 +90,7 @@ pub fn write(tid: i32, address: u64, source: &[u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be written.
-pub fn write_from(tid: i32, address: u64, source: Data<'_>) -> io::Result<()> {
+pub fn write_from(tid: i32, address: u64, source: RawSlice<'_>) -> io::Result<()> {
     let mut done = 0;
     while done < source.length() {
         let rest = source.after(done);
@@ -153,7 +153,7 @@ pub fn read_string(tid: i32, address: u64, length_max: usize) -> io::Result<Vec<
 }
 
 /// Reads into `head` and then `room` with a single `readv`, as a FUSE device requires for a request.
-pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &Room<'_>) -> io::Result<usize> {
+pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &RawSliceMut<'_>) -> io::Result<usize> {
     let pieces = [
         libc::iovec {
             iov_base: head.as_mut_ptr().cast(),
@@ -170,7 +170,7 @@ pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &Room<'_>) -> io::
 }
 
 /// Writes `head` and `data` with a single `writev`, as a FUSE device requires for a reply.
-pub fn write_both(file: BorrowedFd<'_>, head: &[u8], data: Data<'_>) -> io::Result<()> {
+pub fn write_both(file: BorrowedFd<'_>, head: &[u8], data: RawSlice<'_>) -> io::Result<()> {
     let pieces = [
         libc::iovec {
             iov_base: head.as_ptr().cast_mut().cast(),

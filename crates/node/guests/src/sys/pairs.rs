@@ -11,7 +11,7 @@ use super::check;
 ///
 /// # References
 /// unix(7)
-pub fn weight_sent(socket: BorrowedFd<'_>) -> io::Result<usize> {
+pub fn send_queue_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
     let mut weight: libc::c_int = 0;
     // SAFETY: the kernel writes one integer, which is alive.
     let outcome = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut weight) };
@@ -39,11 +39,11 @@ pub fn has_filter(socket: BorrowedFd<'_>) -> bool {
 
 /// The result of peeking at a socket's receive queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Waiting {
+pub struct PeekedMessage {
     /// Number of bytes copied.
     pub count: usize,
     /// Whether the message was truncated.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// Pid of the sender, if the message carried credentials.
     pub sender: Option<i32>,
 }
@@ -56,7 +56,7 @@ const CONTROL_BYTES: usize = CONTROL_HEAD_BYTES + 12;
 ///
 /// # References
 /// recvmsg(2), unix(7)
-pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<Waiting>> {
+pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<PeekedMessage>> {
     // Sized for credentials only, so that no descriptors are received.
     #[repr(C, align(8))]
     struct Control([u8; CONTROL_BYTES]);
@@ -84,9 +84,9 @@ pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<Waitin
     }
     let process = control.0[CONTROL_HEAD_BYTES..].first_chunk();
     let process = process.map_or(0, |process| i32::from_ne_bytes(*process));
-    Ok(Some(Waiting {
+    Ok(Some(PeekedMessage {
         count,
-        is_cut: message.msg_flags & libc::MSG_TRUNC != 0,
+        is_truncated: message.msg_flags & libc::MSG_TRUNC != 0,
         sender: (process != 0).then_some(process),
     }))
 }
@@ -106,14 +106,14 @@ mod tests {
         assert_eq!(peek(other.as_fd(), &mut room).unwrap(), None);
         one.send(b"").unwrap();
         let first = peek(other.as_fd(), &mut room).unwrap().unwrap();
-        assert_eq!((first.count, first.is_cut), (0, false));
+        assert_eq!((first.count, first.is_truncated), (0, false));
         // The receiver already had `SO_PASSCRED` set when the message was sent.
         assert_eq!(first.sender, Some(std::process::id() as i32));
         other.recv(&mut room).unwrap();
         one.send(b"longer").unwrap();
-        assert!(peek(other.as_fd(), &mut room).unwrap().unwrap().is_cut);
-        assert!(weight_sent(one.as_fd()).unwrap() > 6);
-        assert_eq!(weight_sent(other.as_fd()).unwrap(), 0);
+        assert!(peek(other.as_fd(), &mut room).unwrap().unwrap().is_truncated);
+        assert!(send_queue_bytes(one.as_fd()).unwrap() > 6);
+        assert_eq!(send_queue_bytes(other.as_fd()).unwrap(), 0);
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub fn reap_one() -> Option<u32> {
 }
 
 /// Waits for a child of any kind to exit and reaps it.
-pub fn wait_for_end(child: u32) {
+pub fn wait_for_exit(child: u32) {
     // SAFETY: no pointers.
     while unsafe { libc::waitpid(child as i32, std::ptr::null_mut(), libc::__WALL) } == -1
         && io::Error::last_os_error().kind() == io::ErrorKind::Interrupted
@@ -154,12 +154,12 @@ pub fn set_priority(process: i32, nice: i8) -> io::Result<()> {
 }
 
 /// Sets `SCHED_IDLE` on a thread, so that it and its future children use only idle CPU time.
-pub fn compute_when_idle(thread: i32) -> io::Result<()> {
+pub fn set_idle_policy(thread: i32) -> io::Result<()> {
     set_policy(thread, libc::SCHED_IDLE)
 }
 
 /// Restores a thread's scheduling policy to `SCHED_OTHER`.
-pub fn compute_as_usual(thread: i32) -> io::Result<()> {
+pub fn set_normal_policy(thread: i32) -> io::Result<()> {
     set_policy(thread, libc::SCHED_OTHER)
 }
 
@@ -200,7 +200,7 @@ pub fn state(tid: i32) -> Option<u8> {
 }
 
 /// Returns a thread's number of voluntary context switches, or `None` if it no longer exists.
-pub fn waits(tid: i32) -> Option<u64> {
+pub fn voluntary_switches(tid: i32) -> Option<u64> {
     status(tid, "voluntary_ctxt_switches:")?.parse().ok()
 }
 

@@ -7,7 +7,7 @@ pub type Registers = libc::user_regs_struct;
 
 /// A stop or exit reported by `wait4`.
 #[derive(Debug, Clone, Copy)]
-pub struct Waited {
+pub struct WaitEvent {
     /// ID of the thread that stopped or exited.
     pub tid: i32,
     /// The wait status.
@@ -49,13 +49,13 @@ pub fn interrupt(tid: i32) -> io::Result<()> {
 }
 
 /// Enables `PTRACE_O_TRACEEXIT` on a stopped thread, so that it stops again before it exits.
-pub fn tell_of_end(tid: i32) -> io::Result<()> {
+pub fn enable_exit_stop(tid: i32) -> io::Result<()> {
     let options = OPTIONS | libc::PTRACE_O_TRACEEXIT;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize).map(drop)
 }
 
 /// Returns whether a thread is in a `PTRACE_EVENT_EXIT` stop.
-pub fn is_at_its_end(tid: i32) -> bool {
+pub fn is_at_exit_stop(tid: i32) -> bool {
     const CODE: i32 = libc::SIGTRAP | libc::PTRACE_EVENT_EXIT << 8;
     signal_info(tid).is_ok_and(|info| info[8..12] == CODE.to_ne_bytes())
 }
@@ -78,14 +78,14 @@ pub fn event_message(tid: i32) -> io::Result<u64> {
 }
 
 /// Returns a zeroed register set.
-pub fn no_registers() -> Registers {
+pub fn zeroed_registers() -> Registers {
     // SAFETY: the structure is plain integers, for which zeros are valid.
     unsafe { std::mem::zeroed() }
 }
 
 /// Reads the registers of a stopped thread.
 pub fn registers(tid: i32) -> io::Result<Registers> {
-    let mut registers = no_registers();
+    let mut registers = zeroed_registers();
     request(libc::PTRACE_GETREGS, tid, 0, &raw mut registers as usize)?;
     Ok(registers)
 }
@@ -128,7 +128,7 @@ pub fn set_blocked(tid: i32, set: u64) -> io::Result<()> {
 }
 
 /// Returns the address of a stopped thread's restartable sequences (rseq) area, if registered.
-pub fn sequence_area(tid: i32) -> Option<u64> {
+pub fn rseq_area(tid: i32) -> Option<u64> {
     const GET_RSEQ_CONFIGURATION: libc::c_uint = 0x420f;
     // Address, size, signature and flags.
     let mut configuration = [0u64; 3];
@@ -161,7 +161,7 @@ pub fn set_signal_info(tid: i32, info: &[u8; 128]) -> io::Result<()> {
 struct Info([u8; 128]);
 
 /// Returns the next stop or exit among the calling thread's tracees, without blocking.
-pub fn next_stop() -> io::Result<Option<Waited>> {
+pub fn next_stop() -> io::Result<Option<WaitEvent>> {
     let mut status = 0;
     // SAFETY: plain integers, for which zeros are valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
@@ -171,7 +171,7 @@ pub fn next_stop() -> io::Result<Option<Waited>> {
     let tid = unsafe { libc::wait4(-1, &mut status, flags, &mut usage) };
     match super::check(libc::c_long::from(tid)) {
         Ok(0) => Ok(None),
-        Ok(_) => Ok(Some(Waited { tid, status, usage })),
+        Ok(_) => Ok(Some(WaitEvent { tid, status, usage })),
         Err(error) if error.raw_os_error() == Some(libc::ECHILD) => Ok(None),
         Err(error) => Err(error),
     }
@@ -179,7 +179,7 @@ pub fn next_stop() -> io::Result<Option<Waited>> {
 
 /// Returns whether a system call result is a kernel restart code (`-ERESTARTSYS` to
 /// `-ERESTART_RESTARTBLOCK`).
-pub fn is_made_again(result: i64) -> bool {
+pub fn is_restart_code(result: i64) -> bool {
     (-516..=-512).contains(&result)
 }
 

@@ -70,7 +70,7 @@ pub enum Received {
     /// A system call was intercepted.
     Call(Notification),
     /// The wait timed out.
-    Nothing,
+    TimedOut,
     /// No process uses the filter any more.
     End,
 }
@@ -145,7 +145,7 @@ impl Listener {
             // SAFETY: one pollfd and an optional timeout, both alive during the call; no signal mask.
             let ready = unsafe { libc::ppoll(&mut poll, 1, limit, std::ptr::null()) };
             match super::check(libc::c_long::from(ready)) {
-                Ok(0) => return Ok(Received::Nothing),
+                Ok(0) => return Ok(Received::TimedOut),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),

@@ -86,7 +86,7 @@ pub struct State {
 }
 
 /// Signals that are ignored by default.
-const DEFAULT_NOTHING: u64 =
+const DEFAULT_IGNORED: u64 =
     bit(libc::SIGCHLD) | bit(libc::SIGCONT) | bit(libc::SIGURG) | bit(libc::SIGWINCH);
 
 /// Signals whose default action is to stop.
@@ -115,13 +115,13 @@ impl State {
 
     /// Returns the signals in `set` that would interrupt a system call of the thread.
     pub fn interrupting(&self, set: u64) -> u64 {
-        set & !self.blocked & !self.ignored & (self.caught | !DEFAULT_NOTHING)
+        set & !self.blocked & !self.ignored & (self.caught | !DEFAULT_IGNORED)
     }
 
     /// Returns whether the kernel discards the signal when it is sent, because it is ignored and not blocked.
     pub fn drops(&self, signal: i32) -> bool {
         let bit = bit(signal);
-        let nothing = self.ignored | DEFAULT_NOTHING & !self.caught;
+        let nothing = self.ignored | DEFAULT_IGNORED & !self.caught;
         bit & nothing & !self.blocked != 0
     }
 
@@ -146,7 +146,7 @@ pub fn child_descriptor() -> io::Result<std::os::fd::OwnedFd> {
     }
 }
 
-/// Blocks `signals` in the calling thread and returns a non-blocking signalfd for them. See [`taken`].
+/// Blocks `signals` in the calling thread and returns a non-blocking signalfd for them. See [`read_signalfd`].
 pub fn block_and_watch(signals: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
     use std::os::fd::FromRawFd;
     // SAFETY: the set is initialised before use; the descriptor is new and has no other owner.
@@ -170,7 +170,7 @@ pub fn block_and_watch(signals: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
 }
 
 /// Reads up to 16 pending signals from a signalfd.
-pub fn taken(descriptor: impl std::os::fd::AsFd) -> Vec<i32> {
+pub fn read_signalfd(descriptor: impl std::os::fd::AsFd) -> Vec<i32> {
     const RECORD: usize = size_of::<libc::signalfd_siginfo>();
     let mut records = [0; 16 * RECORD];
     let count = rustix::io::read(descriptor, &mut records).unwrap_or(0);

@@ -50,7 +50,7 @@ pub fn send_many(socket: BorrowedFd<'_>, descriptors: &[BorrowedFd<'_>]) -> io::
 }
 
 /// Returns a new socket whose receive queue holds one byte with `descriptor` attached.
-pub fn holding(descriptor: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub fn socket_with_descriptor(descriptor: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let (to, from) = UnixStream::pair()?;
     send_with(&to, b"d", descriptor)?;
     Ok(from.into())

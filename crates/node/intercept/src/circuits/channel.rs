@@ -25,8 +25,8 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 use super::marks::Marks;
 use super::requests::BODY_BYTES_MAX;
-use super::{hear_peer, part};
-use crate::Doors;
+use super::{close_channel, handle_peer_message};
+use crate::SupervisorState;
 
 /// Timeouts for listening for a peer node and for the TLS handshake.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -34,14 +34,14 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Interval at which a listening node checks whether an already accepted connection has authenticated as the
 /// peer.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent unauthenticated connections.
-const STRANGERS_MAX: usize = 8;
+const UNAUTHENTICATED_MAX: usize = 8;
 
 /// Time without a TCP acknowledgement after which the connection is considered lost. Messages are then routed
 /// through home.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Idle time before TCP keepalive probes start.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ pub(super) struct Channel {
     /// Encoded messages, including headers, in sending order.
     outbox: Mutex<Vec<u8>>,
     /// Serializes flushes of `outbox`.
-    turn: Mutex<()>,
+    flush_lock: Mutex<()>,
 }
 
 /// Header that precedes each message on a node-to-node connection.
@@ -71,7 +71,7 @@ struct Head {
 
 /// A message received from the peer node.
 #[derive(Debug)]
-pub(super) struct Said {
+pub(super) struct PeerMessage {
     /// Destination circuit endpoint.
     pub end: u64,
     /// The ordering mark that must arrive through home before the message is delivered.
@@ -81,19 +81,19 @@ pub(super) struct Said {
 
 /// A connection to a peer node, with its message-ordering state.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(super) struct PeerRoute {
     pub channel: Arc<Channel>,
     pub marks: Marks,
 }
 
-impl Way {
+impl PeerRoute {
     /// Queues a packet for sending. If the packet needs a new ordering mark, returns that mark for home to
     /// relay.
-    pub fn say(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
+    pub fn queue_packet(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
         // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {
             0 => None,
-            _ => self.marks.renew(traffic),
+            _ => self.marks.mark_if_needed(traffic),
         };
         self.channel.put(end, self.marks.last(), packet);
         new
@@ -116,10 +116,10 @@ impl Channel {
 
     /// Sends all queued messages, and closes the connection on failure.
     pub fn flush(&self) {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let frames = std::mem::take(&mut *self.outbox.lock().unwrap_or_else(PoisonError::into_inner));
         if !frames.is_empty()
-            && let Err(error) = send_all(&self.stream, &frames, SILENCE_MAX)
+            && let Err(error) = send_all(&self.stream, &frames, ACK_TIMEOUT)
         {
             debug!("another node: {error}");
             self.close();
@@ -131,7 +131,7 @@ impl Channel {
         self.stream.shutdown();
     }
 
-    fn read(&self) -> io::Result<Said> {
+    fn read(&self) -> io::Result<PeerMessage> {
         let mut head = Head::new_zeroed();
         self.fill(head.as_mut_bytes())?;
         let length = head.length.get() as usize;
@@ -140,7 +140,7 @@ impl Channel {
         }
         let mut body = vec![0; length];
         self.fill(&mut body)?;
-        Ok(Said {
+        Ok(PeerMessage {
             end: head.end.get(),
             mark: head.mark.get(),
             packet: Packet {
@@ -164,14 +164,14 @@ impl Channel {
 
 /// The address and key with which peer nodes reach and authenticate this session.
 #[derive(Debug, Default)]
-pub(super) struct Presence {
+pub(super) struct PeerIdentity {
     /// The address at which home reaches this session.
     address: OnceLock<IpAddr>,
     /// Ephemeral key for node-to-node connections; `None` if no randomness was available.
     identity: OnceLock<Option<Identity>>,
 }
 
-impl Presence {
+impl PeerIdentity {
     pub fn set_address(&self, address: IpAddr) {
         let _ = self.address.set(address.to_canonical());
     }
@@ -189,7 +189,7 @@ impl Presence {
 
 /// Starts listening for the peer node with key `from`. Returns the listening address and this session's key.
 pub fn listen(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     number: u64,
     from: Fingerprint,
 ) -> Result<(SocketAddr, Fingerprint), String> {
@@ -216,7 +216,7 @@ pub fn listen(
 
 /// Accepts connections until the peer authenticates with key `from` or the listen timeout expires.
 fn admit(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     number: u64,
     (listener, identity): (&TcpListener, &Identity),
     from: Fingerprint,
@@ -224,13 +224,13 @@ fn admit(
     let until = Instant::now() + LISTEN_TIME_MAX;
     // Each unauthenticated connection holds a clone, so the reference count tracks their number.
     let strangers = Arc::new(());
-    while Instant::now() < until && !doors.circuits.has_way(number) {
+    while Instant::now() < until && !doors.circuits.has_route(number) {
         let socket = match listener.accept() {
             Ok((socket, _)) => socket,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let pause = Timespec {
                     tv_sec: 0,
-                    tv_nsec: i64::from(LOOK_PERIOD.subsec_nanos()),
+                    tv_nsec: i64::from(ACCEPT_POLL_INTERVAL.subsec_nanos()),
                 };
                 let _ = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&pause));
                 continue;
@@ -238,11 +238,11 @@ fn admit(
             // File descriptors may be temporarily exhausted.
             Err(error) => {
                 debug!("another node: {error}");
-                std::thread::sleep(LOOK_PERIOD);
+                std::thread::sleep(ACCEPT_POLL_INTERVAL);
                 continue;
             }
         };
-        if Arc::strong_count(&strangers) > STRANGERS_MAX {
+        if Arc::strong_count(&strangers) > UNAUTHENTICATED_MAX {
             continue;
         }
         let (doors, identity, stranger) = (Arc::clone(doors), identity.clone(), Arc::clone(&strangers));
@@ -262,7 +262,12 @@ fn admit(
 }
 
 /// Connects to the peer node listening at `at` and verifies its `key`.
-pub fn reach(doors: &Arc<Doors>, number: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String> {
+pub fn connect_peer(
+    doors: &Arc<SupervisorState>,
+    number: u64,
+    at: SocketAddr,
+    key: Fingerprint,
+) -> Result<(), String> {
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     let connect = || -> Result<Secured, secure::SecureError> {
         let socket = TcpStream::connect_timeout(&at, HANDSHAKE_TIME_MAX)?;
@@ -276,15 +281,15 @@ pub fn reach(doors: &Arc<Doors>, number: u64, at: SocketAddr, key: Fingerprint) 
         .map_err(|error| error.to_string())?;
     is_ready.recv_timeout(HANDSHAKE_TIME_MAX).map_err(|_| {
         // Home treats this as a failure and may ask the peer to connect instead.
-        part(doors, number);
+        close_channel(doors, number);
         format!("{at}: it did not report readiness")
     })
 }
 
 /// Reads from the peer node until the connection closes. Signals `ready` once the peer reports that it is
 /// ready.
-fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
-    if let Err(errno) = notice_loss(&secured.socket) {
+fn serve(doors: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
+    if let Err(errno) = enable_keepalive(&secured.socket) {
         debug!("another node: {errno}");
     }
     let Ok(stream) = SecureStream::new(secured) else {
@@ -294,13 +299,13 @@ fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Se
         number,
         stream,
         outbox: Mutex::default(),
-        turn: Mutex::default(),
+        flush_lock: Mutex::default(),
     });
-    let way = Way {
+    let way = PeerRoute {
         channel: Arc::clone(&channel),
         marks: Marks::default(),
     };
-    if !doors.circuits.add_way(way) {
+    if !doors.circuits.add_route(way) {
         return;
     }
     let nothing = Packet {
@@ -313,7 +318,7 @@ fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Se
     loop {
         match channel.read() {
             Ok(said) if said.end == 0 => drop(ready.take().map(|ready| ready.send(()))),
-            Ok(said) => hear_peer(doors, number, said),
+            Ok(said) => handle_peer_message(doors, number, said),
             Err(error) => {
                 debug!("another node: {error}");
                 break;
@@ -321,13 +326,13 @@ fn serve(doors: &Arc<Doors>, number: u64, secured: Secured, mut ready: Option<Se
         }
     }
     channel.close();
-    part(doors, number);
+    close_channel(doors, number);
 }
 
 /// Configures TCP timeouts and keepalive so that a dead peer is detected on both busy and idle connections.
-fn notice_loss(socket: &TcpStream) -> rustix::io::Result<()> {
-    sockopt::set_tcp_user_timeout(socket.as_fd(), SILENCE_MAX.as_millis() as u32)?;
+fn enable_keepalive(socket: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_user_timeout(socket.as_fd(), ACK_TIMEOUT.as_millis() as u32)?;
     sockopt::set_tcp_keepidle(socket.as_fd(), IDLE_TIME_MAX)?;
-    sockopt::set_tcp_keepintvl(socket.as_fd(), SILENCE_MAX)?;
+    sockopt::set_tcp_keepintvl(socket.as_fd(), ACK_TIMEOUT)?;
     sockopt::set_socket_keepalive(socket.as_fd(), true)
 }

@@ -13,8 +13,8 @@ use tracing::debug;
 
 use super::requests::{Request, answer};
 use super::state::State;
-use super::{Task, Thread, finish};
-use crate::Doors;
+use super::{Task, ThreadKind, run_tasks};
+use crate::SupervisorState;
 
 impl Request {
     /// Returns the task that fails this timed-out request with `EAGAIN`.
@@ -23,17 +23,17 @@ impl Request {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        self.until.is_some_and(|until| until <= now)
+        self.deadline.is_some_and(|until| until <= now)
     }
 }
 
 impl State {
     /// Schedules a timer wakeup for a blocked read's deadline, unless an earlier wakeup is pending.
-    pub fn note_limit(&mut self, until: Option<Instant>) {
+    pub fn schedule_deadline(&mut self, until: Option<Instant>) {
         if let Some(until) = until
-            && self.next_limit.is_none_or(|next| until < next)
+            && self.next_deadline.is_none_or(|next| until < next)
         {
-            self.next_limit = Some(until);
+            self.next_deadline = Some(until);
             self.tasks.push(Task::WakeAt(until));
         }
     }
@@ -42,13 +42,13 @@ impl State {
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let mut waiting = Vec::new();
         for socket in self.sockets.values_mut() {
-            let asked = socket.asked.iter_mut();
-            for asked in asked.filter(|asked| !asked.is_late && asked.request.until.is_some()) {
-                asked.is_late = asked.request.is_due(now);
-                match asked.is_late {
+            let asked = socket.pending.iter_mut();
+            for asked in asked.filter(|asked| !asked.is_timed_out && asked.request.deadline.is_some()) {
+                asked.is_timed_out = asked.request.is_due(now);
+                match asked.is_timed_out {
                     true if asked.is_sent => self.tasks.push(Task::Cancel(asked.request.id)),
                     true => {}
-                    false => waiting.extend(asked.request.until),
+                    false => waiting.extend(asked.request.deadline),
                 }
             }
             let Some(lent) = &mut socket.lent else { continue };
@@ -56,19 +56,19 @@ impl State {
             for request in readers.chain(&lent.held) {
                 match request.is_due(now) {
                     true => self.tasks.push(request.expired()),
-                    false => waiting.extend(request.until),
+                    false => waiting.extend(request.deadline),
                 }
             }
             lent.readers.retain(|(request, _)| !request.is_due(now));
             lent.held.retain(|request| !request.is_due(now));
         }
-        self.next_limit = waiting.into_iter().min();
-        self.next_limit
+        self.next_deadline = waiting.into_iter().min();
+        self.next_deadline
     }
 }
 
 /// Starts the timer thread, which lives as long as the session. Returns the channel for scheduling wakeups.
-pub(super) fn start(doors: &Arc<Doors>) -> Sender<Instant> {
+pub(super) fn start(doors: &Arc<SupervisorState>) -> Sender<Instant> {
     let (sender, receiver) = channel();
     let doors = Arc::downgrade(doors);
     if let Err(error) = session::start("clock", move || serve(&doors, &receiver)) {
@@ -77,7 +77,7 @@ pub(super) fn start(doors: &Arc<Doors>) -> Sender<Instant> {
     sender
 }
 
-fn serve(doors: &Weak<Doors>, times: &Receiver<Instant>) {
+fn serve(doors: &Weak<SupervisorState>, times: &Receiver<Instant>) {
     let mut next: Option<Instant> = None;
     loop {
         let heard = match next {
@@ -90,8 +90,8 @@ fn serve(doors: &Weak<Doors>, times: &Receiver<Instant>) {
                 let now = Instant::now();
                 let mut state = doors.circuits.lock();
                 let limit = state.expire(now);
-                finish(&doors, state, Thread::Free);
-                let news = doors.circuits.traffic.tell(&doors.mount.writer, now);
+                run_tasks(&doors, state, ThreadKind::Unrestricted);
+                let news = doors.circuits.traffic.flush_reports(&doors.mount.writer, now);
                 next = limit.into_iter().chain(news).min();
             }
             (Err(_), _) => return,

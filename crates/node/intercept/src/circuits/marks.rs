@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use afield_coordination::circuits::Full;
 
-use super::channel::Said;
+use super::channel::PeerMessage;
 
 /// Maximum number of bytes buffered while waiting for an ordering mark. It exceeds what circuit flow control
 /// allows.
@@ -23,9 +23,9 @@ pub(super) struct Marks {
     sent: u64,
     sent_at: Option<u64>,
     /// The peer node's latest mark that home has relayed.
-    passed: u64,
+    relayed: u64,
     /// Messages from the peer node that are held until their mark arrives.
-    waiting: VecDeque<Said>,
+    waiting: VecDeque<PeerMessage>,
     waiting_bytes: usize,
 }
 
@@ -37,7 +37,7 @@ impl Marks {
 
     /// Returns a new mark for home to relay if any frame was exchanged with home since the last mark.
     /// `traffic` is the link's frame count, or `None` if the count is unreliable.
-    pub fn renew(&mut self, traffic: Option<u64>) -> Option<u64> {
+    pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;
         }
@@ -50,8 +50,8 @@ impl Marks {
     ///
     /// # Errors
     /// The peer has exceeded the buffer limit.
-    pub fn hear(&mut self, said: Said) -> Result<Option<Said>, Full> {
-        if said.mark <= self.passed && self.waiting.is_empty() {
+    pub fn receive(&mut self, said: PeerMessage) -> Result<Option<PeerMessage>, Full> {
+        if said.mark <= self.relayed && self.waiting.is_empty() {
             return Ok(Some(said));
         }
         self.waiting_bytes += size_of_message(&said);
@@ -63,21 +63,21 @@ impl Marks {
     }
 
     /// Records a mark of the peer node that home has relayed.
-    pub fn pass(&mut self, mark: u64) {
-        self.passed = self.passed.max(mark);
+    pub fn record_relayed(&mut self, mark: u64) {
+        self.relayed = self.relayed.max(mark);
     }
 
     /// Dequeues the next message if its mark has arrived.
-    pub fn next(&mut self) -> Option<Said> {
-        let is_due = self.waiting.front().is_some_and(|said| said.mark <= self.passed);
+    pub fn next(&mut self) -> Option<PeerMessage> {
+        let is_due = self.waiting.front().is_some_and(|said| said.mark <= self.relayed);
         let said = is_due.then(|| self.waiting.pop_front())??;
         self.waiting_bytes -= size_of_message(&said);
         Some(said)
     }
 }
 
-fn size_of_message(said: &Said) -> usize {
-    said.packet.body.len() + size_of::<Said>()
+fn size_of_message(said: &PeerMessage) -> usize {
+    said.packet.body.len() + size_of::<PeerMessage>()
 }
 
 #[cfg(test)]
@@ -86,50 +86,56 @@ mod tests {
 
     use super::*;
 
-    fn said(mark: u64, number: u64, length: usize) -> Said {
+    fn said(mark: u64, number: u64, length: usize) -> PeerMessage {
         let packet = Packet {
             number,
             done: 0,
             body: vec![0; length],
         };
-        Said { end: 1, mark, packet }
+        PeerMessage { end: 1, mark, packet }
     }
 
     #[test]
     fn a_mark_is_made_only_after_traffic() {
         let mut marks = Marks::default();
-        assert_eq!(marks.renew(Some(5)), Some(1));
-        assert_eq!((marks.renew(Some(5)), marks.last()), (None, 1));
-        assert_eq!(marks.renew(Some(6)), Some(2));
+        assert_eq!(marks.mark_if_needed(Some(5)), Some(1));
+        assert_eq!((marks.mark_if_needed(Some(5)), marks.last()), (None, 1));
+        assert_eq!(marks.mark_if_needed(Some(6)), Some(2));
         // With an unknown frame count, every message gets a new mark.
-        assert_eq!([marks.renew(None), marks.renew(None)], [Some(3), Some(4)]);
-        assert_eq!(marks.renew(Some(6)), Some(5));
+        assert_eq!(
+            [marks.mark_if_needed(None), marks.mark_if_needed(None)],
+            [Some(3), Some(4)]
+        );
+        assert_eq!(marks.mark_if_needed(Some(6)), Some(5));
     }
 
     #[test]
     fn messages_wait_for_their_marks_in_order() {
         let mut marks = Marks::default();
-        let number = |said: Option<Said>| said.map(|said| said.packet.number);
-        assert_eq!(marks.hear(said(0, 1, 1)).map(number), Ok(Some(1)));
-        assert_eq!(marks.hear(said(2, 2, 1)).map(number), Ok(None));
+        let number = |said: Option<PeerMessage>| said.map(|said| said.packet.number);
+        assert_eq!(marks.receive(said(0, 1, 1)).map(number), Ok(Some(1)));
+        assert_eq!(marks.receive(said(2, 2, 1)).map(number), Ok(None));
         // A message does not overtake its predecessor.
-        assert_eq!(marks.hear(said(0, 3, 1)).map(number), Ok(None));
-        marks.pass(1);
+        assert_eq!(marks.receive(said(0, 3, 1)).map(number), Ok(None));
+        marks.record_relayed(1);
         assert_eq!(number(marks.next()), None);
-        marks.pass(2);
+        marks.record_relayed(2);
         // A late mark does not undo a newer mark.
-        marks.pass(1);
+        marks.record_relayed(1);
         assert_eq!([(); 3].map(|()| number(marks.next())), [Some(2), Some(3), None]);
         assert_eq!(marks.waiting_bytes, 0);
-        assert_eq!(marks.hear(said(2, 4, 1)).map(number), Ok(Some(4)));
+        assert_eq!(marks.receive(said(2, 4, 1)).map(number), Ok(Some(4)));
     }
 
     #[test]
     fn waiting_messages_have_a_bound() {
         let mut marks = Marks::default();
-        assert_eq!(marks.hear(said(1, 1, WAITING_BYTES_MAX / 2)).map(|_| ()), Ok(()));
         assert_eq!(
-            marks.hear(said(1, 2, WAITING_BYTES_MAX / 2)).map(|_| ()),
+            marks.receive(said(1, 1, WAITING_BYTES_MAX / 2)).map(|_| ()),
+            Ok(())
+        );
+        assert_eq!(
+            marks.receive(said(1, 2, WAITING_BYTES_MAX / 2)).map(|_| ()),
             Err(Full)
         );
     }

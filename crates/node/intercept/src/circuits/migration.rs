@@ -8,20 +8,20 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use afield_guests::descriptors::{Shown, shown};
+use afield_guests::descriptors::{DescriptorKind, descriptor_kind};
 use afield_link::migration::{MailConnection, Refusal};
 
 use super::state::Socket;
 use super::{SOCKETS_MAX, take_back};
-use crate::Doors;
+use crate::SupervisorState;
 
 /// Returns the handles of the home objects that a process has open.
 fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     let numbers = std::fs::read_dir(format!("/proc/{leader}/fd"))?
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let handles = numbers.filter_map(|number| match shown(leader, number) {
-        Some(Shown::Handle(handle)) => Some(handle),
+    let handles = numbers.filter_map(|number| match descriptor_kind(leader, number) {
+        Some(DescriptorKind::Handle(handle)) => Some(handle),
         _ => None,
     });
     Ok(handles.collect())
@@ -29,7 +29,7 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
 
 /// Returns a guest's lent connections to home before it migrates. The error explains why the guest cannot
 /// leave yet.
-pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
+pub fn depart(doors: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
     }
@@ -40,7 +40,7 @@ pub fn depart(doors: &Arc<Doors>, leader: i32) -> Result<(), Refusal> {
 }
 
 /// Allows a guest's connections to be lent again after its migration was aborted.
-pub fn stay(doors: &Doors, pid: u32) {
+pub fn abort_departure(doors: &SupervisorState, pid: u32) {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return;
     }
@@ -57,7 +57,7 @@ pub fn stay(doors: &Doors, pid: u32) {
 }
 
 /// Describes a stopped guest's mailbox connections for the target node.
-pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
+pub fn describe(doors: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return Ok(Vec::new());
     }
@@ -79,21 +79,21 @@ pub fn describe(doors: &Doors, (pid, leader): (u32, i32)) -> io::Result<Vec<Mail
         .iter_mut()
         .filter(|(handle, _)| own.contains(handle));
     let described = sockets.filter_map(|(handle, socket)| {
-        socket.is_changed |= socket.pid != pid || of_others.contains(handle);
-        (!socket.is_changed).then(|| MailConnection {
+        socket.is_unlendable |= socket.pid != pid || of_others.contains(handle);
+        (!socket.is_unlendable).then(|| MailConnection {
             handle: *handle,
-            place: socket.place.clone(),
+            endpoint: socket.place.clone(),
             written: socket.written,
             read: socket.read,
-            waits: socket.waits,
-            limit: socket.limit,
+            is_blocking: socket.is_blocking,
+            receive_timeout: socket.limit,
         })
     });
     Ok(described.collect())
 }
 
 /// Registers the mailbox connections of a guest that has migrated to this node.
-pub fn arrive(doors: &Doors, pid: u32, connections: Vec<MailConnection>) {
+pub fn arrive(doors: &SupervisorState, pid: u32, connections: Vec<MailConnection>) {
     if connections.is_empty() || doors.mount.leases.is_some() {
         return;
     }
@@ -107,9 +107,9 @@ pub fn arrive(doors: &Doors, pid: u32, connections: Vec<MailConnection>) {
         let socket = Socket {
             written: connection.written,
             read: connection.read,
-            waits: connection.waits,
-            limit: connection.limit,
-            ..Socket::new(pid, connection.place)
+            is_blocking: connection.is_blocking,
+            limit: connection.receive_timeout,
+            ..Socket::new(pid, connection.endpoint)
         };
         state.sockets.insert(connection.handle, socket);
     }

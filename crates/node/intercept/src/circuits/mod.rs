@@ -12,7 +12,7 @@
 //! there and continues to wait on the node.
 //!
 //! **Polling** goes through the node's kernel, as for all home objects. The FUSE server tracks sleeping
-//! pollers ([`Handles::set_lent`](afield_mount::fs::handles::Handles::set_lent)). They are woken when a message
+//! pollers ([`Handles::set_served_locally`](afield_mount::fs::handles::Handles::set_served_locally)). They are woken when a message
 //! arrives, and also when the connection returns home, because home does not know about them. Writers never
 //! block.
 //!
@@ -35,7 +35,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use afield_coordination::circuits::Returned;
+use afield_coordination::circuits::EndpointState;
 use afield_guests::descriptors::look_up;
 use afield_link::control::MailSocket;
 use afield_link::frame::{FILE_ID, Frame, Kind};
@@ -44,12 +44,12 @@ use afield_link::wire::{self, CallHeader, HandleHeader, HandleReply};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use self::channel::{Channel, Presence, Said, Way};
-pub use self::channel::{listen, reach};
-use self::requests::{Request, Wish, place_of};
+use self::channel::{Channel, PeerIdentity, PeerMessage, PeerRoute};
+pub use self::channel::{connect_peer, listen};
+use self::requests::{Request, RequestKind, mailbox_path};
 use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
-use crate::{Doors, calls};
+use crate::{SupervisorState, calls};
 
 /// Maximum number of tracked mailbox sockets.
 const SOCKETS_MAX: usize = 4096;
@@ -68,17 +68,17 @@ enum Task {
     /// Notify home that this endpoint now carries the messages and has received all earlier ones.
     Lent(u64),
     /// Ask home to take back a lent endpoint.
-    GiveUp(u64),
+    RequestRecall(u64),
     /// Send home the remaining state of an endpoint that it has recalled.
-    Returned(u64, Returned),
+    Returned(u64, EndpointState),
     /// Report to home that a message of this size was read, before any later action of its reader.
-    Passed(u64, u32),
+    ReportRead(u64, u32),
     /// Forward a request to home.
     Send(Kind, u64, Vec<u8>),
     /// Ask home to relay an ordering mark to a channel's peer node.
     Mark(u64, u64),
     /// Notify home that a node-to-node channel has closed.
-    Part(u64),
+    ChannelClosed(u64),
     /// Send a channel's queued messages.
     Flush(Arc<Channel>),
     /// Wake the threads polling the object with this handle.
@@ -92,7 +92,7 @@ enum Task {
 pub struct Circuits {
     /// Frame counter and pending read reports for the link to home.
     pub traffic: Arc<Traffic>,
-    presence: Presence,
+    presence: PeerIdentity,
     /// Set once any guest has a mailbox socket.
     in_use: AtomicBool,
     state: Mutex<State>,
@@ -113,16 +113,16 @@ impl Circuits {
         self.presence.key()
     }
 
-    fn has_way(&self, number: u64) -> bool {
-        self.lock().ways.contains_key(&number)
+    fn has_route(&self, number: u64) -> bool {
+        self.lock().routes.contains_key(&number)
     }
 
     /// Registers a connection to a peer node. Returns false if its number is already in use.
-    fn add_way(&self, way: Way) -> bool {
+    fn add_route(&self, way: PeerRoute) -> bool {
         let mut state = self.lock();
-        let is_new = !state.ways.contains_key(&way.channel.number);
+        let is_new = !state.routes.contains_key(&way.channel.number);
         if is_new {
-            state.ways.insert(way.channel.number, way);
+            state.routes.insert(way.channel.number, way);
         }
         is_new
     }
@@ -134,9 +134,9 @@ impl Circuits {
 
 /// The kind of calling thread, which determines what it is allowed to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Thread {
+enum ThreadKind {
     /// A thread without restrictions.
-    Free,
+    Unrestricted,
     /// A FUSE server thread, which must not access guest memory.
     Files,
     /// The link reader, which must neither access guest memory nor write to the link.
@@ -144,8 +144,13 @@ enum Thread {
 }
 
 /// Starts tracking a socket that a guest is about to connect, if `address` names a mailbox.
-pub fn connects(doors: &Doors, handle: u64, (tid, pid, descriptor): (i32, u32, u32), address: &[u8]) {
-    let Some(place) = place_of(address).filter(|_| doors.mount.leases.is_none()) else {
+pub fn track_connect(
+    doors: &SupervisorState,
+    handle: u64,
+    (tid, pid, descriptor): (i32, u32, u32),
+    address: &[u8],
+) {
+    let Some(place) = mailbox_path(address).filter(|_| doors.mount.leases.is_none()) else {
         return;
     };
     let waits = look_up(tid, descriptor).is_some_and(|found| found.flags & libc::O_NONBLOCK as u64 == 0);
@@ -153,7 +158,7 @@ pub fn connects(doors: &Doors, handle: u64, (tid, pid, descriptor): (i32, u32, u
     state.forget_ended(doors);
     if state.sockets.len() < SOCKETS_MAX {
         let socket = Socket {
-            waits,
+            is_blocking: waits,
             ..Socket::new(pid, place)
         };
         state.sockets.insert(handle, socket);
@@ -162,7 +167,12 @@ pub fn connects(doors: &Doors, handle: u64, (tid, pid, descriptor): (i32, u32, u
 }
 
 /// Intercepts a home-bound operation if it targets a mailbox socket. Returns whether it did.
-pub fn take_operation(doors: &Arc<Doors>, header: &HandleHeader, data: &[u8], id: u64) -> bool {
+pub fn intercept_operation(
+    doors: &Arc<SupervisorState>,
+    header: &HandleHeader,
+    data: &[u8],
+    id: u64,
+) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
@@ -170,39 +180,39 @@ pub fn take_operation(doors: &Arc<Doors>, header: &HandleHeader, data: &[u8], id
     if !state.sockets.contains_key(&header.handle.get()) {
         return false;
     }
-    let wish = Wish::of(header, data);
+    let wish = RequestKind::of(header, data);
     let request = Request {
         kind: Kind::Handle,
         id,
         pid: header.pid.get(),
         frame: [header.as_bytes(), data].concat(),
         read: match wish {
-            Wish::Read(read) => Some(read),
+            RequestKind::Read(read) => Some(read),
             _ => None,
         },
-        writes: matches!(wish, Wish::Write(_)),
+        writes: matches!(wish, RequestKind::Write(_)),
         limit: None,
-        until: None,
+        deadline: None,
     };
-    state.take(doors, header.handle.get(), request, wish);
+    state.route_request(doors, header.handle.get(), request, wish);
     let thread = if id & FILE_ID == 0 {
-        Thread::Free
+        ThreadKind::Unrestricted
     } else {
-        Thread::Files
+        ThreadKind::Files
     };
-    finish(doors, state, thread);
+    run_tasks(doors, state, thread);
     true
 }
 
 /// Intercepts a forwarded system call if it targets a mailbox socket. Returns whether it did.
-pub fn take_call(doors: &Arc<Doors>, handle: u64, payload: &[u8], id: u64) -> bool {
+pub fn intercept_call(doors: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
     let Ok((header, buffers)) = wire::split::<CallHeader>(payload, "call") else {
         return false;
     };
-    let wish = Wish::of_call(header, buffers);
+    let wish = RequestKind::of_call(header, buffers);
     let request = Request {
         kind: Kind::Call,
         id,
@@ -211,34 +221,34 @@ pub fn take_call(doors: &Arc<Doors>, handle: u64, payload: &[u8], id: u64) -> bo
         read: None,
         writes: false,
         limit: match wish {
-            Wish::Limit(limit) => Some(limit),
+            RequestKind::SetTimeout(limit) => Some(limit),
             _ => None,
         },
-        until: None,
+        deadline: None,
     };
     let mut state = doors.circuits.lock();
     if !state.sockets.contains_key(&handle) {
         return false;
     }
-    state.take(doors, handle, request, wish);
-    finish(doors, state, Thread::Free);
+    state.route_request(doors, handle, request, wish);
+    run_tasks(doors, state, ThreadKind::Unrestricted);
     true
 }
 
 /// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the request
 /// at home.
-pub fn interrupt(doors: &Arc<Doors>, id: u64) -> bool {
+pub fn interrupt(doors: &Arc<SupervisorState>, id: u64) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
     let mut state = doors.circuits.lock();
     let is_here = state.interrupt(id);
-    finish(doors, state, Thread::Link);
+    run_tasks(doors, state, ThreadKind::Link);
     is_here
 }
 
 /// Inspects a reply from home. Returns true if the reply was consumed and must not be delivered.
-pub fn hear_answer(doors: &Arc<Doors>, frame: &Frame) -> bool {
+pub fn intercept_reply(doors: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !doors.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -249,58 +259,58 @@ pub fn hear_answer(doors: &Arc<Doors>, frame: &Frame) -> bool {
         .first_chunk()
         .map_or(0, |bytes| i64::from_le_bytes(*bytes));
     let mut state = doors.circuits.lock();
-    let is_own = state.hear_answer(doors, frame.id, result);
-    finish(doors, state, Thread::Link);
+    let is_own = state.handle_reply(doors, frame.id, result);
+    run_tasks(doors, state, ThreadKind::Link);
     is_own
 }
 
 /// Handles home's offer to let this node serve a mailbox connection.
-pub fn lend(doors: &Arc<Doors>, number: u64, wanted: &MailSocket, way: u64) {
+pub fn lend(doors: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
     state.lend(doors, number, wanted, way);
-    finish(doors, state, Thread::Link);
+    run_tasks(doors, state, ThreadKind::Link);
 }
 
 /// Handles home's recall of a lent connection.
-pub fn recall(doors: &Arc<Doors>, number: u64) {
+pub fn recall(doors: &Arc<SupervisorState>, number: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
     let returned = match state.lent(number) {
         Some(lent) => {
-            lent.stage = Stage::Over;
-            lent.end.give_back()
+            lent.stage = Stage::Recalled;
+            lent.end.close()
         }
-        None => Returned::default(),
+        None => EndpointState::default(),
     };
     state.tasks.push(Task::Returned(number, returned));
-    finish(doors, state, Thread::Link);
+    run_tasks(doors, state, ThreadKind::Link);
 }
 
 /// Handles an ordering mark that home relayed from a peer node.
-pub fn pass_mark(doors: &Arc<Doors>, way: u64, mark: u64) {
+pub fn pass_mark(doors: &Arc<SupervisorState>, way: u64, mark: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
     state.pass_mark(doors, way, mark);
-    finish(doors, state, Thread::Link);
+    run_tasks(doors, state, ThreadKind::Link);
 }
 
 /// Handles a message from a peer node.
-fn hear_peer(doors: &Arc<Doors>, way: u64, said: Said) {
+fn handle_peer_message(doors: &Arc<SupervisorState>, way: u64, said: PeerMessage) {
     let mut state = doors.circuits.lock();
-    state.hear_peer(doors, way, said);
-    finish(doors, state, Thread::Free);
+    state.handle_peer_message(doors, way, said);
+    run_tasks(doors, state, ThreadKind::Unrestricted);
 }
 
 /// Handles the loss of the connection to a peer node.
-fn part(doors: &Arc<Doors>, way: u64) {
+fn close_channel(doors: &Arc<SupervisorState>, way: u64) {
     let mut state = doors.circuits.lock();
-    state.part(way);
-    finish(doors, state, Thread::Free);
+    state.close_channel(way);
+    run_tasks(doors, state, ThreadKind::Unrestricted);
 }
 
 /// Ends a loan once home has the connection and its buffered messages back, and forwards the held requests.
-pub fn restore(doors: &Arc<Doors>, number: u64) {
+pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
     doors.circuits.traffic.discount();
     doors.with_memory(Box::new(move |doors| {
         loop {
@@ -312,12 +322,12 @@ pub fn restore(doors: &Arc<Doors>, number: u64) {
                 state.ends.remove(&number);
                 state.end_loan(handle);
                 drop(state);
-                doors.mount.files.handles.set_lent(handle, false);
+                doors.mount.files.handles.set_served_locally(handle, false);
                 doors.mount.files.wake(handle);
                 doors.circuits.returned.notify_all();
                 return;
             }
-            finish(doors, state, Thread::Free);
+            run_tasks(doors, state, ThreadKind::Unrestricted);
         }
     }));
 }
@@ -325,25 +335,25 @@ pub fn restore(doors: &Arc<Doors>, number: u64) {
 /// Returns sockets to home permanently before they are passed to processes at home or on other nodes. Returns
 /// false if that takes longer than [`RETURN_TIME_MAX`]. Must not be called on the memory thread, which takes
 /// part in the return.
-pub fn give_away(doors: &Arc<Doors>, handles: &[u64]) -> bool {
+pub fn return_permanently(doors: &Arc<SupervisorState>, handles: &[u64]) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return true;
     }
-    take_back(doors, handles, |socket| socket.is_changed = true)
+    take_back(doors, handles, |socket| socket.is_unlendable = true)
 }
 
 /// Applies `change`, which prevents further lending, to the sockets and waits for home to take them back.
 /// Returns false on timeout.
-fn take_back(doors: &Arc<Doors>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
+fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = doors.circuits.lock();
     for handle in handles {
         if let Some(socket) = state.sockets.get_mut(handle) {
             change(socket);
-            state.give_up(*handle);
+            state.request_recall(*handle);
         }
     }
-    finish(doors, state, Thread::Free);
+    run_tasks(doors, state, ThreadKind::Unrestricted);
     let mut state = doors.circuits.lock();
     let is_lent = |state: &State| {
         let of = |handle| state.sockets.get(handle);
@@ -362,30 +372,30 @@ fn take_back(doors: &Arc<Doors>, handles: &[u64], change: impl Fn(&mut Socket)) 
 
 /// Releases the state lock and runs the deferred tasks in order, on the memory thread if the calling thread
 /// may not run them.
-fn finish(doors: &Arc<Doors>, mut state: MutexGuard<'_, State>, thread: Thread) {
+fn run_tasks(doors: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);
     if tasks.is_empty() {
         return;
     }
     match thread {
-        Thread::Link => doors.with_memory(Box::new(move |doors| {
+        ThreadKind::Link => doors.with_memory(Box::new(move |doors| {
             tasks.into_iter().for_each(|task| task.execute(doors, true));
         })),
         _ => tasks
             .into_iter()
-            .for_each(|task| task.execute(doors, thread == Thread::Free)),
+            .for_each(|task| task.execute(doors, thread == ThreadKind::Unrestricted)),
     }
 }
 
 /// Schedules a wakeup of the timer thread. Returns an error message on failure.
-fn wake_at(doors: &Arc<Doors>, time: Instant) -> Option<String> {
+fn wake_at(doors: &Arc<SupervisorState>, time: Instant) -> Option<String> {
     let clock = doors.circuits.clock.get_or_init(|| clock::start(doors));
     clock.send(time).err().map(|error| error.to_string())
 }
 
 impl Task {
-    fn execute(self, doors: &Arc<Doors>, touches_memory: bool) {
+    fn execute(self, doors: &Arc<SupervisorState>, touches_memory: bool) {
         let failed = match self {
             Self::Answer(kind, id, payload) if id & FILE_ID == 0 => {
                 let replied = match kind {
@@ -428,13 +438,17 @@ impl Task {
                 let passed = uncounted(|| doors.mount.home.mark(way, mark));
                 passed.err().map(|error| error.to_string())
             }
-            Self::Passed(number, bytes) => {
-                match doors.circuits.traffic.pass(&doors.mount.writer, number, bytes) {
+            Self::ReportRead(number, bytes) => {
+                match doors
+                    .circuits
+                    .traffic
+                    .record_read(&doors.mount.writer, number, bytes)
+                {
                     Ok(due) => due.and_then(|due| wake_at(doors, due)),
                     Err(error) => Some(error.to_string()),
                 }
             }
-            Self::Part(way) => doors.mount.home.part(way).err().map(|error| error.to_string()),
+            Self::ChannelClosed(way) => doors.mount.home.part(way).err().map(|error| error.to_string()),
             Self::Flush(channel) => {
                 channel.flush();
                 None
@@ -445,7 +459,7 @@ impl Task {
             }
             Self::WakeAt(time) => wake_at(doors, time),
             Self::Lent(number) => doors.mount.home.lent(number).err().map(|error| error.to_string()),
-            Self::GiveUp(number) => doors
+            Self::RequestRecall(number) => doors
                 .mount
                 .home
                 .give_up(number)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use afield_abi::syscalls::nr;
 use afield_coordination::circuits::Role;
 use afield_link::frame::Kind;
-use afield_link::message::{self, Incoming, Room};
+use afield_link::message::{self, BufferSizes, Incoming};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
 use zerocopy::IntoBytes;
 
@@ -42,88 +42,92 @@ pub(super) struct Request {
     pub read: Option<Read>,
     pub writes: bool,
     /// New receive timeout of the socket, applied when the request succeeds.
-    pub limit: Option<Limit>,
+    pub limit: Option<ReceiveTimeout>,
     /// Deadline of a blocking read (`SO_RCVTIMEO`).
-    pub until: Option<Instant>,
+    pub deadline: Option<Instant>,
 }
 
 /// A socket's receive timeout; `None` blocks indefinitely.
-pub(super) type Limit = Option<Duration>;
+pub(super) type ReceiveTimeout = Option<Duration>;
 
 /// Parameters of a read from a mailbox socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Read {
-    room: usize,
+    capacity: usize,
     /// Flags of a `recv`-family call; `None` for `read`.
     flags: Option<i32>,
     /// Whether the read blocks if no message is available.
-    pub waits: bool,
+    pub is_blocking: bool,
     /// Whether the message stays queued (`MSG_PEEK`).
     pub peeks: bool,
 }
 
 /// Classification of a request on a mailbox socket.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum RequestKind {
     Write(Vec<u8>),
     Read(Read),
     /// Poll for these events (`POLL*`).
     Poll(u32),
     /// A request that does not affect messages. Home answers it even while the connection is lent.
-    Look,
+    Passthrough,
     /// Set the receive timeout. Home answers even while the connection is lent.
-    Limit(Limit),
+    SetTimeout(ReceiveTimeout),
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
-    Wait(bool),
+    SetBlocking(bool),
     /// A request that home must answer after taking the connection back. The socket can be lent again.
-    Ask,
-    /// Like `Ask`, but the socket cannot be lent again: it may become shared, or behave in a way that the
+    NeedsRecall,
+    /// Like `NeedsRecall`, but the socket cannot be lent again: it may become shared, or behave in a way that the
     /// node does not emulate.
-    Change,
+    EndsLending,
 }
 
-impl Wish {
+impl RequestKind {
     /// Classifies an operation on a home object.
     pub fn of(header: &HandleHeader, data: &[u8]) -> Self {
         let argument = header.argument.get();
         match HandleOp::from_wire(header.op.get()) {
             Some(HandleOp::Write) if data.len() <= BODY_BYTES_MAX => Self::Write(data.to_vec()),
             Some(HandleOp::Send) => {
-                Self::of_send(argument as i32, header.size.get() != 0, data).unwrap_or(Self::Ask)
+                Self::of_send(argument as i32, header.size.get() != 0, data).unwrap_or(Self::NeedsRecall)
             }
             Some(HandleOp::Read) => Self::Read(Read {
-                room: header.size.get() as usize,
+                capacity: header.size.get() as usize,
                 flags: None,
-                waits: header.flags.get() & libc::O_NONBLOCK as u32 == 0,
+                is_blocking: header.flags.get() & libc::O_NONBLOCK as u32 == 0,
                 peeks: false,
             }),
             Some(HandleOp::Poll) => Self::Poll(argument as u32),
-            Some(HandleOp::Receive) => Self::of_receive(argument as i32, data).unwrap_or(Self::Ask),
-            Some(HandleOp::Stat | HandleOp::FileSystem | HandleOp::Name | HandleOp::GetFlags) => Self::Look,
+            Some(HandleOp::Receive) => Self::of_receive(argument as i32, data).unwrap_or(Self::NeedsRecall),
+            Some(HandleOp::Stat | HandleOp::FileSystem | HandleOp::Name | HandleOp::GetFlags) => {
+                Self::Passthrough
+            }
             Some(HandleOp::Close) => Self::Close,
             // With `O_ASYNC`, signals are raised only for data that arrives at home.
             Some(HandleOp::SetFlags) if argument & libc::O_ASYNC as u64 == 0 => {
-                Self::Wait(argument & libc::O_NONBLOCK as u64 == 0)
+                Self::SetBlocking(argument & libc::O_NONBLOCK as u64 == 0)
             }
-            Some(HandleOp::Write | HandleOp::Ioctl) => Self::Ask,
-            _ => Self::Change,
+            Some(HandleOp::Write | HandleOp::Ioctl) => Self::NeedsRecall,
+            _ => Self::EndsLending,
         }
     }
 
     /// Classifies a forwarded system call from its header and buffers.
     pub fn of_call(header: &CallHeader, buffers: &[u8]) -> Self {
         match header.number.get() {
-            nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Look,
+            nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Passthrough,
             nr::SETSOCKOPT if header.arguments[1].get() as i32 == libc::SOL_SOCKET => {
                 match header.arguments[2].get() as i32 {
                     libc::SO_RCVTIMEO | SO_RCVTIMEO_NEW => limit_of(header, buffers),
                     // Writes never block on the node.
-                    libc::SO_SNDTIMEO | SO_SNDTIMEO_NEW | libc::SO_SNDBUF | libc::SO_RCVBUF => Self::Look,
-                    _ => Self::Change,
+                    libc::SO_SNDTIMEO | SO_SNDTIMEO_NEW | libc::SO_SNDBUF | libc::SO_RCVBUF => {
+                        Self::Passthrough
+                    }
+                    _ => Self::EndsLending,
                 }
             }
-            _ => Self::Change,
+            _ => Self::EndsLending,
         }
     }
 
@@ -137,32 +141,32 @@ impl Wish {
     }
 
     fn of_receive(flags: i32, data: &[u8]) -> Option<Self> {
-        let wanted = message::decode_wanted(data).ok()?;
-        let [Room { name: None, data, .. }] = wanted.rooms[..] else {
+        let wanted = message::decode_receive_request(data).ok()?;
+        let [BufferSizes { name: None, data, .. }] = wanted.buffers[..] else {
             return None;
         };
-        let is_served = flags & !PLAIN_RECEIVE == 0 && !wanted.many;
+        let is_served = flags & !PLAIN_RECEIVE == 0 && !wanted.is_recvmmsg;
         is_served.then_some(Self::Read(Read {
-            room: data,
+            capacity: data,
             flags: Some(flags),
-            waits: flags & libc::MSG_DONTWAIT == 0,
+            is_blocking: flags & libc::MSG_DONTWAIT == 0,
             peeks: flags & libc::MSG_PEEK != 0,
         }))
     }
 }
 
 /// Parses the timeout of `setsockopt(SO_RCVTIMEO)`. Validation is left to home.
-fn limit_of(header: &CallHeader, buffers: &[u8]) -> Wish {
+fn limit_of(header: &CallHeader, buffers: &[u8]) -> RequestKind {
     let buffers = wire::decode_buffers(header.buffers.get(), buffers).unwrap_or_default();
     let value = buffers.iter().find(|buffer| buffer.argument == 3);
     let Some(([seconds, micros], _)) = value.and_then(|value| {
         let (parts, _) = value.data.as_chunks::<8>();
         parts.split_first_chunk::<2>()
     }) else {
-        return Wish::Look;
+        return RequestKind::Passthrough;
     };
     let [seconds, micros] = [seconds, micros].map(|part| i64::from_ne_bytes(*part));
-    Wish::Limit(match (u64::try_from(seconds), u64::try_from(micros)) {
+    RequestKind::SetTimeout(match (u64::try_from(seconds), u64::try_from(micros)) {
         (Ok(0), Ok(0)) => None,
         (Ok(seconds), Ok(micros)) => {
             Some(Duration::from_secs(seconds).saturating_add(Duration::from_micros(micros)))
@@ -180,7 +184,7 @@ pub(super) fn ready(has_next: bool) -> u32 {
 impl Read {
     /// Builds the reply that delivers the message `body` to this read.
     pub fn answer(self, body: &[u8]) -> Vec<u8> {
-        let data = &body[..body.len().min(self.room)];
+        let data = &body[..body.len().min(self.capacity)];
         let wants_length = self.flags.is_some_and(|flags| flags & libc::MSG_TRUNC != 0);
         let count = if wants_length { body.len() } else { data.len() };
         let mut reply = answer(count as i64);
@@ -216,7 +220,7 @@ impl Request {
             .as_bytes()
             .to_vec(),
             // The kernel does not restart calls on a socket that has a timeout.
-            _ => answer_with(result, self.until.map_or(0, |_| reply_flags::NO_RESTART)),
+            _ => answer_with(result, self.deadline.map_or(0, |_| reply_flags::NO_RESTART)),
         }
     }
 }
@@ -231,13 +235,13 @@ fn answer_with(result: i64, notes: u32) -> Vec<u8> {
         result: result.into(),
         ready: 0.into(),
         notes: notes.into(),
-        look: 0.into(),
+        poll_sequence: 0.into(),
     };
     head.as_bytes().to_vec()
 }
 
 /// Returns `NAME/ROLE` if `address` has the form of a mailbox socket's path.
-pub(super) fn place_of(address: &[u8]) -> Option<String> {
+pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     let (family, path) = address.split_first_chunk::<2>()?;
     let path = path.split(|byte| *byte == 0).next()?;
     let path = std::str::from_utf8(path).ok()?;
@@ -261,7 +265,7 @@ pub(super) fn role_of(name: &str) -> Option<Role> {
 
 #[cfg(test)]
 mod tests {
-    use afield_link::message::{Outgoing, Wanted};
+    use afield_link::message::{Outgoing, ReceiveRequest};
     use afield_link::wire::BufferHeader;
 
     use super::*;
@@ -282,31 +286,37 @@ mod tests {
         };
         let send = |message: &Outgoing<'_>, flags| {
             let data = message::encode_outgoing(std::slice::from_ref(message), &[]);
-            Wish::of(&header(HandleOp::Send, flags), &data)
+            RequestKind::of(&header(HandleOp::Send, flags), &data)
         };
-        assert_eq!(send(&plain, libc::MSG_NOSIGNAL), Wish::Write(b"abc".to_vec()));
-        assert_eq!(send(&plain, libc::MSG_OOB), Wish::Ask);
+        assert_eq!(
+            send(&plain, libc::MSG_NOSIGNAL),
+            RequestKind::Write(b"abc".to_vec())
+        );
+        assert_eq!(send(&plain, libc::MSG_OOB), RequestKind::NeedsRecall);
         let named = Outgoing {
             name: Some(b"x"),
             ..plain.clone()
         };
-        assert_eq!(send(&named, 0), Wish::Ask);
-        assert_eq!(Wish::of(&header(HandleOp::Send, 0), b"nonsense"), Wish::Ask);
-
-        let wanted = Wanted {
-            rooms: vec![Room {
-                data: 2,
-                ..Room::default()
-            }],
-            ..Wanted::default()
-        };
-        let request = message::encode_wanted(&wanted);
+        assert_eq!(send(&named, 0), RequestKind::NeedsRecall);
         assert_eq!(
-            Wish::of(&header(HandleOp::Receive, libc::MSG_OOB), &request),
-            Wish::Ask
+            RequestKind::of(&header(HandleOp::Send, 0), b"nonsense"),
+            RequestKind::NeedsRecall
+        );
+
+        let wanted = ReceiveRequest {
+            buffers: vec![BufferSizes {
+                data: 2,
+                ..BufferSizes::default()
+            }],
+            ..ReceiveRequest::default()
+        };
+        let request = message::encode_receive_request(&wanted);
+        assert_eq!(
+            RequestKind::of(&header(HandleOp::Receive, libc::MSG_OOB), &request),
+            RequestKind::NeedsRecall
         );
         for (flags, count) in [(0, 2), (libc::MSG_TRUNC, 3)] {
-            let Wish::Read(read) = Wish::of(&header(HandleOp::Receive, flags), &request) else {
+            let RequestKind::Read(read) = RequestKind::of(&header(HandleOp::Receive, flags), &request) else {
                 panic!("it is served");
             };
             let reply = read.answer(b"abc");
@@ -338,27 +348,27 @@ mod tests {
                 length: 16.into(),
             };
             let value = [seconds.to_ne_bytes(), micros.to_ne_bytes()].concat();
-            Wish::of_call(&header, &[buffer.as_bytes(), &value].concat())
+            RequestKind::of_call(&header, &[buffer.as_bytes(), &value].concat())
         };
         let limit = |seconds, micros| match call(libc::SO_RCVTIMEO, seconds, micros) {
-            Wish::Limit(limit) => limit,
+            RequestKind::SetTimeout(limit) => limit,
             other => panic!("{other:?}"),
         };
         assert_eq!(limit(0, 0), None);
         assert_eq!(limit(1, 500_000), Some(Duration::from_millis(1500)));
         assert_eq!(limit(-1, 0), Some(Duration::ZERO));
-        assert_eq!(call(libc::SO_SNDTIMEO, 1, 0), Wish::Look);
-        assert_eq!(call(libc::SO_PASSCRED, 1, 0), Wish::Change);
+        assert_eq!(call(libc::SO_SNDTIMEO, 1, 0), RequestKind::Passthrough);
+        assert_eq!(call(libc::SO_PASSCRED, 1, 0), RequestKind::EndsLending);
     }
 
     #[test]
     fn a_mailboxs_socket_is_known_by_its_address() {
         let address = |path: &str| [&1u16.to_ne_bytes()[..], path.as_bytes(), b"\0"].concat();
-        let place = place_of(&address("/run/user/1/afield/mail/box/call"));
+        let place = mailbox_path(&address("/run/user/1/afield/mail/box/call"));
         assert_eq!(place.as_deref(), Some("box/call"));
-        assert_eq!(place_of(&address("/run/x")), None);
-        assert_eq!(place_of(&address("/var/spool/mail/box/other")), None);
-        assert_eq!(place_of(&address("mail/x")), None);
-        assert_eq!(place_of(b"\x01"), None);
+        assert_eq!(mailbox_path(&address("/run/x")), None);
+        assert_eq!(mailbox_path(&address("/var/spool/mail/box/other")), None);
+        assert_eq!(mailbox_path(&address("mail/x")), None);
+        assert_eq!(mailbox_path(b"\x01"), None);
     }
 }

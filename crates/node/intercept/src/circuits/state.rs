@@ -4,15 +4,15 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-use afield_coordination::circuits::{End, Packet, Role};
+use afield_coordination::circuits::{Endpoint, Packet, Role};
 use afield_link::control::MailSocket;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::RESTART;
 
 use super::Task;
-use super::channel::{Said, Way};
-use super::requests::{Limit, Read, Request, Wish, answer, ready, role_of};
-use crate::Doors;
+use super::channel::{PeerMessage, PeerRoute};
+use super::requests::{Read, ReceiveTimeout, Request, RequestKind, answer, ready, role_of};
+use crate::SupervisorState;
 
 /// A guest's connection to a mailbox.
 #[derive(Debug)]
@@ -22,26 +22,26 @@ pub(super) struct Socket {
     /// The mailbox name and client role, as `NAME/ROLE`.
     pub place: String,
     /// Requests that home has not answered.
-    pub asked: Vec<Asked>,
+    pub pending: Vec<PendingRequest>,
     /// Number of messages written to and read from the socket.
     pub written: u64,
     pub read: u64,
     /// Whether the socket is blocking (no `O_NONBLOCK`).
-    pub waits: bool,
+    pub is_blocking: bool,
     /// Receive timeout (`SO_RCVTIMEO`).
-    pub limit: Limit,
+    pub limit: ReceiveTimeout,
     /// The socket cannot be lent: it may be shared, or behave in a way that the node does not emulate.
-    pub is_changed: bool,
+    pub is_unlendable: bool,
     /// The owning process is about to migrate.
     pub is_leaving: bool,
     /// The owning process has closed the socket, but home does not know yet.
     pub is_closed: bool,
-    pub lent: Option<Lent>,
+    pub lent: Option<Loan>,
 }
 
 /// A request that home has not answered.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingRequest {
     pub request: Request,
     /// The request has been written to the link. Until then it cannot be cancelled at home.
     pub is_sent: bool,
@@ -50,13 +50,13 @@ pub(super) struct Asked {
     /// The request is being cancelled because its thread has a signal.
     is_cancelled: bool,
     /// The request is being cancelled because it timed out.
-    pub is_late: bool,
+    pub is_timed_out: bool,
 }
 
-impl Asked {
+impl PendingRequest {
     /// Returns whether the request must be cancelled at home.
-    fn is_unwanted(&self) -> bool {
-        self.is_taken_back || self.is_cancelled || self.is_late
+    fn needs_cancel(&self) -> bool {
+        self.is_taken_back || self.is_cancelled || self.is_timed_out
     }
 }
 
@@ -68,21 +68,21 @@ pub(super) enum Stage {
     /// Messages bypass home.
     Open,
     /// Home has recalled the connection. Requests are held until the return is complete.
-    Over,
+    Recalled,
 }
 
 #[derive(Debug)]
-pub(super) struct Lent {
+pub(super) struct Loan {
     pub number: u64,
     pub role: Role,
     pub stage: Stage,
-    pub end: End,
+    pub end: Endpoint,
     /// Number of the channel to the peer endpoint, or 0 if the peer is in this session.
-    pub way: u64,
+    pub route: u64,
     /// The peer endpoint is known to be open.
-    pub is_met: bool,
+    pub is_peer_open: bool,
     /// Home has been asked to take the connection back.
-    pub gives_up: bool,
+    pub is_recall_requested: bool,
     /// Reads waiting for a message, and requests held until home has the connection back.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
@@ -95,14 +95,14 @@ pub(super) struct State {
     /// Handles of lent sockets, by endpoint number.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
-    pub ways: HashMap<u64, Way>,
+    pub routes: HashMap<u64, PeerRoute>,
     /// Time of the next check for timed-out reads.
-    pub next_limit: Option<Instant>,
+    pub next_deadline: Option<Instant>,
     pub tasks: Vec<Task>,
 }
 
 /// Returns whether a guest still waits for the reply to request `id`.
-fn is_awaited(doors: &Doors, id: u64) -> bool {
+fn is_awaited(doors: &SupervisorState, id: u64) -> bool {
     match id & FILE_ID {
         0 => doors.has_call(id),
         _ => doors.mount.files.awaits(id & !FILE_ID),
@@ -115,12 +115,12 @@ impl Socket {
         Self {
             pid,
             place,
-            asked: Vec::new(),
+            pending: Vec::new(),
             written: 0,
             read: 0,
-            waits: true,
+            is_blocking: true,
             limit: None,
-            is_changed: false,
+            is_unlendable: false,
             is_leaving: false,
             is_closed: false,
             lent: None,
@@ -129,44 +129,50 @@ impl Socket {
 }
 
 impl State {
-    pub fn lent(&mut self, number: u64) -> Option<&mut Lent> {
+    pub fn lent(&mut self, number: u64) -> Option<&mut Loan> {
         let handle = self.ends.get(&number)?;
         self.sockets.get_mut(handle)?.lent.as_mut()
     }
 
     /// Removes sockets whose guests exited without closing them.
-    pub fn forget_ended(&mut self, doors: &Doors) {
+    pub fn forget_ended(&mut self, doors: &SupervisorState) {
         self.sockets
             .retain(|_, socket| socket.lent.is_some() || doors.mount.guests.leader_of(socket.pid).is_some());
     }
 
     /// Asks home to take a connection back if it is currently lent.
-    pub fn give_up(&mut self, handle: u64) {
+    pub fn request_recall(&mut self, handle: u64) {
         if let Some(lent) = self
             .sockets
             .get_mut(&handle)
             .and_then(|socket| socket.lent.as_mut())
-            && !std::mem::replace(&mut lent.gives_up, true)
+            && !std::mem::replace(&mut lent.is_recall_requested, true)
         {
-            self.tasks.push(Task::GiveUp(lent.number));
+            self.tasks.push(Task::RequestRecall(lent.number));
         }
     }
 
     /// Answers a request locally, holds it, or forwards it to home.
-    pub fn take(&mut self, doors: &Doors, handle: u64, mut request: Request, wish: Wish) {
+    pub fn route_request(
+        &mut self,
+        doors: &SupervisorState,
+        handle: u64,
+        mut request: Request,
+        wish: RequestKind,
+    ) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
         match wish {
-            Wish::Wait(waits) => socket.waits = waits,
-            Wish::Change => socket.is_changed = true,
-            Wish::Close => socket.is_closed |= request.pid == socket.pid,
+            RequestKind::SetBlocking(waits) => socket.is_blocking = waits,
+            RequestKind::EndsLending => socket.is_unlendable = true,
+            RequestKind::Close => socket.is_closed |= request.pid == socket.pid,
             _ => {}
         }
         if let Some(read) = &mut request.read {
-            read.waits &= socket.waits;
-            let limit = socket.limit.filter(|_| read.waits);
-            request.until = limit.and_then(|limit| Instant::now().checked_add(limit));
+            read.is_blocking &= socket.is_blocking;
+            let limit = socket.limit.filter(|_| read.is_blocking);
+            request.deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
         }
         let Some(lent) = socket.lent.as_mut().filter(|lent| lent.stage != Stage::Beginning) else {
             let is_over = socket.is_closed && socket.lent.is_none();
@@ -179,12 +185,14 @@ impl State {
         let is_served = lent.stage == Stage::Open && lent.held.is_empty();
         let answered = |result| Task::Answer(request.kind, request.id, answer(result));
         match wish {
-            Wish::Look | Wish::Limit(_) | Wish::Wait(_) => return self.send(handle, request),
-            Wish::Poll(events) if is_served => {
+            RequestKind::Passthrough | RequestKind::SetTimeout(_) | RequestKind::SetBlocking(_) => {
+                return self.send(handle, request);
+            }
+            RequestKind::Poll(events) if is_served => {
                 let there = ready(lent.end.has_next()) & events;
                 return self.tasks.push(answered(there.into()));
             }
-            Wish::Write(body) if is_served => {
+            RequestKind::Write(body) if is_served => {
                 let length = body.len() as i64;
                 match lent.end.write(body) {
                     Ok(packet) => {
@@ -193,7 +201,7 @@ impl State {
                         let answer = answered(length);
                         // Wake the reader before answering the writer.
                         if let Some(packet) = packet {
-                            self.say(doors, number, packet);
+                            self.send_to_peer(doors, number, packet);
                         }
                         self.tasks.push(answer);
                         // A server that has replied may receive the next call.
@@ -202,8 +210,8 @@ impl State {
                     Err(_) => lent.held.push_back(request),
                 }
             }
-            Wish::Read(_) if is_served && let Some(read) = request.read => {
-                if !read.waits && !lent.end.has_next() {
+            RequestKind::Read(_) if is_served && let Some(read) = request.read => {
+                if !read.is_blocking && !lent.end.has_next() {
                     return self.tasks.push(answered(-i64::from(libc::EAGAIN)));
                 }
                 lent.readers.push_back((request, read));
@@ -211,7 +219,7 @@ impl State {
             }
             _ => lent.held.push_back(request),
         }
-        self.give_up(handle);
+        self.request_recall(handle);
     }
 
     /// Queues a request for sending to home, and tracks it until the reply arrives.
@@ -225,33 +233,33 @@ impl State {
         if request.id != 0
             && let Some(socket) = self.sockets.get_mut(&handle)
         {
-            socket.asked.push(Asked {
+            socket.pending.push(PendingRequest {
                 request,
                 is_sent: false,
                 is_taken_back: false,
                 is_cancelled: false,
-                is_late: false,
+                is_timed_out: false,
             });
         }
     }
 
     /// Records that a request has been sent home. Returns true if it must now be cancelled there.
     pub fn note_sent(&mut self, id: u64) -> bool {
-        let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.asked);
+        let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.pending);
         let Some(asked) = all.find(|asked| asked.request.id == id) else {
             return false;
         };
         asked.is_sent = true;
-        asked.is_unwanted()
+        asked.needs_cancel()
     }
 
     /// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the
     /// request at home.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
-            if let Some(asked) = socket.asked.iter_mut().find(|asked| asked.request.id == id) {
+            if let Some(asked) = socket.pending.iter_mut().find(|asked| asked.request.id == id) {
                 // An unsent request is cancelled right after it is sent.
-                let is_seen_to = !asked.is_sent || asked.is_unwanted();
+                let is_seen_to = !asked.is_sent || asked.needs_cancel();
                 asked.is_cancelled = true;
                 return is_seen_to;
             }
@@ -274,10 +282,10 @@ impl State {
 
     /// Processes home's reply to a request. Returns true if the reply is consumed because the node cancelled
     /// the request itself, to serve it locally or on timeout.
-    pub fn hear_answer(&mut self, doors: &Doors, id: u64, result: i64) -> bool {
-        let of_id = |asked: &Asked| asked.request.id == id;
+    pub fn handle_reply(&mut self, doors: &SupervisorState, id: u64, result: i64) -> bool {
+        let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
-            let place = socket.asked.iter().position(of_id)?;
+            let place = socket.pending.iter().position(of_id)?;
             Some((*handle, place))
         };
         let Some((handle, place)) = self.sockets.iter().find_map(find) else {
@@ -286,19 +294,19 @@ impl State {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return false;
         };
-        let asked = socket.asked.remove(place);
+        let asked = socket.pending.remove(place);
         let is_interrupted = [libc::EINTR, RESTART]
             .map(|errno| -i64::from(errno))
             .contains(&result);
-        let is_own = (asked.is_taken_back || asked.is_late) && !asked.is_cancelled && is_interrupted;
-        if is_own && asked.is_late {
+        let is_own = (asked.is_taken_back || asked.is_timed_out) && !asked.is_cancelled && is_interrupted;
+        if is_own && asked.is_timed_out {
             self.tasks.push(asked.request.expired());
         } else if is_own {
             match (&mut socket.lent, asked.request.read) {
                 (Some(lent), Some(read)) => {
-                    let until = asked.request.until;
+                    let until = asked.request.deadline;
                     lent.readers.push_back((asked.request, read));
-                    self.note_limit(until);
+                    self.schedule_deadline(until);
                 }
                 // The loan has already ended, so resend the request.
                 _ => self.send(handle, asked.request),
@@ -313,13 +321,13 @@ impl State {
     }
 
     /// Accepts home's loan of the connection described by `wanted`, provided that exactly one socket matches.
-    pub fn lend(&mut self, doors: &Doors, number: u64, wanted: &MailSocket, way: u64) {
+    pub fn lend(&mut self, doors: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(doors);
-        let Some(role) = wanted.place.rsplit('/').next().and_then(role_of) else {
-            self.tasks.push(Task::GiveUp(number));
+        let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
+            self.tasks.push(Task::RequestRecall(number));
             return;
         };
-        let is_it = |socket: &Socket| socket.pid == wanted.pid && socket.place == wanted.place;
+        let is_it = |socket: &Socket| socket.pid == wanted.pid && socket.place == wanted.endpoint;
         let mut found = self.sockets.iter_mut().filter(|(_, socket)| is_it(socket));
         let count = |socket: &Socket| match role {
             Role::Sender | Role::Caller => socket.written,
@@ -332,19 +340,19 @@ impl State {
             }
             _ => None,
         };
-        let only = only.filter(|_| way == 0 || self.ways.contains_key(&way));
+        let only = only.filter(|_| way == 0 || self.routes.contains_key(&way));
         let Some((handle, socket)) = only else {
-            self.tasks.push(Task::GiveUp(number));
+            self.tasks.push(Task::RequestRecall(number));
             return;
         };
-        socket.lent = Some(Lent {
+        socket.lent = Some(Loan {
             number,
             role,
             stage: Stage::Beginning,
-            end: End::new(role),
-            way,
-            is_met: false,
-            gives_up: false,
+            end: Endpoint::new(role),
+            route: way,
+            is_peer_open: false,
+            is_recall_requested: false,
             readers: VecDeque::new(),
             held: VecDeque::new(),
         });
@@ -353,19 +361,19 @@ impl State {
     }
 
     /// Starts serving a lent connection on the node if no request is in flight any more.
-    fn try_to_begin(&mut self, doors: &Doors, handle: u64) {
+    fn try_to_begin(&mut self, doors: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
         let Some(lent) = socket.lent.as_mut().filter(|lent| lent.stage == Stage::Beginning) else {
             return;
         };
-        if socket.is_changed || socket.is_leaving {
-            return self.give_up(handle);
+        if socket.is_unlendable || socket.is_leaving {
+            return self.request_recall(handle);
         }
         let is_back = matches!(lent.role, Role::Receiver | Role::Server);
-        if is_back && socket.asked.iter().all(|asked| asked.request.read.is_some()) {
-            for asked in socket.asked.iter_mut().filter(|asked| !asked.is_taken_back) {
+        if is_back && socket.pending.iter().all(|asked| asked.request.read.is_some()) {
+            for asked in socket.pending.iter_mut().filter(|asked| !asked.is_taken_back) {
                 asked.is_taken_back = true;
                 if asked.is_sent {
                     self.tasks.push(Task::Cancel(asked.request.id));
@@ -373,59 +381,59 @@ impl State {
             }
         }
         let is_answered = lent.role != Role::Caller || socket.written == socket.read;
-        if !socket.asked.is_empty() || !is_answered {
+        if !socket.pending.is_empty() || !is_answered {
             return;
         }
         lent.stage = Stage::Open;
-        doors.mount.files.handles.set_lent(handle, true);
+        doors.mount.files.handles.set_served_locally(handle, true);
         let number = lent.number;
         self.tasks.push(Task::Lent(number));
-        self.meet(doors, number);
+        self.announce_open(doors, number);
     }
 
     /// Announces an open endpoint to its peer. Once both are open, they exchange their queued messages.
-    fn meet(&mut self, doors: &Doors, number: u64) {
+    fn announce_open(&mut self, doors: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
             done: 0,
             body: Vec::new(),
         };
-        match self.lent(number).map_or(0, |lent| lent.way) {
+        match self.lent(number).map_or(0, |lent| lent.route) {
             0 => self.deliver(doors, number ^ 1, nothing),
-            way => self.say_by(doors, way, number ^ 1, &nothing),
+            way => self.send_on_route(doors, way, number ^ 1, &nothing),
         }
     }
 
     /// Sends a packet from endpoint `number` to its peer, if the peer is open.
-    fn say(&mut self, doors: &Doors, number: u64, packet: Packet) {
-        match self.lent(number).map(|lent| (lent.is_met, lent.way)) {
+    fn send_to_peer(&mut self, doors: &SupervisorState, number: u64, packet: Packet) {
+        match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {
             Some((true, 0)) => self.deliver(doors, number ^ 1, packet),
-            Some((true, way)) => self.say_by(doors, way, number ^ 1, &packet),
+            Some((true, way)) => self.send_on_route(doors, way, number ^ 1, &packet),
             _ => {}
         }
     }
 
-    fn say_by(&mut self, doors: &Doors, way: u64, to: u64, packet: &Packet) {
-        let Some(way) = self.ways.get_mut(&way) else {
+    fn send_on_route(&mut self, doors: &SupervisorState, way: u64, to: u64, packet: &Packet) {
+        let Some(way) = self.routes.get_mut(&way) else {
             return;
         };
         // A frame that the link writer is holding back has not been counted yet.
-        let traffic = (!doors.mount.writer.holds()).then(|| doors.circuits.traffic.now());
-        if let Some(mark) = way.say(to, packet, traffic) {
+        let traffic = (!doors.mount.writer.holds()).then(|| doors.circuits.traffic.frame_count());
+        if let Some(mark) = way.queue_packet(to, packet, traffic) {
             self.tasks.push(Task::Mark(way.channel.number, mark));
         }
         self.tasks.push(Task::Flush(Arc::clone(&way.channel)));
     }
 
     /// Delivers a packet from the peer to endpoint `number`.
-    fn deliver(&mut self, doors: &Doors, number: u64, packet: Packet) {
+    fn deliver(&mut self, doors: &SupervisorState, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
             return;
         };
-        let is_new = !std::mem::replace(&mut lent.is_met, true);
-        let heard = lent.end.hear(packet);
+        let is_new = !std::mem::replace(&mut lent.is_peer_open, true);
+        let heard = lent.end.handle_packet(packet);
         let packets: Vec<_> = match is_new {
-            true => lent.end.repeat().collect(),
+            true => lent.end.retransmit().collect(),
             false => Vec::new(),
         };
         let Some(handle) = self.ends.get(&number).copied() else {
@@ -433,61 +441,61 @@ impl State {
         };
         if is_new {
             // The peer may have opened later and missed this endpoint's announcement.
-            self.meet(doors, number);
+            self.announce_open(doors, number);
             packets
                 .into_iter()
-                .for_each(|packet| self.say(doors, number, packet));
+                .for_each(|packet| self.send_to_peer(doors, number, packet));
         }
         match heard {
             Ok(()) => self.serve(doors, handle),
-            Err(_) => self.give_up(handle),
+            Err(_) => self.request_recall(handle),
         }
     }
 
     /// Handles a message from a peer node, buffering it until its ordering mark arrives.
-    pub fn hear_peer(&mut self, doors: &Doors, number: u64, said: Said) {
-        let Some(way) = self.ways.get_mut(&number) else {
+    pub fn handle_peer_message(&mut self, doors: &SupervisorState, number: u64, said: PeerMessage) {
+        let Some(way) = self.routes.get_mut(&number) else {
             return;
         };
-        match way.marks.hear(said) {
+        match way.marks.receive(said) {
             Ok(Some(said)) => self.accept(doors, number, said),
             Ok(None) => {}
-            Err(_) => self.part(number),
+            Err(_) => self.close_channel(number),
         }
     }
 
     /// Records an ordering mark relayed by home, and delivers the messages that waited for it.
-    pub fn pass_mark(&mut self, doors: &Doors, number: u64, mark: u64) {
-        if let Some(way) = self.ways.get_mut(&number) {
-            way.marks.pass(mark);
+    pub fn pass_mark(&mut self, doors: &SupervisorState, number: u64, mark: u64) {
+        if let Some(way) = self.routes.get_mut(&number) {
+            way.marks.record_relayed(mark);
         }
-        while let Some(said) = self.ways.get_mut(&number).and_then(|way| way.marks.next()) {
+        while let Some(said) = self.routes.get_mut(&number).and_then(|way| way.marks.next()) {
             self.accept(doors, number, said);
         }
     }
 
     /// Delivers a peer node's message, but only to an endpoint that home has paired with that node.
-    fn accept(&mut self, doors: &Doors, way: u64, said: Said) {
-        if self.lent(said.end).is_some_and(|lent| lent.way == way) {
+    fn accept(&mut self, doors: &SupervisorState, way: u64, said: PeerMessage) {
+        if self.lent(said.end).is_some_and(|lent| lent.route == way) {
             self.deliver(doors, said.end, said.packet);
         }
     }
 
     /// Closes a node-to-node channel and returns the connections that used it to home.
-    pub fn part(&mut self, number: u64) {
-        let Some(way) = self.ways.remove(&number) else {
+    pub fn close_channel(&mut self, number: u64) {
+        let Some(way) = self.routes.remove(&number) else {
             return;
         };
         way.channel.close();
-        self.tasks.push(Task::Part(number));
-        let is_by = |socket: &Socket| socket.lent.as_ref().is_some_and(|lent| lent.way == number);
+        self.tasks.push(Task::ChannelClosed(number));
+        let is_by = |socket: &Socket| socket.lent.as_ref().is_some_and(|lent| lent.route == number);
         let sockets = self.sockets.iter().filter(|(_, socket)| is_by(socket));
         let handles: Vec<_> = sockets.map(|(handle, _)| *handle).collect();
-        handles.into_iter().for_each(|handle| self.give_up(handle));
+        handles.into_iter().for_each(|handle| self.request_recall(handle));
     }
 
     /// Delivers available messages to a socket's blocked readers and wakes its pollers.
-    fn serve(&mut self, doors: &Doors, handle: u64) {
+    fn serve(&mut self, doors: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
@@ -509,20 +517,24 @@ impl State {
             };
             socket.read += 1;
             if matches!(lent.role, Role::Receiver | Role::Server) {
-                self.tasks.push(Task::Passed(lent.number, body.len() as u32));
+                self.tasks.push(Task::ReportRead(lent.number, body.len() as u32));
             }
             let answer = Task::Answer(request.kind, request.id, read.answer(&body));
             self.tasks.push(answer);
         }
-        if lent.end.take_news() {
+        if lent.end.take_wakeup() {
             self.tasks.push(Task::Wake(handle));
         }
         let number = lent.number;
         let packet = lent.end.acknowledge();
-        let until = lent.readers.iter().filter_map(|(request, _)| request.until).min();
-        self.note_limit(until);
+        let until = lent
+            .readers
+            .iter()
+            .filter_map(|(request, _)| request.deadline)
+            .min();
+        self.schedule_deadline(until);
         if let Some(packet) = packet {
-            self.say(doors, number, packet);
+            self.send_to_peer(doors, number, packet);
         }
     }
 

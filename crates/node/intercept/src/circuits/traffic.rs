@@ -10,40 +10,40 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use afield_link::frame::Kind;
-use afield_link::piggyback::{News, Piggyback};
+use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use afield_link::stream::{LinkError, Writer};
-use afield_link::wire::PassedMessage;
+use afield_link::wire::DirectMessage;
 use zerocopy::IntoBytes;
 
 /// Maximum delay before a read message is reported to home.
-const UNTOLD_TIME_MAX: Duration = Duration::from_millis(100);
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum size of buffered read reports. Further reports are sent immediately.
-const UNTOLD_BYTES_MAX: usize = 4096 * size_of::<PassedMessage>();
+const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
     /// Set while this thread writes circuit control frames, which are not counted.
-    static IS_OWN: Cell<bool> = const { Cell::new(false) };
+    static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Counts the frames exchanged with home and buffers reports of read messages.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
-    untold: Mutex<Untold>,
+    reports: Mutex<PendingReports>,
 }
 
 /// Read messages that have not been reported to home yet.
 #[derive(Debug, Default)]
-struct Untold {
-    /// Encoded [`PassedMessage`] records.
+struct PendingReports {
+    /// Encoded [`DirectMessage`] records.
     passed: Vec<u8>,
     /// Deadline for sending the reports. It stays set until it expires, even if they were sent earlier.
     due: Option<Instant>,
 }
 
 impl Traffic {
-    pub(super) fn now(&self) -> u64 {
+    pub(super) fn frame_count(&self) -> u64 {
         self.count.load(Ordering::SeqCst)
     }
 
@@ -57,64 +57,69 @@ impl Traffic {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Records that a message was read from endpoint `end`. Returns when to call [`tell`](Self::tell), unless
+    /// Records that a message was read from endpoint `end`. Returns when to call [`flush_reports`](Self::flush_reports), unless
     /// that is already scheduled.
-    pub(super) fn pass(&self, writer: &Writer, end: u64, bytes: u32) -> Result<Option<Instant>, LinkError> {
-        let message = PassedMessage {
+    pub(super) fn record_read(
+        &self,
+        writer: &Writer,
+        end: u64,
+        bytes: u32,
+    ) -> Result<Option<Instant>, LinkError> {
+        let message = DirectMessage {
             end: end.into(),
             bytes: bytes.into(),
         };
-        let mut untold = self.untold();
-        if untold.passed.len() >= UNTOLD_BYTES_MAX {
+        let mut untold = self.reports();
+        if untold.passed.len() >= REPORT_BYTES_MAX {
             drop(untold);
-            let write = || writer.write_frame(Kind::Passed, 0, &[message.as_bytes()]);
+            let write = || writer.write_frame(Kind::DirectMessages, 0, &[message.as_bytes()]);
             return uncounted(write).map(|()| None);
         }
         untold.passed.extend_from_slice(message.as_bytes());
         if untold.due.is_some() {
             return Ok(None);
         }
-        untold.due = Some(Instant::now() + UNTOLD_TIME_MAX);
+        untold.due = Some(Instant::now() + REPORT_DELAY_MAX);
         Ok(untold.due)
     }
 
     /// Sends the buffered read reports to home if they are due. Returns when to call this again.
-    pub(super) fn tell(&self, writer: &Writer, now: Instant) -> Option<Instant> {
-        let mut untold = self.untold();
+    pub(super) fn flush_reports(&self, writer: &Writer, now: Instant) -> Option<Instant> {
+        let mut untold = self.reports();
         if untold.due.is_some_and(|due| due <= now) {
             untold.due = None;
             if !untold.passed.is_empty() {
                 drop(untold);
                 // Errors do not matter: either the link has closed, or it is full and the next frame carries
                 // the reports.
-                let _ = uncounted(|| writer.write_ahead());
-                untold = self.untold();
+                let _ = uncounted(|| writer.try_flush_piggyback());
+                untold = self.reports();
             }
             if !untold.passed.is_empty() {
-                untold.due.get_or_insert(now + UNTOLD_TIME_MAX);
+                untold.due.get_or_insert(now + REPORT_DELAY_MAX);
             }
         }
         untold.due
     }
 
-    fn untold(&self) -> std::sync::MutexGuard<'_, Untold> {
-        self.untold.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reports(&self) -> std::sync::MutexGuard<'_, PendingReports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Runs `write` without counting the frames that it writes to the link.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
-    IS_OWN.set(true);
+    IS_UNCOUNTED.set(true);
     let written = write();
-    IS_OWN.set(false);
+    IS_UNCOUNTED.set(false);
     written
 }
 
 impl Piggyback for Traffic {
-    fn piggyback(&self, _about: Option<u64>, news: &mut News) {
-        if !IS_OWN.get() {
+    fn piggyback(&self, _about: Option<u64>, news: &mut PiggybackFrames) {
+        if !IS_UNCOUNTED.get() {
             self.count();
         }
-        news.passed = std::mem::take(&mut self.untold().passed);
+        news.passed = std::mem::take(&mut self.reports().passed);
     }
 }

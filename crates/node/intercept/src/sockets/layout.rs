@@ -1,9 +1,9 @@
 //! Scatter-gather access to socket messages in guest memory.
 
-use afield_abi::sockets::{CountedMessage, Message, Piece};
+use afield_abi::sockets::{CountedMessage, IoVec, Message};
 use afield_guests::sys::{errno, memory};
 use afield_link::message::MESSAGES_MAX;
-use afield_mount::leases::Lease;
+use afield_mount::leases::SharedBuffer;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The buffers of a socket message in guest memory.
@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, IntoBytes};
 pub(super) struct Layout {
     pub(super) name: Option<(u64, usize)>,
     pub(super) control: (u64, usize),
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<IoVec>,
     /// Total length of all iovecs.
     pub(super) total: usize,
     /// Address of the `struct msghdr`, if the call has one.
@@ -42,7 +42,7 @@ impl Layout {
         Self {
             name,
             control: (0, 0),
-            pieces: vec![Piece { base, length }],
+            pieces: vec![IoVec { base, length }],
             total: length as usize,
             header: None,
         }
@@ -51,19 +51,19 @@ impl Layout {
     /// Reads a layout from a `struct msghdr` in guest memory.
     pub(super) fn read(tid: i32, address: u64) -> Result<Self, i32> {
         let header: Message = read_struct(tid, address)?;
-        if header.piece_count > MESSAGES_MAX as u64 {
+        if header.iovec_count > MESSAGES_MAX as u64 {
             return Err(libc::EMSGSIZE);
         }
         if header.name != 0 && header.name_length < 0 {
             return Err(libc::EINVAL);
         }
-        let mut pieces = Vec::with_capacity(header.piece_count as usize);
+        let mut pieces = Vec::with_capacity(header.iovec_count as usize);
         let mut total = 0usize;
-        for index in 0..header.piece_count {
-            let mut piece = Piece { base: 0, length: 0 };
+        for index in 0..header.iovec_count {
+            let mut piece = IoVec { base: 0, length: 0 };
             memory::read(
                 tid,
-                header.pieces.wrapping_add(index * size_of::<Piece>() as u64),
+                header.iovecs.wrapping_add(index * size_of::<IoVec>() as u64),
                 piece.as_mut_bytes(),
             )
             .map_err(|error| errno(&error))?;
@@ -100,11 +100,11 @@ impl Layout {
     }
 
     pub(super) fn scatter(&self, tid: i32, bytes: &[u8]) -> Result<(), i32> {
-        self.scatter_behind(tid, 0, bytes)
+        self.scatter_at(tid, 0, bytes)
     }
 
     /// Writes `bytes` to the message's buffers, from offset `start`.
-    pub(super) fn scatter_behind(&self, tid: i32, start: usize, bytes: &[u8]) -> Result<(), i32> {
+    pub(super) fn scatter_at(&self, tid: i32, start: usize, bytes: &[u8]) -> Result<(), i32> {
         let mut rest = bytes;
         for (base, length) in self.spans(start, bytes.len()) {
             let (part, after) = rest.split_at(length);
@@ -115,9 +115,9 @@ impl Layout {
     }
 
     /// Fills the shared buffer `lease` with the message's bytes from offset `start`.
-    pub(super) fn gather_to(&self, tid: i32, start: usize, lease: &Lease) -> Result<(), i32> {
+    pub(super) fn gather_to(&self, tid: i32, start: usize, lease: &SharedBuffer) -> Result<(), i32> {
         let mut done = 0;
-        for (base, length) in self.spans(start, lease.place().1) {
+        for (base, length) in self.spans(start, lease.extent().1) {
             lease
                 .read_guest(tid, base, done, length)
                 .map_err(|error| errno(&error))?;
@@ -126,10 +126,10 @@ impl Layout {
         Ok(())
     }
 
-    pub(super) fn scatter_from(&self, tid: i32, lease: &Lease, count: usize) -> Result<(), i32> {
+    pub(super) fn scatter_from(&self, tid: i32, lease: &SharedBuffer, count: usize) -> Result<(), i32> {
         let mut rest = lease.data(count);
         for (base, length) in self.spans(0, rest.length()) {
-            memory::write_from(tid, base, rest.cut(length)).map_err(|error| errno(&error))?;
+            memory::write_from(tid, base, rest.truncate(length)).map_err(|error| errno(&error))?;
             rest = rest.after(length);
         }
         Ok(())
@@ -137,7 +137,7 @@ impl Layout {
 
     /// Returns whether the first buffer is mapped. A receive into invalid memory must not consume data that
     /// other readers could get.
-    pub(super) fn has_place(&self, tid: i32) -> bool {
+    pub(super) fn is_mapped(&self, tid: i32) -> bool {
         let first = self.pieces.iter().find(|piece| piece.length > 0);
         first.is_none_or(|piece| memory::read(tid, piece.base, &mut [0]).is_ok())
     }

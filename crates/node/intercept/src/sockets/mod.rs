@@ -19,7 +19,7 @@ use std::sync::Mutex;
 
 use afield_abi::sockets::{self, FILTER_INSTRUCTION_BYTES, FILTER_INSTRUCTIONS_MAX, OptionValue};
 use afield_abi::syscalls::{self, Restart, nr};
-use afield_guests::descriptors::has_room;
+use afield_guests::descriptors::has_free_descriptor;
 use afield_guests::sys::errno;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_link::wire::HandleOp;
@@ -27,11 +27,11 @@ use afield_mount::fs::handles;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use self::layout::{read_bytes, read_struct, write_bytes};
-use super::calls::settle;
-use super::notify::{Door, Verdict, later};
-use crate::Doors;
-use crate::forwarded::{Call, Reply, Then};
-use crate::installer::Gift;
+use super::calls::complete_call;
+use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::SupervisorState;
+use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::installer::NewDescriptor;
 
 /// Held by tests that spawn a program, or that close one end of a connection and inspect the other. Until
 /// `execve`, a child holds all descriptors of the test process.
@@ -48,7 +48,7 @@ fn restart(notification: &Notification) -> Restart {
     row.map_or(Restart::Always, |row| row.restart(&notification.arguments))
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles socket options whose value is not plain bytes, and `SO_ERROR` for errors pending on the node.
     /// Returns `None` for all other options.
     pub(crate) fn set_option(
@@ -103,7 +103,7 @@ impl Door {
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Answer, Vec::new()),
+            (ReplyAction::Answer, Vec::new()),
             Restart::Always,
             Some(handle),
         );
@@ -136,12 +136,12 @@ impl Door {
         // Check that the buffer is writable before creating a descriptor whose number could not be returned.
         let there = read_bytes(tid, place, length)?;
         write_bytes(tid, place, &there)?;
-        if !has_room(tid) {
+        if !has_free_descriptor(tid) {
             return Err(libc::EMFILE);
         }
         let process = self.doors.installer.new_handles(1);
         self.doors.mount.files.handles.add(process, true, 0);
-        let go_on = move |doors: &Arc<Doors>, call: Call, reply: Reply| {
+        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let result = if reply.result < 0 {
                 doors.mount.files.handles.forget(process);
                 reply.result
@@ -151,12 +151,12 @@ impl Door {
                     Err(errno) => -i64::from(errno),
                 }
             };
-            settle(doors, call, &Reply { result, ..reply });
+            complete_call(doors, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Continue(Box::new(go_on)), Vec::new()),
+            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
             Restart::Always,
             None,
         );
@@ -169,13 +169,13 @@ impl Door {
 }
 
 fn give_process(
-    doors: &Doors,
+    doors: &SupervisorState,
     call: &Call,
     handle: u64,
     (place, length): (u64, usize),
     length_place: u64,
 ) -> Result<(), i32> {
-    let gift = Gift {
+    let gift = NewDescriptor {
         handle,
         flags: (libc::O_RDWR | libc::O_CLOEXEC) as u32,
         offset: None,

@@ -8,23 +8,25 @@ use afield_abi::syscalls::nr;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
-use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, Incoming, NAME_BYTES_MAX, Room, Wanted};
+use afield_link::message::{
+    self, BufferSizes, CONTROL_BYTES_MAX, DATA_BYTES_MAX, Incoming, NAME_BYTES_MAX, ReceiveRequest,
+};
 use afield_link::wire::HandleOp;
 use afield_mount::fs::handles;
 use afield_mount::fs::handles::streams::{self, Read};
-use afield_trace::{Answered, Order};
+use afield_trace::{CallAnswer, Order};
 use tracing::debug;
 
 use super::layout::{Layout, read_struct, read_vector, write_bytes};
 use super::{CHUNK_BYTES, restart, send};
-use crate::Doors;
-use crate::calls::settle;
-use crate::forwarded::{Call, Reply, Then, Unsent};
-use crate::in_flight::Given;
-use crate::installer::{Gift, Sought};
-use crate::notify::{Door, Verdict, later};
+use crate::SupervisorState;
+use crate::calls::complete_call;
+use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
+use crate::in_flight::InstalledDescriptor;
+use crate::installer::{ExpectedFile, NewDescriptor};
+use crate::notify::{SyscallSupervisor, Verdict, later};
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `recvfrom`, `recvmsg` and `recvmmsg`.
     pub(crate) fn receive(
         &mut self,
@@ -68,7 +70,7 @@ impl Door {
                         return Err(libc::EINVAL);
                     }
                     timeout = Some((time[0], time[1]));
-                    bound = Some((arguments[4], Instant::now() + bound_of(time)));
+                    bound = Some((arguments[4], Instant::now() + timeout_of(time)));
                 }
                 read_vector(tid, arguments[1], arguments[2])?
             }
@@ -76,21 +78,21 @@ impl Door {
         if layouts.is_empty() {
             return Ok(Verdict::Answer(Answer::Result(0)));
         }
-        if flags & libc::MSG_TRUNC as u32 == 0 && !layouts[0].has_place(tid) {
-            return self.receive_nowhere(notification, (tid, pid), handle, flags);
+        if flags & libc::MSG_TRUNC as u32 == 0 && !layouts[0].is_mapped(tid) {
+            return self.receive_unmapped(notification, (tid, pid), handle, flags);
         }
         if let ([layout], true) = (&layouts[..], number != nr::RECVMMSG) {
             let descriptor = arguments[0] as u32;
-            match self.receive_ahead((tid, pid), (handle, descriptor), layout, flags)? {
+            match self.receive_buffered((tid, pid), (handle, descriptor), layout, flags)? {
                 Read::Some(count) => return Ok(Verdict::Answer(Answer::Result(count as i64))),
-                Read::Nothing => return Err(libc::EAGAIN),
+                Read::WouldBlock => return Err(libc::EAGAIN),
                 Read::Failed(errno) => return Err(errno),
-                Read::Soon => {
+                Read::InFlight => {
                     let size = layout.total;
                     self.park(notification, handle, size);
                     return Ok(Verdict::Later);
                 }
-                Read::Ask => {}
+                Read::Forward => {}
             }
         }
         let many = number == nr::RECVMMSG;
@@ -113,7 +115,7 @@ impl Door {
             left -= control + data;
             descriptors +=
                 (control.saturating_sub(sockets::CONTROL_HEAD_BYTES) / 4).min(sockets::DESCRIPTORS_MAX);
-            rooms.push(Room {
+            rooms.push(BufferSizes {
                 name: layout.name.map(|(_, length)| length.min(NAME_BYTES_MAX)),
                 control,
                 data,
@@ -121,66 +123,68 @@ impl Door {
         }
         let descriptors = descriptors.min(message::OBJECTS_MAX) as u64;
         let first = self.doors.installer.new_handles(descriptors);
-        let wanted = Wanted {
-            rooms,
+        let wanted = ReceiveRequest {
+            buffers: rooms,
             handles: (first..first + descriptors).collect(),
             timeout,
-            many,
+            is_recvmmsg: many,
         };
-        let request = message::encode_wanted(&wanted);
-        let lease = match (&self.doors.mount.leases, &wanted.rooms[..]) {
+        let request = message::encode_receive_request(&wanted);
+        let lease = match (&self.doors.mount.leases, &wanted.buffers[..]) {
             // With `MSG_TRUNC`, the reported length can exceed the data in the shared buffer.
-            (Some(leases), [room]) if !many && flags & libc::MSG_TRUNC as u32 == 0 => leases.lend(room.data),
+            (Some(leases), [room]) if !many && flags & libc::MSG_TRUNC as u32 == 0 => {
+                leases.allocate(room.data)
+            }
             _ => None,
         };
         let from = (number == nr::RECVFROM).then_some(arguments[5]);
         let vector = many.then_some(arguments[1]);
-        let how = How {
+        let how = InstallOptions {
             cloexec: flags & libc::MSG_CMSG_CLOEXEC as u32 != 0,
             peek: flags & libc::MSG_PEEK as u32 != 0,
         };
         let (all, peek) = (libc::MSG_WAITALL as u32, libc::MSG_PEEK as u32);
-        let rest = match (&layouts[..], &wanted.rooms[..]) {
+        let rest = match (&layouts[..], &wanted.buffers[..]) {
             ([layout], [room]) if !many && flags & (all | peek) == all && room.data < layout.total => {
                 Some((room.data, layout.clone()))
             }
             _ => None,
         };
-        let go_on = move |doors: &Arc<Doors>, call: Call, reply: Reply| {
-            let incoming = Received {
+        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+            let incoming = ReceiveTarget {
                 layouts,
                 wanted,
                 from,
                 vector,
-                bound,
+                timeout: bound,
                 how,
             };
             match incoming.put(doors, &call, &reply) {
                 Ok(received) if received.is_complete() => match rest {
                     Some((done, layout)) if reply.result == done as i64 && !call.cancelled => {
-                        send::go_on(doors, call, (done, reply), |call| {
+                        send::continue_transfer(doors, call, (done, reply), |call| {
                             receive_rest(doors, call, layout, (handle, flags), done)
                         });
                     }
-                    _ => settle(doors, call, &reply),
+                    _ => complete_call(doors, call, &reply),
                 },
                 Ok(received) => settle_received(doors, call, &reply, received),
                 Err(errno) => {
                     let result = -i64::from(errno);
-                    settle(doors, call, &Reply { result, ..reply });
+                    complete_call(doors, call, &Reply { result, ..reply });
                 }
             }
         };
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Continue(Box::new(go_on)), Vec::new()),
+            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
             restart(notification),
             Some(handle),
         );
         let doors = Arc::clone(&self.doors);
         let send = |id| {
-            handles::send_operation_lent(
+            handles::send_operation_shared(
                 &doors.mount,
                 id,
                 pid,
@@ -192,8 +196,8 @@ impl Door {
         later(doors.begin(call, true, send))
     }
 
-    /// Serves a receive from the read-ahead buffer. Returns `Read::Nothing` only for a non-blocking call.
-    fn receive_ahead(
+    /// Serves a receive from the read-ahead buffer. Returns `Read::WouldBlock` only for a non-blocking call.
+    fn receive_buffered(
         &self,
         (tid, pid): (i32, u32),
         (handle, descriptor): (u64, u32),
@@ -208,9 +212,9 @@ impl Door {
         let streams = &self.doors.mount.files.handles.streams;
         let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
         if !is_plain {
-            return Ok(Read::Ask);
+            return Ok(Read::Forward);
         }
-        let how = streams::How {
+        let how = streams::ReadOptions {
             all: flags & libc::MSG_WAITALL as u32 != 0,
             peek: flags & libc::MSG_PEEK as u32 != 0,
         };
@@ -228,38 +232,38 @@ impl Door {
                 && look_up(tid, descriptor).is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
         };
         Ok(match read {
-            Read::Nothing if waits() => Read::Ask,
+            Read::WouldBlock if waits() => Read::Forward,
             read => read,
         })
     }
 
     /// Handles a receive into unmapped memory. It blocks and fails as usual, but consumes no data.
-    fn receive_nowhere(
+    fn receive_unmapped(
         &mut self,
         notification: &Notification,
         (tid, pid): (i32, u32),
         handle: u64,
         flags: u32,
     ) -> Result<Verdict, i32> {
-        let wanted = Wanted {
-            rooms: vec![Room {
+        let wanted = ReceiveRequest {
+            buffers: vec![BufferSizes {
                 data: 1,
-                ..Room::default()
+                ..BufferSizes::default()
             }],
-            ..Wanted::default()
+            ..ReceiveRequest::default()
         };
-        let request = message::encode_wanted(&wanted);
-        let go_on = |doors: &Arc<Doors>, call: Call, reply: Reply| {
+        let request = message::encode_receive_request(&wanted);
+        let go_on = |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let result = match reply.result {
                 1.. => -i64::from(libc::EFAULT),
                 result => result,
             };
-            settle(doors, call, &Reply { result, ..reply });
+            complete_call(doors, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Continue(Box::new(go_on)), Vec::new()),
+            (ReplyAction::Continue(Box::new(go_on)), Vec::new()),
             restart(notification),
             Some(handle),
         );
@@ -281,38 +285,38 @@ impl Door {
 
 /// Receives the next chunk of a `MSG_WAITALL` read that is too large for one reply.
 fn receive_rest(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     mut call: Call,
     layout: Layout,
     (handle, flags): (u64, u32),
     done: usize,
 ) -> Result<(), Unsent> {
     let size = (layout.total - done).min(DATA_BYTES_MAX);
-    let wanted = Wanted {
-        rooms: vec![Room {
+    let wanted = ReceiveRequest {
+        buffers: vec![BufferSizes {
             data: size,
-            ..Room::default()
+            ..BufferSizes::default()
         }],
-        ..Wanted::default()
+        ..ReceiveRequest::default()
     };
-    let (request, pid) = (message::encode_wanted(&wanted), call.pid);
-    call.then = Then::Continue(Box::new(move |doors, call, reply| {
+    let (request, pid) = (message::encode_receive_request(&wanted), call.pid);
+    call.then = ReplyAction::Continue(Box::new(move |doors, call, reply| {
         let put = || {
             let (messages, _) = message::decode_incoming(&reply.data, &wanted).ok()?;
             let message = messages.first()?;
-            layout.scatter_behind(call.tid, done, message.data).ok()?;
+            layout.scatter_at(call.tid, done, message.data).ok()?;
             Some(message.data.len())
         };
         send::keep_failure(doors, handle, &reply);
         let count = if reply.result > 0 { put().unwrap_or(0) } else { 0 };
         let all = done + count;
         if count == size && all < layout.total && !call.cancelled {
-            return send::go_on(doors, call, (all, reply), |call| {
+            return send::continue_transfer(doors, call, (all, reply), |call| {
                 receive_rest(doors, call, layout, (handle, flags), all)
             });
         }
         let result = all as i64;
-        settle(
+        complete_call(
             doors,
             call,
             &Reply {
@@ -337,36 +341,41 @@ fn receive_rest(
 }
 
 /// Converts a validated `timespec` to a duration, clamped so that the deadline cannot overflow.
-fn bound_of(time: [i64; 2]) -> Duration {
+fn timeout_of(time: [i64; 2]) -> Duration {
     const SECONDS_MAX: u64 = 1 << 32;
     Duration::new(time[0].unsigned_abs().min(SECONDS_MAX), time[1] as u32)
 }
 
 /// Describes where the results of a receive call go in guest memory.
-struct Received {
+struct ReceiveTarget {
     layouts: Vec<Layout>,
-    wanted: Wanted,
+    wanted: ReceiveRequest,
     /// Address of the `addrlen` argument of `recvfrom`.
     from: Option<u64>,
     /// Address of the `struct mmsghdr` array of `recvmmsg`.
     vector: Option<u64>,
     /// Address of the `recvmmsg` timeout, which receives the remaining time, and the deadline.
-    bound: Option<(u64, Instant)>,
-    how: How,
+    timeout: Option<(u64, Instant)>,
+    how: InstallOptions,
 }
 
 /// Options for installing received descriptors.
 #[derive(Debug, Clone, Copy)]
-struct How {
+struct InstallOptions {
     cloexec: bool,
     /// `MSG_PEEK`: the descriptors will be received again.
     peek: bool,
 }
 
-impl Received {
+impl ReceiveTarget {
     /// Writes the reply to guest memory. Returns the work on received descriptors that is left for the
     /// tracer.
-    fn put(&self, doors: &Arc<Doors>, call: &Call, reply: &Reply) -> Result<afield_trace::Received, i32> {
+    fn put(
+        &self,
+        doors: &Arc<SupervisorState>,
+        call: &Call,
+        reply: &Reply,
+    ) -> Result<afield_trace::Received, i32> {
         let received = afield_trace::Received {
             sockets: Vec::new(),
             cloexec: self.how.cloexec,
@@ -392,7 +401,7 @@ impl Received {
     /// Writes the messages to guest memory and installs the descriptors that they carry.
     fn put_messages(
         &self,
-        doors: &Arc<Doors>,
+        doors: &Arc<SupervisorState>,
         (call, reply): (&Call, &Reply),
         messages: &[Incoming<'_>],
         installed: &mut Installed<'_>,
@@ -428,7 +437,7 @@ impl Received {
                 write_bytes(tid, place, &message.count.to_ne_bytes())?;
             }
         }
-        if let Some((place, end)) = self.bound.filter(|_| reply.result > 0) {
+        if let Some((place, end)) = self.timeout.filter(|_| reply.result > 0) {
             let left = end.saturating_duration_since(Instant::now());
             write_bytes(tid, place, &(left.as_secs() as i64).to_ne_bytes())?;
             write_bytes(tid, place + 8, &i64::from(left.subsec_nanos()).to_ne_bytes())?;
@@ -448,7 +457,13 @@ struct Installed<'a> {
 impl Installed<'_> {
     /// Installs a message's descriptors and writes their numbers into its ancillary data. If not all can be
     /// installed, truncates the data and returns false.
-    fn put(&mut self, doors: &Arc<Doors>, call: &Call, control: &mut Vec<u8>, how: How) -> bool {
+    fn put(
+        &mut self,
+        doors: &Arc<SupervisorState>,
+        call: &Call,
+        control: &mut Vec<u8>,
+        how: InstallOptions,
+    ) -> bool {
         let Ok(pieces) = sockets::controls(control) else {
             control.clear();
             return false;
@@ -475,7 +490,7 @@ impl Installed<'_> {
                         if given.in_socket {
                             self.received.sockets.push(given.number as u32);
                         }
-                        self.received.seekable |= object.seekable && !object.promise;
+                        self.received.seekable |= object.seekable && !object.is_placeholder;
                         *place = given.number.to_ne_bytes();
                         placed += 1;
                     }
@@ -507,8 +522,8 @@ impl Installed<'_> {
 }
 
 /// Releases a received object that will not be installed in the guest.
-fn release(doors: &Doors, call: &Call, object: &message::Object, how: How) {
-    match (object.promise, how.peek) {
+fn release(doors: &SupervisorState, call: &Call, object: &message::Object, how: InstallOptions) {
+    match (object.is_placeholder, how.peek) {
         (false, _) => doors.close_object(call.pid, object.handle),
         (true, false) => doors.in_flight.forget(&doors.installer, object.handle),
         // The descriptor is needed again when the message is actually read.
@@ -517,14 +532,19 @@ fn release(doors: &Doors, call: &Call, object: &message::Object, how: How) {
 }
 
 /// Installs a descriptor for a received object in the guest.
-fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) -> Option<Given> {
+fn install(
+    doors: &Arc<SupervisorState>,
+    call: &Call,
+    object: &message::Object,
+    how: InstallOptions,
+) -> Option<InstalledDescriptor> {
     let cloexec = how.cloexec;
-    if object.promise {
+    if object.is_placeholder {
         let to = (&*call.listener, call.notification);
         let how = (cloexec, how.peek);
-        return doors.in_flight.give(&doors.installer, to, object.handle, how);
+        return doors.in_flight.install(&doors.installer, to, object.handle, how);
     }
-    let place = object.place.as_ref();
+    let place = object.location.as_ref();
     if let Some(given) = place.and_then(|place| open(doors, call, object.flags, place, how)) {
         doors.close_object(call.pid, object.handle);
         return Some(given);
@@ -538,7 +558,7 @@ fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) 
     if object.terminal {
         doors.mount.files.handles.mark_terminal(object.handle);
     }
-    let gift = Gift {
+    let gift = NewDescriptor {
         handle: object.handle,
         flags: object.flags & !(libc::O_CLOEXEC as u32) | if cloexec { libc::O_CLOEXEC as u32 } else { 0 },
         offset: object.seekable.then_some(object.offset.max(0)),
@@ -548,7 +568,7 @@ fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) 
     if installed.is_err() {
         doors.mount.files.handles.forget(object.handle);
     }
-    installed.ok().map(|number| Given {
+    installed.ok().map(|number| InstalledDescriptor {
         number,
         in_socket: false,
     })
@@ -556,10 +576,16 @@ fn install(doors: &Arc<Doors>, call: &Call, object: &message::Object, how: How) 
 
 /// Reopens a file received from a process at home by its path in the sandbox, so that the guest can use it
 /// for path lookups.
-fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How) -> Option<Given> {
-    let sought = Sought {
+fn open(
+    doors: &SupervisorState,
+    call: &Call,
+    flags: u32,
+    place: &message::FileLocation,
+    how: InstallOptions,
+) -> Option<InstalledDescriptor> {
+    let sought = ExpectedFile {
         inode: place.inode,
-        device: doors.mount.files.places.device(place.device),
+        device: doors.mount.files.mount_points.device(place.device),
         path: &place.path,
     };
     let cloexec = if how.cloexec { libc::O_CLOEXEC as u32 } else { 0 };
@@ -568,7 +594,7 @@ fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How
         .installer
         .open(&call.listener, call.notification, sought, flags)
     {
-        Ok(number) => Some(Given {
+        Ok(number) => Some(InstalledDescriptor {
             number,
             in_socket: flags & libc::O_PATH as u32 != 0,
         }),
@@ -580,13 +606,13 @@ fn open(doors: &Doors, call: &Call, flags: u32, place: &message::Place, how: How
 }
 
 /// Completes a receive through the tracer, which finishes setting up the received descriptors.
-fn settle_received(doors: &Doors, call: Call, reply: &Reply, received: afield_trace::Received) {
+fn settle_received(doors: &SupervisorState, call: Call, reply: &Reply, received: afield_trace::Received) {
     if let Some(thread) = doors.mount.guests.lock().thread_mut(call.tid) {
         thread.call = None;
     }
-    doors.tracer.give(Order::AnswerReceived {
+    doors.tracer.send(Order::AnswerReceived {
         received,
-        answer: Answered {
+        answer: CallAnswer {
             tid: call.tid,
             listener: call.listener,
             notification: call.notification,

@@ -8,37 +8,39 @@ use afield_abi::sockets::{self, CountedMessage, Message};
 use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::errno;
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::{Answer, Notification, descriptor_of};
 use afield_link::frame::Kind;
-use afield_link::message::{self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, Passed};
+use afield_link::message::{
+    self, CONTROL_BYTES_MAX, DATA_BYTES_MAX, NAME_BYTES_MAX, Outgoing, PassedDescriptor,
+};
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
-use afield_mount::fs::{OWN, handles};
+use afield_mount::fs::{RESERVED_BITS, handles};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
 use super::layout::{Layout, read_bytes, read_vector, write_bytes};
-use super::promotion::{self, Moved, Private, Refusal};
+use super::promotion::{self, LocalObject, Promoted, Refusal};
 use super::{CHUNK_BYTES, restart};
-use crate::calls::settle;
-use crate::forwarded::{Call, Reply, Then, Unsent};
-use crate::notify::{Door, Verdict, later};
+use crate::calls::complete_call;
+use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
+use crate::notify::{SyscallSupervisor, Verdict, later};
 use crate::paths::socket_name;
-use crate::{Doors, circuits};
+use crate::{SupervisorState, circuits};
 
 /// The messages of a send call, with their addresses, ancillary data and attached objects.
-struct Letter {
+struct OutgoingMessages {
     layouts: Vec<Layout>,
     names: Vec<Option<Vec<u8>>>,
     controls: Vec<Vec<u8>>,
-    objects: Vec<Passed>,
+    objects: Vec<PassedDescriptor>,
     /// The attached objects that are files in the sandbox's tree. A receiving guest gets the same open file.
     files: Vec<File>,
     /// The attached objects that are node-local. A receiving guest gets the same open file; for other
     /// receivers they are moved to home.
-    private: Vec<Private>,
+    private: Vec<LocalObject>,
     /// Resources held for the receiver of the messages.
-    kept: Kept,
+    kept: HeldResources,
     /// Address of the `struct mmsghdr` array of `sendmmsg`.
     vector: Option<u64>,
 }
@@ -51,7 +53,7 @@ struct File {
     /// The sender's descriptor number.
     number: u32,
     /// The file service's inode id, if the file is in home's tree.
-    node: Option<u64>,
+    inode: Option<u64>,
     /// Whether home can open the file by path.
     named: bool,
     /// Whether the file was opened with `O_PATH`.
@@ -62,37 +64,37 @@ struct File {
 
 /// Guard for a message's in-flight descriptors and for files that the deputy opened to send. Unsent
 /// descriptors are released on drop, because they would keep pipes open.
-struct Kept {
-    doors: Arc<Doors>,
+struct HeldResources {
+    doors: Arc<SupervisorState>,
     pid: u32,
-    promises: Vec<u64>,
+    placeholders: Vec<u64>,
     opened: Vec<u64>,
 }
 
-impl Kept {
+impl HeldResources {
     /// Marks the message as sent, so that its in-flight descriptors outlive this guard.
     fn sent(&mut self) {
-        self.promises.clear();
+        self.placeholders.clear();
     }
 
     /// Releases the message's in-flight descriptors.
-    fn forget_promises(&mut self) {
-        for promise in self.promises.drain(..) {
+    fn release_placeholders(&mut self) {
+        for promise in self.placeholders.drain(..) {
             self.doors.in_flight.forget(&self.doors.installer, promise);
         }
     }
 }
 
-impl Drop for Kept {
+impl Drop for HeldResources {
     fn drop(&mut self) {
-        self.forget_promises();
+        self.release_placeholders();
         for handle in &self.opened {
             self.doors.close_object(self.pid, *handle);
         }
     }
 }
 
-impl Door {
+impl SyscallSupervisor {
     /// Handles `sendto`, `sendmsg` and `sendmmsg`.
     pub(crate) fn send(
         &mut self,
@@ -102,7 +104,7 @@ impl Door {
         let arguments = notification.arguments;
         let number = notification.number as u32;
         let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
-            return self.send_privately(notification, (tid, pid));
+            return self.send_on_local_socket(notification, (tid, pid));
         };
         let flags = match number {
             nr::SENDMSG => arguments[2],
@@ -123,21 +125,21 @@ impl Door {
             _ => (read_vector(tid, arguments[1], arguments[2])?, Some(arguments[1])),
         };
         if let ([layout], None) = (&layouts[..], vector)
-            && let Some(sent) = self.send_ahead((tid, pid), handle, layout, flags)?
+            && let Some(sent) = self.send_on_credit((tid, pid), handle, layout, flags)?
         {
             return Ok(Verdict::Answer(Answer::Result(sent as i64)));
         }
-        let mut letter = Letter {
+        let mut letter = OutgoingMessages {
             layouts,
             names: Vec::new(),
             controls: Vec::new(),
             objects: Vec::new(),
             files: Vec::new(),
             private: Vec::new(),
-            kept: Kept {
+            kept: HeldResources {
                 doors: Arc::clone(&self.doors),
                 pid,
-                promises: Vec::new(),
+                placeholders: Vec::new(),
                 opened: Vec::new(),
             },
             vector,
@@ -166,11 +168,11 @@ impl Door {
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Answer, Vec::new()),
+            (ReplyAction::Answer, Vec::new()),
             restart(notification),
             Some(handle),
         );
-        if !letter.kept.promises.is_empty() || !letter.files.is_empty() {
+        if !letter.kept.placeholders.is_empty() || !letter.files.is_empty() {
             let sent = send_files(&doors, call, letter, handle, flags);
             return later(sent);
         }
@@ -179,7 +181,7 @@ impl Door {
 
     /// Sends without a round trip if the connection has enough write credit. Returns the byte count, or
     /// `None` if the call must be forwarded.
-    fn send_ahead(
+    fn send_on_credit(
         &self,
         (tid, pid): (i32, u32),
         handle: u64,
@@ -200,7 +202,13 @@ impl Door {
     }
 
     /// Replaces the descriptor numbers in ancillary data with indices into the message's object list.
-    fn objects_of(&mut self, tid: i32, pid: u32, control: &mut [u8], letter: &mut Letter) -> Result<(), i32> {
+    fn objects_of(
+        &mut self,
+        tid: i32,
+        pid: u32,
+        control: &mut [u8],
+        letter: &mut OutgoingMessages,
+    ) -> Result<(), i32> {
         for piece in sockets::controls(control)? {
             if !piece.has_descriptors() {
                 continue;
@@ -223,40 +231,48 @@ impl Door {
     }
 
     /// Classifies a descriptor that a guest is passing, and prepares it for sending.
-    fn object_of(&mut self, tid: i32, pid: u32, number: u32, letter: &mut Letter) -> Result<Passed, i32> {
+    fn object_of(
+        &mut self,
+        tid: i32,
+        pid: u32,
+        number: u32,
+        letter: &mut OutgoingMessages,
+    ) -> Result<PassedDescriptor, i32> {
         let descriptor = look_up(tid, number).ok_or(libc::EBADF)?;
         if let Some(handle) = self.home_handle(tid, number) {
             let streams = &self.doors.mount.files.handles.streams;
-            streams.give_away(&self.doors.mount, handle);
-            circuits::give_away(&self.doors, &[handle]);
-            return Ok(Passed::Handle(handle));
+            streams.untrack(&self.doors.mount, handle);
+            circuits::return_permanently(&self.doors, &[handle]);
+            return Ok(PassedDescriptor::Handle(handle));
         }
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).map_err(|error| errno(&error))?;
         let link = link.into_os_string().into_encoded_bytes();
         if PRIVATE.iter().any(|prefix| link.starts_with(prefix)) {
             let copy = copy_of(pid, &self.doors, number as i32)?;
             let promise = self.doors.in_flight.keep(copy)?;
-            letter.kept.promises.push(promise);
-            letter.private.push(Private {
+            letter.kept.placeholders.push(promise);
+            letter.private.push(LocalObject {
                 index: letter.objects.len(),
                 number,
-                promise,
+                placeholder: promise,
             });
-            return Ok(Passed::InFlight(promise));
+            return Ok(PassedDescriptor::InFlight(promise));
         }
         let node = CString::new(format!("/proc/{tid}/fd/{number}"))
             .ok()
-            .and_then(|path| fuse_node(&path))
-            .filter(|&(mount, node)| self.doors.mount.files.places.is_mount(mount) && node & OWN == 0);
+            .and_then(|path| fuse_inode(&path))
+            .filter(|&(mount, node)| {
+                self.doors.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
+            });
         letter.files.push(File {
             index: letter.objects.len(),
             number,
-            node: node.map(|(_, node)| node),
+            inode: node.map(|(_, node)| node),
             named: link.starts_with(b"/") && !link.ends_with(b" (deleted)"),
             only_path: descriptor.flags & libc::O_PATH as u64 != 0,
             has_offset: uses_offset(descriptor.flags),
         });
-        Ok(Passed::File {
+        Ok(PassedDescriptor::File {
             path: link,
             flags: descriptor.flags as u32,
             offset: descriptor.offset,
@@ -265,7 +281,7 @@ impl Door {
 
     /// Handles a send on a node-local socket. The agent retains any attached home objects for the receiver's
     /// deputy.
-    fn send_privately(
+    fn send_on_local_socket(
         &mut self,
         notification: &Notification,
         (tid, pid): (i32, u32),
@@ -309,7 +325,7 @@ impl Door {
         let call = self.call(
             notification,
             (tid, pid),
-            (Then::Execute, Vec::new()),
+            (ReplyAction::Execute, Vec::new()),
             Restart::Always,
             None,
         );
@@ -319,7 +335,7 @@ impl Door {
 }
 
 /// Open flags that are preserved when a file is reopened for a process at home.
-pub(super) const OPENED: u32 = (libc::O_ACCMODE
+pub(super) const REOPEN_FLAGS: u32 = (libc::O_ACCMODE
     | libc::O_APPEND
     | libc::O_NONBLOCK
     | libc::O_SYNC
@@ -339,7 +355,7 @@ const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"]
 
 /// Duplicates a guest's descriptor for a node-local object. Files on the sandbox's FUSE root are rejected: a
 /// session that held one could not exit, since closing it is a request to the session itself.
-fn copy_of(pid: u32, doors: &Doors, number: i32) -> Result<OwnedFd, i32> {
+fn copy_of(pid: u32, doors: &SupervisorState, number: i32) -> Result<OwnedFd, i32> {
     let leader = doors.mount.guests.leader_of(pid);
     let leader = leader.ok_or(libc::ESRCH)?;
     let link = std::fs::read_link(format!("/proc/{leader}/fd/{number}")).map_err(|error| errno(&error))?;
@@ -352,9 +368,9 @@ fn copy_of(pid: u32, doors: &Doors, number: i32) -> Result<OwnedFd, i32> {
 
 /// Sends the rest of a call's messages. For a single message, `done` bytes have already been sent.
 fn send_from(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     mut call: Call,
-    letter: Letter,
+    letter: OutgoingMessages,
     handle: u64,
     flags: u32,
     done: usize,
@@ -366,7 +382,7 @@ fn send_from(
     let lease = match &letter.layouts[..] {
         [layout] if !many => {
             let leases = doors.mount.leases.as_ref();
-            leases.and_then(|leases| leases.lend((layout.total - done).min(CHUNK_BYTES)))
+            leases.and_then(|leases| leases.allocate((layout.total - done).min(CHUNK_BYTES)))
         }
         _ => None,
     };
@@ -412,22 +428,22 @@ fn send_from(
     let objects = if done == 0 { &letter.objects[..] } else { &[] };
     let request = message::encode_outgoing(&messages, objects);
     let sent = match &lease {
-        Some(lease) => lease.place().1,
+        Some(lease) => lease.extent().1,
         None => contents.first().map_or(0, Vec::len),
     };
     let whole = letter
         .layouts
         .first()
         .is_none_or(|layout| done + sent >= layout.total);
-    let keeps = !letter.kept.promises.is_empty() || !letter.kept.opened.is_empty();
+    let keeps = !letter.kept.placeholders.is_empty() || !letter.kept.opened.is_empty();
     if many || !whole || done > 0 || keeps {
-        call.then = Then::Continue(Box::new(move |doors, call, reply| {
-            sent_some(doors, call, reply, letter, handle, flags, (done, sent));
+        call.then = ReplyAction::Continue(Box::new(move |doors, call, reply| {
+            handle_send_reply(doors, call, reply, letter, handle, flags, (done, sent));
         }));
     }
     call.object = Some(handle);
     doors.begin(call, true, |id| {
-        handles::send_operation_lent(
+        handles::send_operation_shared(
             &doors.mount,
             id,
             pid,
@@ -441,9 +457,9 @@ fn send_from(
 /// Sends messages with descriptors, after determining whether the peer is a guest. A guest gets the same open
 /// files; any other peer can get only objects that exist at home.
 fn send_files(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     mut call: Call,
-    letter: Letter,
+    letter: OutgoingMessages,
     handle: u64,
     flags: u32,
 ) -> Result<(), Unsent> {
@@ -462,21 +478,21 @@ fn send_files(
         nr::GETSOCKOPT,
         [handle, libc::SOL_SOCKET as u64, libc::SO_PEERCRED as u64, 0, 0],
     );
-    call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
-        call.then = Then::Answer;
+    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+        call.then = ReplyAction::Answer;
         let peer = reply.data.first_chunk::<4>().map(|pid| u32::from_ne_bytes(*pid));
         let Some(peer) = peer.filter(|_| reply.result >= 0) else {
             return send_files_to(doors, call, letter, (handle, flags), false, reply);
         };
         let is_guest = doors.mount.guests.process(peer).is_some();
-        if is_guest || !doors.mount.guests.has_been(peer) {
+        if is_guest || !doors.mount.guests.was_ever_guest(peer) {
             return send_files_to(doors, call, letter, (handle, flags), is_guest, reply);
         }
         // The peer is either an exited guest whose socket was inherited, or a process at home that reuses its
         // pid.
         let call_header = query(&call, nr::KILL, [peer.into(), 0, 0, 0, 0]);
-        call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
-            call.then = Then::Answer;
+        call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+            call.then = ReplyAction::Answer;
             let is_gone = reply.result == -i64::from(libc::ESRCH);
             send_files_to(doors, call, letter, (handle, flags), is_gone, reply);
         }));
@@ -528,44 +544,44 @@ fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> C
 
 /// Sends messages with descriptors, once it is known whether the peer is a guest.
 fn send_files_to(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     call: Call,
-    mut letter: Letter,
+    mut letter: OutgoingMessages,
     to: (u64, u32),
     is_guest: bool,
     reply: Reply,
 ) {
     if is_guest {
-        promise_files(doors, call.pid, &mut letter);
+        hold_files(doors, call.pid, &mut letter);
         return fail_unsent(doors, open_files(doors, call, letter, to), reply);
     }
-    if !letter.files.iter().all(|file| file.named || file.node.is_some()) {
+    if !letter.files.iter().all(|file| file.named || file.inode.is_some()) {
         let refusal = Refusal::Kind("an unnamed file that is local to the node");
         return promotion::refuse(doors, call, refusal);
     }
     let files: Vec<_> = (letter.files.iter())
         .filter_map(|file| {
-            let node = file.node.filter(|_| file.has_offset)?;
-            Some(promotion::Open {
+            let node = file.inode.filter(|_| file.has_offset)?;
+            Some(promotion::SharedFile {
                 index: file.index,
                 number: file.number,
-                node,
+                inode: node,
             })
         })
         .collect();
     if files.is_empty() {
-        return send_private(doors, call, letter, to, reply);
+        return promote_and_send(doors, call, letter, to, reply);
     }
-    let then = move |doors: &Arc<Doors>, call: Call, moved: Result<Moved, Refusal>| {
+    let then = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
         match moved {
             Ok(moved) => {
                 for (index, handle) in moved.handles {
-                    letter.objects[index] = Passed::Handle(handle);
+                    letter.objects[index] = PassedDescriptor::Handle(handle);
                     letter.files.retain(|file| file.index != index);
                 }
             }
             Err(Refusal::Directory(node)) => {
-                for file in letter.files.iter_mut().filter(|file| file.node == Some(node)) {
+                for file in letter.files.iter_mut().filter(|file| file.inode == Some(node)) {
                     file.has_offset = false;
                 }
                 return send_files_to(doors, call, letter, to, is_guest, reply);
@@ -573,24 +589,30 @@ fn send_files_to(
             // Fall back to reopening the files, each with an independent offset.
             Err(refusal) => debug!("files of {}: {refusal}", call.pid),
         }
-        send_private(doors, call, letter, to, reply);
+        promote_and_send(doors, call, letter, to, reply);
     };
     promotion::begin_files(doors, call, &files, Box::new(then));
 }
 
 /// Moves a message's node-local objects to home and sends it. Runs after files with a shared offset have been
 /// promoted.
-fn send_private(doors: &Arc<Doors>, call: Call, mut letter: Letter, to: (u64, u32), reply: Reply) {
+fn promote_and_send(
+    doors: &Arc<SupervisorState>,
+    call: Call,
+    mut letter: OutgoingMessages,
+    to: (u64, u32),
+    reply: Reply,
+) {
     if letter.private.is_empty() {
         return fail_unsent(doors, open_files(doors, call, letter, to), reply);
     }
     let private = std::mem::take(&mut letter.private);
-    let then = move |doors: &Arc<Doors>, call: Call, moved: Result<Moved, Refusal>| match moved {
+    let then = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved {
         Ok(moved) => {
-            letter.kept.forget_promises();
+            letter.kept.release_placeholders();
             letter.kept.opened.extend(moved.copies);
             for (index, handle) in moved.handles {
-                letter.objects[index] = Passed::Handle(handle);
+                letter.objects[index] = PassedDescriptor::Handle(handle);
             }
             fail_unsent(doors, open_files(doors, call, letter, to), reply);
         }
@@ -601,9 +623,9 @@ fn send_private(doors: &Arc<Doors>, call: Call, mut letter: Letter, to: (u64, u3
 
 /// Asks the deputy to open each attached file in turn, then sends the messages.
 fn open_files(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     mut call: Call,
-    mut letter: Letter,
+    mut letter: OutgoingMessages,
     (handle, flags): (u64, u32),
 ) -> Result<(), Unsent> {
     let next = loop {
@@ -611,7 +633,7 @@ fn open_files(
             None => break None,
             Some(File {
                 index,
-                node: Some(node),
+                inode: Some(node),
                 ..
             }) => break Some((index, node)),
             // A node-local device file, which home opens by the same path.
@@ -622,17 +644,17 @@ fn open_files(
         return send_from(doors, call, letter, handle, flags, 0);
     };
     let (how, offset) = match &letter.objects[index] {
-        Passed::File { flags, offset, .. } => (*flags & OPENED, *offset),
-        Passed::Handle(_) | Passed::InFlight(_) => (0, -1),
+        PassedDescriptor::File { flags, offset, .. } => (*flags & REOPEN_FLAGS, *offset),
+        PassedDescriptor::Handle(_) | PassedDescriptor::InFlight(_) => (0, -1),
     };
     let pid = call.pid;
-    call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
-        call.then = Then::Answer;
+    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+        call.then = ReplyAction::Answer;
         let Ok(opened) = u64::try_from(reply.result) else {
-            return settle(doors, call, &reply);
+            return complete_call(doors, call, &reply);
         };
         letter.kept.opened.push(opened);
-        letter.objects[index] = Passed::Handle(opened);
+        letter.objects[index] = PassedDescriptor::Handle(opened);
         let gone_on = open_files(doors, call, letter, (handle, flags));
         fail_unsent(doors, gone_on, reply);
     }));
@@ -643,28 +665,28 @@ fn open_files(
 }
 
 /// Fails the call with the send error if `outcome` shows that its next step could not be sent.
-fn fail_unsent(doors: &Doors, outcome: Result<(), Unsent>, reply: Reply) {
+fn fail_unsent(doors: &SupervisorState, outcome: Result<(), Unsent>, reply: Reply) {
     if let Err(Unsent {
         errno,
         call: Some(call),
     }) = outcome
     {
         let result = -i64::from(errno);
-        settle(doors, *call, &Reply { result, ..reply });
+        complete_call(doors, *call, &Reply { result, ..reply });
     }
 }
 
 /// Asks init to hold the attached files for the receiving guest. Files that cannot be held are reopened by
 /// path.
-fn promise_files(doors: &Doors, pid: u32, letter: &mut Letter) {
+fn hold_files(doors: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
         match doors
             .in_flight
             .keep_with_init(&doors.installer, (pid, file.number), file.only_path)
         {
             Ok(promise) => {
-                letter.kept.promises.push(promise);
-                letter.objects[file.index] = Passed::InFlight(promise);
+                letter.kept.placeholders.push(promise);
+                letter.objects[file.index] = PassedDescriptor::InFlight(promise);
             }
             Err(errno) => debug!("descriptor {} of {pid}: errno {errno}", file.number),
         }
@@ -673,15 +695,15 @@ fn promise_files(doors: &Doors, pid: u32, letter: &mut Letter) {
 
 /// Saves an error that followed a partial transfer. The current call returns the byte count, and the next
 /// call gets the error.
-pub(super) fn keep_failure(doors: &Doors, handle: u64, reply: &Reply) {
+pub(super) fn keep_failure(doors: &SupervisorState, handle: u64, reply: &Reply) {
     let errno = i32::try_from(-reply.result).unwrap_or(0);
     doors.mount.files.handles.streams.keep_failure(handle, errno);
 }
 
 /// Starts the next chunk of a partly completed transfer. If that fails, the call returns the `done` bytes
 /// transferred so far.
-pub(super) fn go_on(
-    doors: &Arc<Doors>,
+pub(super) fn continue_transfer(
+    doors: &Arc<SupervisorState>,
     call: Call,
     (done, reply): (usize, Reply),
     next: impl FnOnce(Call) -> Result<(), Unsent>,
@@ -692,7 +714,7 @@ pub(super) fn go_on(
     };
     let result = done as i64;
     match call {
-        Some(call) => settle(doors, *call, &Reply { result, ..reply }),
+        Some(call) => complete_call(doors, *call, &Reply { result, ..reply }),
         None => {
             if let Err(error) = listener.answer(notification, Answer::Result(result)) {
                 tracing::warn!("answering a call of thread {tid}: {error}");
@@ -702,11 +724,11 @@ pub(super) fn go_on(
 }
 
 /// Handles home's reply to a batch of messages, or to one chunk of a large message.
-fn sent_some(
-    doors: &Arc<Doors>,
+fn handle_send_reply(
+    doors: &Arc<SupervisorState>,
     call: Call,
     mut reply: Reply,
-    mut letter: Letter,
+    mut letter: OutgoingMessages,
     handle: u64,
     flags: u32,
     (done, sent): (usize, usize),
@@ -723,12 +745,12 @@ fn sent_some(
                 reply.result = -i64::from(errno);
             }
         }
-        return settle(doors, call, &reply);
+        return complete_call(doors, call, &reply);
     }
     let total = letter.layouts.first().map_or(0, |layout| layout.total);
     if reply.result == sent as i64 && done + sent < total && !call.cancelled {
         let done = done + sent;
-        return go_on(doors, call, (done, reply), |call| {
+        return continue_transfer(doors, call, (done, reply), |call| {
             send_from(doors, call, letter, handle, flags, done)
         });
     }
@@ -737,14 +759,14 @@ fn sent_some(
         reply.result = reply.result.max(0).saturating_add(done as i64);
         reply.notes = 0;
     }
-    settle(doors, call, &reply);
+    complete_call(doors, call, &reply);
 }
 
 /// Asks the agent to retain each home object passed between guests, then lets the node's kernel execute the
 /// send.
-fn share(doors: &Arc<Doors>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
+fn share(doors: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
     let Some(handle) = objects.pop() else {
-        settle(
+        complete_call(
             doors,
             call,
             &Reply {
@@ -758,10 +780,10 @@ fn share(doors: &Arc<Doors>, mut call: Call, mut objects: Vec<u64>) -> Result<()
     };
     let pid = call.pid;
     doors.mount.files.handles.set_shared(handle);
-    call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
-        call.then = Then::Execute;
+    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+        call.then = ReplyAction::Execute;
         if reply.result < 0 {
-            return settle(doors, call, &reply);
+            return complete_call(doors, call, &reply);
         }
         if let Err(Unsent {
             errno,
@@ -769,7 +791,7 @@ fn share(doors: &Arc<Doors>, mut call: Call, mut objects: Vec<u64>) -> Result<()
         }) = share(doors, call, objects)
         {
             let result = -i64::from(errno);
-            settle(doors, *call, &Reply { result, ..reply });
+            complete_call(doors, *call, &Reply { result, ..reply });
         }
     }));
     doors.begin(call, false, |id| {

@@ -18,19 +18,19 @@ use afield_abi::fuse::{
     InterruptRequest, NotifyPoll, Opcode, PollRequest, ReplyHeader, RequestHeader, WriteRequest, write_flag,
 };
 use afield_guests::sys::memory;
-use afield_link::sys::Data;
+use afield_link::sys::RawSlice;
 use afield_link::wire::FILE_SYSTEMS_MAX;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::request_buffers::Intake;
-use crate::leases::Lease;
+use super::request_buffers::RequestBuffer;
+use crate::leases::SharedBuffer;
 
 /// Bit position of the connection index in request IDs and poll handles.
 const SHIFT: u32 = 48;
-const OF_KERNEL: u64 = (1 << SHIFT) - 1;
+const KERNEL_ID_MASK: u64 = (1 << SHIFT) - 1;
 
 /// Returns the index of the FUSE connection on which a request arrived.
 pub fn connection_of(unique: u64) -> usize {
@@ -120,8 +120,8 @@ impl Connections {
     }
 
     /// Returns the devices of the given connections, for writing notifications.
-    pub fn some(&self, of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
-        some(&self.devices, of)
+    pub fn select(&self, of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
+        select(&self.devices, of)
     }
 
     /// Blocks until a request is pending on any connection.
@@ -140,9 +140,9 @@ impl Connections {
     /// Fails if the root file system is no longer mounted.
     pub fn drain(
         &self,
-        intake: &mut Intake,
+        intake: &mut RequestBuffer,
         mut most: usize,
-        mut serve: impl FnMut(&mut [u8], Option<Lease>),
+        mut serve: impl FnMut(&mut [u8], Option<SharedBuffer>),
     ) -> Result<bool, Errno> {
         let Some(ready) = &self.ready else {
             return self.drain_one(0, intake, &mut most, &mut serve);
@@ -173,9 +173,9 @@ impl Connections {
     fn drain_one(
         &self,
         connection: usize,
-        intake: &mut Intake,
+        intake: &mut RequestBuffer,
         most: &mut usize,
-        serve: &mut impl FnMut(&mut [u8], Option<Lease>),
+        serve: &mut impl FnMut(&mut [u8], Option<SharedBuffer>),
     ) -> Result<bool, Errno> {
         let device = self.devices.get(connection).ok_or(Errno::NODEV)?;
         while *most > 0 {
@@ -183,7 +183,7 @@ impl Connections {
             match intake.read(device) {
                 Ok(([], _)) => return Err(Errno::NODEV),
                 Ok((request, data)) => {
-                    number(request, connection);
+                    tag_request(request, connection);
                     clear_false_caller(request);
                     serve(request, data);
                 }
@@ -205,15 +205,15 @@ impl Connections {
             return Err(Errno::INVAL);
         };
         let device = self.device(header.unique)?;
-        header.unique &= OF_KERNEL;
+        header.unique &= KERNEL_ID_MASK;
         let parts = [IoSlice::new(header.as_bytes()), IoSlice::new(rest)];
         retry_on_intr(|| rustix::io::writev(device, &parts)).map(drop)
     }
 
     /// Writes a reply whose data is in shared memory to the FUSE device.
-    pub fn reply_with(&self, mut header: ReplyHeader, data: Data<'_>) -> io::Result<()> {
+    pub fn reply_with(&self, mut header: ReplyHeader, data: RawSlice<'_>) -> io::Result<()> {
         let device = self.device(header.unique)?;
-        header.unique &= OF_KERNEL;
+        header.unique &= KERNEL_ID_MASK;
         memory::write_both(device.as_fd(), header.as_bytes(), data)
     }
 
@@ -225,7 +225,7 @@ impl Connections {
             unique: 0,
         };
         let record = NotifyPoll {
-            kernel_handle: kernel_handle & OF_KERNEL,
+            kernel_handle: kernel_handle & KERNEL_ID_MASK,
         };
         if let Ok(device) = self.device(kernel_handle) {
             let parts = [IoSlice::new(header.as_bytes()), IoSlice::new(record.as_bytes())];
@@ -239,7 +239,7 @@ impl Connections {
 }
 
 /// Selects the devices of the connections in `of`. `devices` is ordered by connection index.
-pub fn some(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
+pub fn select(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
     devices
         .iter()
         .enumerate()
@@ -248,21 +248,21 @@ pub fn some(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = Borr
 }
 
 /// Tags the kernel-assigned IDs in a request with the connection index.
-fn number(request: &mut [u8], connection: usize) {
+fn tag_request(request: &mut [u8], connection: usize) {
     let tag = (connection as u64) << SHIFT;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
         return;
     };
-    header.unique = header.unique & OF_KERNEL | tag;
+    header.unique = header.unique & KERNEL_ID_MASK | tag;
     match Opcode::from_wire(header.opcode) {
         Some(Opcode::Interrupt) => {
             if let Ok((interrupt, _)) = InterruptRequest::mut_from_prefix(body) {
-                interrupt.unique = interrupt.unique & OF_KERNEL | tag;
+                interrupt.unique = interrupt.unique & KERNEL_ID_MASK | tag;
             }
         }
         Some(Opcode::Poll) => {
             if let Ok((poll, _)) = PollRequest::mut_from_prefix(body) {
-                poll.kernel_handle = poll.kernel_handle & OF_KERNEL | tag;
+                poll.kernel_handle = poll.kernel_handle & KERNEL_ID_MASK | tag;
             }
         }
         _ => {}
@@ -325,7 +325,7 @@ mod tests {
                 ..RequestHeader::default()
             };
             let mut bytes = [header.as_bytes(), interrupt.as_bytes()].concat();
-            number(&mut bytes, connection);
+            tag_request(&mut bytes, connection);
             let (header, rest) = RequestHeader::read_from_prefix(&bytes).unwrap();
             let (interrupt, _) = InterruptRequest::read_from_prefix(rest).unwrap();
             (header.unique, interrupt.unique)
@@ -335,9 +335,9 @@ mod tests {
         let (unique, interrupted) = request(last);
         assert_ne!((unique, interrupted), (7, 6));
         assert_eq!((connection_of(unique), connection_of(interrupted)), (last, last));
-        assert_eq!((unique & OF_KERNEL, interrupted & OF_KERNEL), (7, 6));
+        assert_eq!((unique & KERNEL_ID_MASK, interrupted & KERNEL_ID_MASK), (7, 6));
         // A truncated request is left unchanged.
-        number(&mut [1, 2, 3], 1);
+        tag_request(&mut [1, 2, 3], 1);
     }
 
     #[test]

@@ -14,17 +14,17 @@ use afield_abi::fuse::Opcode;
 use afield_guests::descriptors::{CurrentCall, current_call};
 use afield_guests::sys::memory;
 
-use super::deferred::{self, Found};
-use super::path_walk::Way;
+use super::deferred::{self, Inspection};
+use super::path_walk::GuestPath;
 use super::{Outcome, Request};
 use crate::session::Shared;
 
 /// A path argument: the base directory for a relative path (a descriptor or [`libc::AT_FDCWD`]) and the
 /// path's address in guest memory.
-type Place = (i32, u64);
+type PathArgument = (i32, u64);
 
 /// Returns the path argument of a system call that creates a name and fails if it exists.
-fn made_by(call: &CurrentCall) -> Option<Place> {
+fn created_path(call: &CurrentCall) -> Option<PathArgument> {
     const HERE: i32 = libc::AT_FDCWD;
     let [first, second, third, ..] = call.arguments;
     let makes = |flags: u64| flags as i32 & (libc::O_CREAT | libc::O_EXCL) == libc::O_CREAT | libc::O_EXCL;
@@ -43,9 +43,9 @@ fn made_by(call: &CurrentCall) -> Option<Place> {
 
 /// A lookup made during a system call that creates a name exclusively.
 #[derive(Debug)]
-pub struct Sought {
+pub struct CreateLookup {
     tid: i32,
-    place: Place,
+    place: PathArgument,
     directory: u64,
     name: Box<[u8]>,
     /// The call creates a directory, so its path may end with a slash. Other calls then fail with an error
@@ -53,16 +53,16 @@ pub struct Sought {
     slashes: bool,
 }
 
-impl Sought {
+impl CreateLookup {
     /// Describes a lookup request. Returns `None` unless the caller is creating a name exclusively.
     pub fn by(shared: &Shared, request: &Request<'_>) -> Option<Self> {
-        if request.opcode != Opcode::Lookup || shared.files.places.is_maker(request.header.pid) {
+        if request.opcode != Opcode::Lookup || shared.files.mount_points.is_mounter(request.header.pid) {
             return None;
         }
         let (tid, _) = shared.guests.find_inner(request.header.pid)?;
         let call = current_call(tid)?;
         let (directory, name) = (request.header.node, request.name().ok()?);
-        let place = made_by(&call)?;
+        let place = created_path(&call)?;
         if shared.files.coherent.is_anchored(directory, name) {
             return None;
         }
@@ -77,15 +77,17 @@ impl Sought {
 
     /// Asynchronously answers the lookup with `ENOENT` if it is for the name being created, and otherwise
     /// serves it normally.
-    pub fn look(self, shared: &Shared, request: &Request<'_>) -> Outcome {
-        deferred::look(shared, request, move |shared| match self.is_made(shared) {
-            true => Err(libc::ENOENT),
-            false => Ok(Found::Sought),
+    pub fn resolve(self, shared: &Shared, request: &Request<'_>) -> Outcome {
+        deferred::defer(shared, request, move |shared| {
+            match self.is_created_name(shared) {
+                true => Err(libc::ENOENT),
+                false => Ok(Inspection::OrdinaryLookup),
+            }
         })
     }
 
     /// Returns whether the name being looked up is the last component of the call's path.
-    fn is_made(&self, shared: &Shared) -> bool {
+    fn is_created_name(&self, shared: &Shared) -> bool {
         let Some(path) = read(self.tid, self.place, self.slashes) else {
             return false;
         };
@@ -97,12 +99,12 @@ impl Sought {
     }
 }
 
-fn read(tid: i32, (from, address): Place, slashes: bool) -> Option<Way> {
+fn read(tid: i32, (from, address): PathArgument, slashes: bool) -> Option<GuestPath> {
     let bytes = memory::read_string(tid, address, libc::PATH_MAX as usize - 1).ok()?;
     if !slashes && bytes.ends_with(b"/") {
         return None;
     }
-    Way::new(from, bytes)
+    GuestPath::new(from, bytes)
 }
 
 #[cfg(test)]
@@ -119,7 +121,7 @@ mod tests {
     #[test]
     fn calls_that_fail_if_there_is_a_name() {
         let here = libc::AT_FDCWD;
-        let name = |number, arguments| made_by(&call(number, arguments));
+        let name = |number, arguments| created_path(&call(number, arguments));
         let new = (libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY) as u64;
         assert_eq!(name(libc::SYS_open, [8, new, 0, 0, 0, 0]), Some((here, 8)));
         assert_eq!(name(libc::SYS_open, [8, libc::O_CREAT as u64, 0, 0, 0, 0]), None);

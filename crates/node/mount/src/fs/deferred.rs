@@ -12,39 +12,39 @@ use crate::session::Shared;
 
 /// The result of inspecting processes for a deferred request.
 #[derive(Debug)]
-pub enum Found {
+pub enum Inspection {
     /// No guest is executing the file.
     Unexecuted,
     /// The lookup is not for a name that is being created exclusively, so it must go to home.
-    Sought,
+    OrdinaryLookup,
     /// The node's version of a guest's `/proc` file, or `None` if the guest has exited.
-    Half(Option<String>),
+    NodeText(Option<String>),
 }
 
 /// Inspection results for deferred requests that are about to be served, by request ID.
 #[derive(Debug, Default)]
-pub struct Aside {
-    found: Mutex<HashMap<u64, Found>>,
+pub struct InspectionResults {
+    found: Mutex<HashMap<u64, Inspection>>,
 }
 
-impl Aside {
+impl InspectionResults {
     /// Takes the inspection result for a request.
-    pub fn take(&self, unique: u64) -> Option<Found> {
+    pub fn take(&self, unique: u64) -> Option<Inspection> {
         lock(&self.found).remove(&unique)
     }
 }
 
 /// Runs `look` on the memory thread, then serves the request again, or fails it with the errno that `look`
 /// returns.
-pub fn look(
+pub fn defer(
     shared: &Shared,
     request: &Request<'_>,
-    look: impl FnOnce(&Shared) -> Result<Found, i32> + Send + 'static,
+    look: impl FnOnce(&Shared) -> Result<Inspection, i32> + Send + 'static,
 ) -> Outcome {
     let (unique, mut bytes) = (request.header.unique, request.bytes.to_vec());
     shared.with_memory(Box::new(move |shared: &Arc<Shared>| match look(shared) {
         Ok(found) => {
-            lock(&shared.files.aside.found).insert(unique, found);
+            lock(&shared.files.inspections.found).insert(unique, found);
             serve_again(shared, &mut bytes);
         }
         Err(errno) => shared.files.reply(&error_reply(unique, errno)),

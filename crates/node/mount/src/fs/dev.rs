@@ -20,13 +20,13 @@ use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use tracing::debug;
 
 use super::{Request, SPECIAL, lock};
-use crate::facts::Question;
+use crate::facts::FactQuery;
 use crate::session::Shared;
 
 /// Proxy inodes for special files that are open or being opened. Each `open` gets its own inode, matching its
 /// open file description at home.
 #[derive(Debug, Default)]
-pub struct Special {
+pub struct SpecialFiles {
     nodes: Mutex<Nodes>,
     /// The directory in which [`TERMINAL`] is known to be the controlling terminal device, accessible to all
     /// users. Valid until home invalidates it.
@@ -53,7 +53,7 @@ struct Opened {
     terminal: bool,
 }
 
-impl Special {
+impl SpecialFiles {
     fn add(&self, node: u64, terminal: bool) -> u64 {
         let mut nodes = lock(&self.nodes);
         nodes.last += 1;
@@ -91,8 +91,8 @@ impl Special {
         let is_theirs = match change {
             Change::Everything => true,
             Change::Name { directory: node, .. }
-            | Change::Attributes { node }
-            | Change::Contents { node } => *terminals == Some(*node),
+            | Change::Attributes { inode: node }
+            | Change::Contents { inode: node } => *terminals == Some(*node),
         };
         if is_theirs {
             *terminals = None;
@@ -166,7 +166,7 @@ fn opens(flags: i32) -> bool {
 }
 
 /// Returns the parent directory if a request is a lookup of `tty`.
-pub fn terminal_sought(request: &Request<'_>) -> Option<u64> {
+pub fn tty_lookup_directory(request: &Request<'_>) -> Option<u64> {
     let is_sought = request.opcode == Opcode::Lookup && request.name().is_ok_and(|name| *name == *TERMINAL);
     is_sought.then_some(request.header.node)
 }
@@ -175,12 +175,12 @@ pub fn terminal_sought(request: &Request<'_>) -> Option<u64> {
 /// controlling terminal.
 pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(i32, u32)>) -> bool {
     const PLAIN: i32 = libc::O_ACCMODE | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
-    let Some(directory) = terminal_sought(request) else {
+    let Some(directory) = tty_lookup_directory(request) else {
         return false;
     };
     *lock(&shared.files.special.terminals) == Some(directory)
         && caller.is_some_and(|(tid, pid)| {
             let is_plain = |flags: i32| flags & !PLAIN == 0;
-            shared.facts.get(pid, Question::Terminal).is_some() && opens_with(tid).is_some_and(is_plain)
+            shared.facts.get(pid, FactQuery::Terminal).is_some() && opens_with(tid).is_some_and(is_plain)
         })
 }

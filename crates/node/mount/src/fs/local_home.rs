@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use afield_abi::fuse::{
     READ_HAND_OVER, ReadRequest, ReplyHeader, RequestHeader, SharedReadReply, shared_read_flag,
 };
-use afield_link::fd_channel::{FdChannel, Given};
+use afield_link::fd_channel::{DescriptorId, FdChannel};
 use rustix::fs::OFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use tracing::debug;
@@ -46,7 +46,7 @@ pub type Connection = (u64, OwnedFd);
 
 /// The descriptors handed over by a home on the same machine.
 #[derive(Debug, Default)]
-pub struct Near {
+pub struct LocalHome {
     state: Option<Mutex<State>>,
 }
 
@@ -57,11 +57,11 @@ struct State {
     /// The handed-over files, by home's file handle.
     files: HashMap<u64, File>,
     /// The read pattern of each open file, by home's file handle.
-    followed: HashMap<u64, Followed>,
+    followed: HashMap<u64, ReadPattern>,
     /// Pending reads that ask home to hand over the file, by FUSE request ID.
-    asked: HashMap<u64, Asked>,
+    asked: HashMap<u64, PendingHandover>,
     /// Received descriptors whose reply has not yet arrived on the link, by home's file handle.
-    came: HashMap<u64, OwnedFd>,
+    received: HashMap<u64, OwnedFd>,
 }
 
 #[derive(Debug)]
@@ -72,31 +72,31 @@ struct File {
 }
 
 #[derive(Debug, Default)]
-struct Followed {
+struct ReadPattern {
     next: u64,
     reads: u32,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingHandover {
     handle: u64,
     node: u64,
     /// The file has changed or been closed since the request was sent.
-    is_late: bool,
+    is_stale: bool,
 }
 
 impl State {
-    fn take_in(&mut self) {
+    fn receive(&mut self) {
         loop {
-            match self.fd_channel.take() {
-                Ok(Some((Given::Connection(handle), Some(socket)))) => {
+            match self.fd_channel.receive() {
+                Ok(Some((DescriptorId::Connection(handle), Some(socket)))) => {
                     if self.connections.len() < CONNECTIONS_MAX {
                         self.connections.push((handle, socket));
                     }
                 }
-                Ok(Some((Given::File(handle), Some(file)))) => {
+                Ok(Some((DescriptorId::File(handle), Some(file)))) => {
                     if self.asked.values().any(|asked| asked.handle == handle) {
-                        self.came.insert(handle, file);
+                        self.received.insert(handle, file);
                     }
                 }
                 // The descriptor was dropped because too many are open.
@@ -108,7 +108,7 @@ impl State {
     }
 }
 
-impl Near {
+impl LocalHome {
     /// Creates the state for a session. `fd_channel` is `None` if home cannot pass descriptors.
     pub fn new(fd_channel: Option<FdChannel>) -> Self {
         let state = fd_channel.map(|fd_channel| State {
@@ -117,7 +117,7 @@ impl Near {
             files: HashMap::new(),
             followed: HashMap::new(),
             asked: HashMap::new(),
-            came: HashMap::new(),
+            received: HashMap::new(),
         });
         Self {
             state: state.map(Mutex::new),
@@ -130,7 +130,7 @@ impl Near {
             return Vec::new();
         };
         let mut state = lock(state);
-        state.take_in();
+        state.receive();
         std::mem::take(&mut state.connections)
     }
 
@@ -160,10 +160,10 @@ impl Near {
             return;
         }
         record.read_flags |= READ_HAND_OVER;
-        let asked = Asked {
+        let asked = PendingHandover {
             handle: record.handle,
             node,
-            is_late: false,
+            is_stale: false,
         };
         state.asked.insert(unique, asked);
     }
@@ -176,18 +176,18 @@ impl Near {
         if !state.asked.contains_key(&unique) {
             return;
         }
-        state.take_in();
+        state.receive();
         let Some(asked) = state.asked.remove(&unique) else {
             return;
         };
-        let came = state.came.remove(&asked.handle);
+        let came = state.received.remove(&asked.handle);
         if reply.is_none_or(|reply| reply.flags & shared_read_flag::HANDED_OVER == 0) {
             return;
         }
-        let Asked {
+        let PendingHandover {
             handle,
             node,
-            is_late,
+            is_stale: is_late,
         } = asked;
         if let (Some(descriptor), false) = (came, is_late) {
             let descriptor = Some(Arc::new(descriptor));
@@ -202,7 +202,7 @@ impl Near {
         state.files.remove(&handle);
         state.followed.remove(&handle);
         for asked in state.asked.values_mut().filter(|asked| asked.handle == handle) {
-            asked.is_late = true;
+            asked.is_stale = true;
         }
     }
 
@@ -213,7 +213,7 @@ impl Near {
         let concerned = |other: u64| node.is_none_or(|node| node == other);
         state.files.retain(|_, file| !concerned(file.node));
         for asked in state.asked.values_mut().filter(|asked| concerned(asked.node)) {
-            asked.is_late = true;
+            asked.is_stale = true;
         }
     }
 
@@ -339,7 +339,7 @@ mod tests {
     }
 
     /// Returns whether a read at `offset` asks home to hand over the file.
-    fn asks(near: &Near, offset: u64) -> bool {
+    fn asks(near: &LocalHome, offset: u64) -> bool {
         with(&mut read(offset), |request| {
             near.follow(request);
             let record: ReadRequest = request.record().unwrap();
@@ -347,7 +347,7 @@ mod tests {
         })
     }
 
-    fn contents(near: &Near, offset: u64) -> Option<Vec<u8>> {
+    fn contents(near: &LocalHome, offset: u64) -> Option<Vec<u8>> {
         with(&mut read(offset), |request| {
             let mut got = None;
             let reply = |reply: &[u8]| got = Some(reply[size_of::<ReplyHeader>()..].to_vec());
@@ -365,14 +365,14 @@ mod tests {
     }
 
     /// Returns the state after home has handed over `file`, running `between` before the reply.
-    fn with_file(file: &std::fs::File, between: impl FnOnce(&Near)) -> Near {
+    fn with_file(file: &std::fs::File, between: impl FnOnce(&LocalHome)) -> LocalHome {
         let (home, fd_channel) = FdChannel::pair().unwrap();
-        let near = Near::new(Some(fd_channel));
+        let near = LocalHome::new(Some(fd_channel));
         let offsets = (0..).step_by(PIECE as usize);
         let offset = offsets.take(20).find(|&offset| asks(&near, offset)).unwrap();
         assert_eq!(offset, u64::from(READS) * u64::from(PIECE) - u64::from(PIECE));
         assert_eq!(contents(&near, 0), None);
-        home.give(Given::File(HANDLE), file.as_fd()).unwrap();
+        home.send(DescriptorId::File(HANDLE), file.as_fd()).unwrap();
         between(&near);
         let reply = SharedReadReply {
             size: PIECE,
@@ -402,7 +402,7 @@ mod tests {
     fn what_changes_or_is_closed_meanwhile_is_not_kept() {
         let file = file(&[1; 10]);
         assert!(contents(&with_file(&file, |_| {}), 0).is_some());
-        let late: [fn(&Near); 3] = [
+        let late: [fn(&LocalHome); 3] = [
             |near| near.changed(Some(NODE)),
             |near| near.changed(None),
             |near| near.closed(HANDLE),
@@ -418,9 +418,9 @@ mod tests {
     #[test]
     fn who_seeks_about_asks_home() {
         let (_home, fd_channel) = FdChannel::pair().unwrap();
-        let near = Near::new(Some(fd_channel));
+        let near = LocalHome::new(Some(fd_channel));
         assert!(!(0..100).any(|n| asks(&near, (n * 37 % 100) * u64::from(PIECE))));
-        let far = Near::new(None);
+        let far = LocalHome::new(None);
         assert!(!(0..100).any(|n| asks(&far, n * u64::from(PIECE))));
     }
 }

@@ -21,16 +21,16 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use afield_abi::fuse::{InterruptRequest, Opcode, OpenRequest, WriteRequest, write_flag};
 use tracing::{debug, warn};
 
-use super::{HANDLE, INIT, OWN, Request, SPECIAL, lock};
-use crate::fs::coherent::barrier::forget_pages;
+use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, lock};
+use crate::fs::coherent::barrier::invalidate_pages;
 use crate::session::{self, Shared};
 
 /// Maximum number of request batches served after a flush, in case other guests keep issuing requests.
-const SETTLED_ROUNDS_MAX: usize = 256;
+const DRAIN_ROUNDS_MAX: usize = 256;
 
 /// Holds back FUSE requests until dirty mapped pages have been sent home.
 #[derive(Debug, Default)]
-pub struct Mapped {
+pub struct MappingBarrier {
     /// A shared writable mapping of a home file may exist.
     active: AtomicBool,
     held: Mutex<Held>,
@@ -48,7 +48,7 @@ struct Held {
     is_served: bool,
 }
 
-impl Mapped {
+impl MappingBarrier {
     /// Returns whether a shared writable mapping of a home file may exist.
     pub fn is_active(&self) -> bool {
         self.active.load(Ordering::SeqCst)
@@ -71,7 +71,7 @@ impl Mapped {
             Opcode::Interrupt => request
                 .record::<InterruptRequest>()
                 .is_ok_and(|interrupt| held.uniques.contains(&interrupt.unique)),
-            _ => tells(shared, request),
+            _ => is_externally_visible(shared, request),
         };
         if holds {
             held.uniques.insert(request.header.unique);
@@ -92,7 +92,7 @@ impl Mapped {
 
 /// Returns whether a request is visible to other processes, and must therefore wait for dirty mapped pages to
 /// be written.
-fn tells(shared: &Shared, request: &Request<'_>) -> bool {
+fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     let header = &request.header;
     if header.pid == INIT {
         return false;
@@ -129,7 +129,7 @@ fn tells(shared: &Shared, request: &Request<'_>) -> bool {
                 | Opcode::SetLockWait
         ) || request.opcode == Opcode::Open && header.node & SPECIAL != 0;
     }
-    if header.node & OWN != 0 {
+    if header.node & RESERVED_BITS != 0 {
         return false;
     }
     let is_mappable = || shared.files.write_behind.is_mappable(header.node);
@@ -167,7 +167,7 @@ pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     drop(held);
     // Have the pages reread, so that they are snapshotted before the first store.
     let new = shared.files.snapshots.begin(nodes(shared));
-    forget_pages(shared, new);
+    invalidate_pages(shared, new);
 }
 
 /// Returns the inodes that may have dirty mapped pages.
@@ -190,8 +190,8 @@ fn write_out(shared: &Arc<Shared>) {
         return debug!("mapped files are not written out: {error}");
     }
     // The kernel may have queued more writes than one batch serves.
-    for _ in 0..SETTLED_ROUNDS_MAX {
-        match super::settle_some(shared) {
+    for _ in 0..DRAIN_ROUNDS_MAX {
+        match super::drain_batch(shared) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => return debug!("the FUSE server is stopping: {error}"),

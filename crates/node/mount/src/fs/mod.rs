@@ -58,7 +58,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    CopyRangeRequest, InitReply, InitRequest, InterruptRequest, MINOR_OF_EXPIRY, Opcode, ROOT_NODE,
+    CopyRangeRequest, EXPIRE_ONLY_MINOR, InitReply, InitRequest, InterruptRequest, Opcode, ROOT_INODE,
     ReplyHeader, RequestHeader, SharedReadReply, VERSION_MAJOR, VERSION_MINOR, init_flag,
 };
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
@@ -66,19 +66,19 @@ use afield_link::fd_channel::FdChannel;
 use afield_link::frame::FILE_ID;
 use afield_link::post_op;
 use afield_link::stream::LinkError;
-use afield_link::sys::Data;
+use afield_link::sys::RawSlice;
 use afield_link::wire::{self, HandleReply, WireError};
 use afield_store::Store;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::leases::{Lease, Leases};
-use crate::session::{Order, Shared};
+use crate::leases::{SharedBuffer, SharedBuffers};
+use crate::session::{Shared, TracerCommand};
 use coherent::Delivery;
-use coherent::kernel_cache::Notice;
+use coherent::kernel_cache::Invalidation;
 use connections::{Connections, connection_of};
-use request_buffers::Intake;
-use write_behind::Word;
+use request_buffers::RequestBuffer;
+use write_behind::WriteResult;
 
 /// Maximum size of a single FUSE read or write.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
@@ -92,7 +92,7 @@ pub const SPECIAL: u64 = 1 << 61;
 /// Inode ID bit that marks `/proc` entries that depend on the caller.
 pub const PROC: u64 = 1 << 60;
 /// The inode ID bits reserved for the session. Home must not use them.
-pub const OWN: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
+pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
 
 /// Devices that the node provides locally, because they have no state at home.
 pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
@@ -107,7 +107,7 @@ pub struct Request<'a> {
     /// The complete request, except for [`data`](Self::data).
     pub bytes: &'a mut [u8],
     /// The data of a write, if it is in memory shared with home.
-    pub data: Option<Lease>,
+    pub data: Option<SharedBuffer>,
 }
 
 impl Request<'_> {
@@ -131,7 +131,7 @@ impl Request<'_> {
         let mut bytes = self.bytes.to_vec();
         if let Some(data) = &self.data {
             let start = bytes.len();
-            bytes.resize(start + data.place().1, 0);
+            bytes.resize(start + data.extent().1, 0);
             data.get(&mut bytes[start..]);
         }
         bytes
@@ -175,7 +175,7 @@ pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
 
 /// Maximum number of requests served in one batch: more than are queued at a time, but few enough for a
 /// caller that has other work.
-const SETTLED_MAX: usize = 4096;
+const BATCH_REQUESTS_MAX: usize = 4096;
 
 /// The capabilities that the server requests in its `FUSE_INIT` reply.
 const FLAGS: u64 = init_flag::ASYNC_READ
@@ -205,9 +205,9 @@ pub const INIT: u32 = 1;
 #[derive(Debug)]
 enum Pending {
     /// A request to home's file service whose reply needs post-processing.
-    Home(home::Asked),
+    Home(home::PendingRequest),
     /// A request on a home-side object, which the deputy's reply completes.
-    Handle(handles::Asked),
+    Handle(handles::PendingOperation),
 }
 
 /// A reply from home, ready to be written to the kernel.
@@ -220,7 +220,7 @@ pub enum HomeReply {
         /// The FUSE request ID.
         unique: u64,
         /// The shared memory buffer that holds the data.
-        data: Lease,
+        data: SharedBuffer,
         /// The number of bytes read.
         count: usize,
     },
@@ -228,7 +228,11 @@ pub enum HomeReply {
 
 impl HomeReply {
     /// Parses a reply from home. `lease` is the shared memory buffer sent with the read request, if any.
-    fn new(near: &local_home::Near, reply: Vec<u8>, lease: Option<Lease>) -> Result<Self, LinkError> {
+    fn new(
+        near: &local_home::LocalHome,
+        reply: Vec<u8>,
+        lease: Option<SharedBuffer>,
+    ) -> Result<Self, LinkError> {
         let malformed = || WireError::Malformed("file reply");
         let (header, body) = ReplyHeader::read_from_prefix(&reply).map_err(|_| malformed())?;
         let Some(data) = lease.filter(|_| header.error == 0) else {
@@ -238,7 +242,7 @@ impl HomeReply {
         let record = SharedReadReply::read_from_bytes(body);
         near.answered(header.unique, record.as_ref().ok());
         match record {
-            Ok(SharedReadReply { size, .. }) if size as usize <= data.place().1 => Ok(Self::Shared {
+            Ok(SharedReadReply { size, .. }) if size as usize <= data.extent().1 => Ok(Self::Shared {
                 unique: header.unique,
                 count: size as usize,
                 data,
@@ -255,35 +259,35 @@ pub struct Files {
     pub connections: Connections,
     /// The request buffer. Locked from reading a request until it has been served, so that requests reach
     /// home in the kernel's order.
-    reading: Mutex<Intake>,
+    reading: Mutex<RequestBuffer>,
     /// In-flight requests whose replies need processing, by FUSE request ID.
     pending: Mutex<HashMap<u64, Pending>>,
     /// The driver for home's file tree.
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
-    pub places: mount_points::Places,
+    pub mount_points: mount_points::MountPoints,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,
     /// Coalesces small consecutive write-behind requests.
-    joined: write_coalescing::Joined,
+    coalescer: write_coalescing::WriteCoalescer,
     /// Orders requests after stores to shared writable mappings.
-    pub mapped: mapped::Mapped,
+    pub mapped: mapped::MappingBarrier,
     /// Copies of mapped pages from before guests modified them.
     pub snapshots: page_snapshots::PageSnapshots,
     /// The cache of file contents, if enabled on this node.
-    pub contents: Option<contents::Contents>,
+    pub contents: Option<contents::ContentCache>,
     /// The descriptors handed over by a home on the same machine.
-    pub near: local_home::Near,
+    pub local_home: local_home::LocalHome,
     /// The driver for home-side objects, such as sockets and inherited files.
     pub handles: handles::Handles,
     /// Special files that are opened at home.
-    pub special: dev::Special,
+    pub special: dev::SpecialFiles,
     /// The results of inspecting processes for deferred requests.
-    pub aside: deferred::Aside,
+    pub inspections: deferred::InspectionResults,
     /// The driver for `/proc` entries that depend on the caller.
     pub proc: proc::Proc,
     /// The node's caches of home's tree, and their coherence state.
-    pub coherent: coherent::Coherent,
+    pub coherent: coherent::Coherence,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -298,25 +302,25 @@ impl Files {
         ids: owners::Ids,
         owner: owners::Owner,
         store: Option<Store>,
-        (leases, fd_channel): (Option<Arc<Leases>>, Option<FdChannel>),
+        (leases, fd_channel): (Option<Arc<SharedBuffers>>, Option<FdChannel>),
     ) -> Self {
         Self {
             connections,
-            reading: Mutex::new(Intake::new(leases)),
+            reading: Mutex::new(RequestBuffer::new(leases)),
             pending: Mutex::default(),
             home: home::Home::new(ids, owner),
-            places: mount_points::Places::default(),
+            mount_points: mount_points::MountPoints::default(),
             write_behind: write_behind::WriteBehind::default(),
-            joined: write_coalescing::Joined::default(),
-            mapped: mapped::Mapped::default(),
+            coalescer: write_coalescing::WriteCoalescer::default(),
+            mapped: mapped::MappingBarrier::default(),
             snapshots: page_snapshots::PageSnapshots::default(),
-            contents: store.map(contents::Contents::new),
+            contents: store.map(contents::ContentCache::new),
             handles: handles::Handles::new(owner),
-            near: local_home::Near::new(fd_channel),
-            special: dev::Special::default(),
-            aside: deferred::Aside::default(),
+            local_home: local_home::LocalHome::new(fd_channel),
+            special: dev::SpecialFiles::default(),
+            inspections: deferred::InspectionResults::default(),
             proc: proc::Proc::default(),
-            coherent: coherent::Coherent::new(owner),
+            coherent: coherent::Coherence::new(owner),
         }
     }
 
@@ -358,7 +362,7 @@ impl Files {
     }
 
     /// Writes a successful reply whose data is in shared memory to the kernel.
-    fn reply_with(&self, unique: u64, data: Data<'_>) {
+    fn reply_with(&self, unique: u64, data: RawSlice<'_>) {
         let header = ReplyHeader {
             length: (size_of::<ReplyHeader>() + data.length()) as u32,
             error: 0,
@@ -417,8 +421,8 @@ impl Files {
     }
 
     /// Applies a readiness notification from home and wakes the object's pollers.
-    pub fn ready(&self, pid: u32, handle: u64, look: handles::Look) {
-        self.handles.tell(handle, pid, look);
+    pub fn ready(&self, pid: u32, handle: u64, look: handles::ReadinessSample) {
+        self.handles.notify_ready(handle, pid, look);
         self.wake(handle);
     }
 
@@ -460,7 +464,7 @@ impl Files {
         unique: u64,
         mut reply: Vec<u8>,
         passing: bool,
-    ) -> Result<Vec<Notice>, LinkError> {
+    ) -> Result<Vec<Invalidation>, LinkError> {
         let malformed = WireError::Malformed("file reply");
         let Ok((header, _)) = ReplyHeader::read_from_prefix(&reply) else {
             return Err(malformed.into());
@@ -470,7 +474,7 @@ impl Files {
             return Err(malformed.into());
         }
         let mut after = post_op::decode(&reply[length..])?;
-        if after.iter().any(|after| after.node & OWN != 0) {
+        if after.iter().any(|after| after.inode & RESERVED_BITS != 0) {
             return Err(malformed.into());
         }
         if let Some(owners) = self.home.owners() {
@@ -488,17 +492,20 @@ impl Files {
         );
         match word {
             None => {}
-            Some(Word::Done) => return Ok(Vec::new()),
-            Some(Word::Failed { node }) => {
+            Some(WriteResult::Done) => return Ok(Vec::new()),
+            Some(WriteResult::Failed { node }) => {
                 self.coherent.forget_attributes(node);
                 let places = Vec::new();
-                return Ok(vec![Notice::Contents { node, places }]);
+                return Ok(vec![Invalidation::Contents {
+                    node,
+                    parents: places,
+                }]);
             }
         }
         match self.take(unique) {
             Some(Pending::Home(asked)) => {
                 if let Some(order) = home::replied(shared, asked, header.error, &mut reply, passing)? {
-                    self.coherent.unsent(unique);
+                    self.coherent.untrack(unique);
                     shared.session.order(order(reply));
                     return Ok(Vec::new());
                 }
@@ -508,16 +515,16 @@ impl Files {
         }
         let (inner, notices) = match self.coherent.replied(shared, unique, &mut reply, &after, passing) {
             Delivery::Drop => return Ok(Vec::new()),
-            Delivery::Give(inner) => (inner, Vec::new()),
-            Delivery::GiveAndTell(inner, notices) => (inner, notices),
+            Delivery::Deliver(inner) => (inner, Vec::new()),
+            Delivery::DeliverAndInvalidate(inner, notices) => (inner, notices),
         };
         if !passing && !notices.is_empty() {
-            shared.session.order(Order::Hush);
+            shared.session.order(TracerCommand::HoldStopped);
         }
-        let reply = HomeReply::new(&self.near, reply, lease)?;
+        let reply = HomeReply::new(&self.local_home, reply, lease)?;
         match shared.guests.find_inner(inner) {
             Some((tid, _)) if passing || !notices.is_empty() => {
-                shared.session.order(Order::ReplyHushed { tid, reply })
+                shared.session.order(TracerCommand::ReplyAndStop { tid, reply })
             }
             _ => self.pass_on(&reply),
         }
@@ -526,7 +533,7 @@ impl Files {
 
     /// Fails all unanswered requests with `EIO` after the link has ended. This releases kernel locks on which
     /// the session's threads may be blocked.
-    pub fn give_up(&self) {
+    pub fn fail_unanswered(&self) {
         for unique in self.coherent.take_unanswered() {
             self.reply(&error_reply(unique, libc::EIO));
         }
@@ -577,7 +584,7 @@ pub fn serve(shared: &Arc<Shared>) {
         if let Err(error) = shared.files.connections.wait() {
             return warn!("waiting for FUSE requests: {error}");
         }
-        if let Err(error) = settle(shared) {
+        if let Err(error) = drain_requests(shared) {
             return debug!("the FUSE server is stopping: {error}");
         }
     }
@@ -590,15 +597,18 @@ pub fn serve(shared: &Arc<Shared>) {
 ///
 /// # Errors
 /// Returns the FUSE device's error if the file system has been unmounted.
-pub fn settle(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
-    settle_some(shared).map(drop)
+pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
+    drain_batch(shared).map(drop)
 }
 
-/// Like [`settle`], but returns true if no requests remain.
-fn settle_some(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
+/// Like [`drain_requests`], but returns true if no requests remain.
+fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
     let mut intake = lock(&shared.files.reading);
     let serve = |request: &mut [u8], data| serve_bytes(shared, request, data);
-    shared.files.connections.drain(&mut intake, SETTLED_MAX, serve)
+    shared
+        .files
+        .connections
+        .drain(&mut intake, BATCH_REQUESTS_MAX, serve)
 }
 
 fn header_of(bytes: &[u8]) -> Option<RequestHeader> {
@@ -607,7 +617,7 @@ fn header_of(bytes: &[u8]) -> Option<RequestHeader> {
         .map(|(header, _)| header)
 }
 
-fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8], data: Option<Lease>) {
+fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8], data: Option<SharedBuffer>) {
     let Some(header) = header_of(bytes) else {
         return;
     };
@@ -671,12 +681,12 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
             home::forget(shared, &request);
             Ok(Outcome::Later)
         }
-        _ if files.coherent.looks.wants(&request) => files.coherent.looked_at(&request),
+        _ if files.coherent.revalidation.wants(&request) => files.coherent.answer_revalidation(&request),
         // The roots of additional connections are synthetic directories, in which init looks up what to
         // mount.
-        _ if files.places.wants(&request) => mount_points::request(shared, request),
+        _ if files.mount_points.wants(&request) => mount_points::request(shared, request),
         Opcode::Lookup
-            if request.header.node == ROOT_NODE && request.name()? == HIDDEN_DIRECTORY.as_bytes() =>
+            if request.header.node == ROOT_INODE && request.name()? == HIDDEN_DIRECTORY.as_bytes() =>
         {
             Ok(Outcome::Reply(handles::hidden_entry(request.header.unique)))
         }
@@ -690,7 +700,7 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
 /// Whether a request copies to or from something that is not a file of home's tree, such as an inherited descriptor.
 fn copies_own(request: &Request<'_>) -> Result<bool, i32> {
     let copy: CopyRangeRequest = request.record()?;
-    Ok((request.header.node | copy.node_out) & OWN != 0)
+    Ok((request.header.node | copy.node_out) & RESERVED_BITS != 0)
 }
 
 fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
@@ -701,8 +711,8 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
     let offered = u64::from(asked.flags) | u64::from(asked.flags2) << 32;
     // Link targets are immutable except in `/proc` and similar file systems, so cache them only if those are
     // on other connections.
-    let has_fixed_links =
-        connection_of(request.header.unique) == 0 && files.places.are_apart(files.connections.count());
+    let has_fixed_links = connection_of(request.header.unique) == 0
+        && files.mount_points.have_own_connections(files.connections.count());
     let links = if has_fixed_links {
         init_flag::CACHE_SYMLINKS
     } else {
@@ -710,7 +720,7 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
     };
     let flags = (FLAGS | links) & offered;
     files.home.set_flags(flags);
-    if asked.minor >= MINOR_OF_EXPIRY {
+    if asked.minor >= EXPIRE_ONLY_MINOR {
         files.coherent.set_expires();
     }
     let reply = InitReply {

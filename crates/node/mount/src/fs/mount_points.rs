@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use afield_abi::fuse::{Attributes, AttributesReply, Opcode, OpenReply, ROOT_NODE, RequestHeader};
+use afield_abi::fuse::{Attributes, AttributesReply, Opcode, OpenReply, ROOT_INODE, RequestHeader};
 use afield_link::wire::{DeviceNumbers, MountPoint};
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
@@ -22,7 +22,7 @@ use crate::session::Shared;
 
 /// The IDs that the node's kernel has assigned to the mounts of home's file systems.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Made {
+pub struct MountIds {
     /// The mount IDs of all mounts of home's file systems.
     pub mounts: Vec<u64>,
     /// Device numbers (`st_dev`) of the FUSE connections.
@@ -30,7 +30,7 @@ pub struct Made {
 }
 
 /// The sandbox pid of init's helper, which resolves mount points where that may block indefinitely.
-pub const MAKER: u32 = 2;
+pub const MOUNT_HELPER: u32 = 2;
 
 /// Prefix of the names by which init looks up a mount point. The inode ID follows it.
 pub const PLACE_PREFIX: &str = "place-";
@@ -43,19 +43,19 @@ type Entry = (u64, Box<[u8]>);
 
 /// The mount points that init has resolved, and the resulting mounts.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct MountPoints {
     /// The directory entries that init has looked up, by inode.
     found: Mutex<HashMap<u64, Entry>>,
     /// Home's mounts, the root's last.
     points: Mutex<Vec<MountPoint>>,
-    made: Mutex<Made>,
+    made: Mutex<MountIds>,
     /// No mount setup is in progress, so `made` is current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
 }
 
-impl Places {
+impl MountPoints {
     /// Starts mount setup for the given mount points.
     pub fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Relaxed);
@@ -64,7 +64,7 @@ impl Places {
     }
 
     /// Finishes mount setup and records the resulting IDs. `made` is `None` if setup failed.
-    pub fn end(&self, made: Option<Made>) {
+    pub fn end(&self, made: Option<MountIds>) {
         if let Some(made) = made {
             *lock(&self.made) = made;
         }
@@ -73,7 +73,7 @@ impl Places {
     }
 
     /// Returns whether there are enough `connections` for each file system reported by home to have its own.
-    pub fn are_apart(&self, connections: usize) -> bool {
+    pub fn have_own_connections(&self, connections: usize) -> bool {
         lock(&self.points)
             .iter()
             .all(|point| (point.file_system as usize) < connections)
@@ -130,19 +130,19 @@ impl Places {
     }
 
     /// Returns whether the process with sandbox pid `inner` sets up the sandbox's mounts.
-    pub fn is_maker(&self, inner: u32) -> bool {
-        inner == INIT || inner == MAKER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
+    pub fn is_mounter(&self, inner: u32) -> bool {
+        inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
     /// Returns whether a request looks up a mount point by inode ID, or addresses the root of an additional
     /// connection.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
-            ROOT_NODE => connection_of(request.header.unique) != 0,
+            ROOT_INODE => connection_of(request.header.unique) != 0,
             HIDDEN => {
                 request.opcode == Opcode::Lookup
                     && request.body().starts_with(PLACE_PREFIX.as_bytes())
-                    && self.is_maker(request.header.pid)
+                    && self.is_mounter(request.header.pid)
             }
             _ => false,
         }
@@ -164,13 +164,13 @@ impl Places {
 }
 
 /// Rewrites a lookup by inode ID into a lookup of that inode's real directory entry.
-fn again(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
+fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     let node: u64 = std::str::from_utf8(request.name()?)
         .ok()
         .and_then(|name| name.strip_prefix(PLACE_PREFIX)?.parse().ok())
         .ok_or(libc::ENOENT)?;
-    let found = shared.files.places.find(node);
-    let known = || shared.files.coherent.place_of(node);
+    let found = shared.files.mount_points.find(node);
+    let known = || shared.files.coherent.entry_of(node);
     let (directory, name) = found.or_else(known).ok_or(libc::ENOENT)?;
     let header = RequestHeader {
         length: (size_of::<RequestHeader>() + name.len() + 1) as u32,
@@ -186,12 +186,12 @@ fn again(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
 /// `EACCES` unless the caller is init or its mount helper.
 pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
-    if !shared.files.places.is_maker(header.pid) {
+    if !shared.files.mount_points.is_mounter(header.pid) {
         return Err(libc::EACCES);
     }
     match opcode {
         Opcode::Lookup => {
-            let mut bytes = again(shared, &request)?;
+            let mut bytes = rewrite_lookup(shared, &request)?;
             let header = super::header_of(&bytes).ok_or(libc::EIO)?;
             let request = Request {
                 opcode,

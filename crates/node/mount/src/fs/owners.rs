@@ -41,7 +41,7 @@ pub struct Owners {
     /// If set, all IDs below this value are mapped too, and `stat` results are not corrected.
     below: Option<u32>,
     /// The real owners of files whose owner was replaced, by inode number.
-    truth: Mutex<HashMap<u64, Owner>>,
+    real_owners: Mutex<HashMap<u64, Owner>>,
 }
 
 impl Owners {
@@ -51,17 +51,17 @@ impl Owners {
         Self {
             shown,
             below,
-            truth: Mutex::default(),
+            real_owners: Mutex::default(),
         }
     }
 
     /// Returns the real owner of the file with this inode number, if its owner was replaced.
     pub fn of(&self, inode: u64) -> Option<Owner> {
-        lock(&self.truth).get(&inode).copied()
+        lock(&self.real_owners).get(&inode).copied()
     }
 
     /// Returns whether both IDs are mapped in the sandbox. -1 (no change) is always accepted.
-    pub fn are_known(&self, (uid, gid): Owner) -> bool {
+    pub fn are_mapped(&self, (uid, gid): Owner) -> bool {
         let is_known =
             |id: u32, own: u32| id == u32::MAX || id == own || self.below.is_some_and(|below| id < below);
         is_known(uid, self.shown.0) && is_known(gid, self.shown.1)
@@ -76,7 +76,7 @@ impl Owners {
             };
             return (or_nobody(owner.0, self.shown.0), or_nobody(owner.1, self.shown.1));
         }
-        let mut truth = lock(&self.truth);
+        let mut truth = lock(&self.real_owners);
         if owner == self.shown {
             truth.remove(&inode);
         } else {
@@ -91,7 +91,7 @@ impl Owners {
     }
 
     /// Returns whether replies to this opcode contain file owners.
-    pub fn concern(opcode: Opcode) -> bool {
+    pub fn reply_has_owners(opcode: Opcode) -> bool {
         matches!(
             opcode,
             Opcode::Lookup
@@ -164,8 +164,8 @@ mod tests {
         let (shown, _) = EntryReply::read_from_prefix(&body).unwrap();
         assert_eq!((shown.attributes.uid, shown.attributes.gid), (1000, 100));
         assert_eq!(owners.of(7), Some((0, 5)));
-        assert!(owners.are_known((u32::MAX, 100)));
-        assert!(!owners.are_known((0, u32::MAX)));
+        assert!(owners.are_mapped((u32::MAX, 100)));
+        assert!(!owners.are_mapped((0, u32::MAX)));
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
             ((100_001, 1 << 31), (65534, 65534)),
         ] {
             assert_eq!(owners.hide(7, owner), shown);
-            assert_eq!(owners.are_known(owner), owner == shown);
+            assert_eq!(owners.are_mapped(owner), owner == shown);
         }
         assert_eq!(owners.of(7), None);
         assert_eq!(Owners::new((9, 8), Some(5000)).hide(7, (1 << 20, 6000)), (9, 8));

@@ -26,14 +26,14 @@ const PARTS_MAX: usize = 64;
 
 /// A read that fills the kernel's page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Filling {
+pub struct PageFill {
     /// The inode being read.
     pub node: u64,
     offset: u64,
     size: usize,
 }
 
-impl Filling {
+impl PageFill {
     /// Describes a read of `size` bytes at `offset` in inode `node`.
     pub fn new(node: u64, offset: u64, size: usize) -> Self {
         Self { node, offset, size }
@@ -80,7 +80,7 @@ impl PageSnapshots {
     }
 
     /// Describes a request if it is a read that fills the page cache of a tracked file.
-    pub fn filling(&self, request: &Request<'_>) -> Option<Filling> {
+    pub fn filling(&self, request: &Request<'_>) -> Option<PageFill> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;
         }
@@ -91,11 +91,11 @@ impl PageSnapshots {
             ..
         } = request.record().ok()?;
         // Reads that bypass the page cache carry a lock owner.
-        (read_flags & READ_LOCK_OWNER == 0).then(|| Filling::new(request.header.node, offset, size as usize))
+        (read_flags & READ_LOCK_OWNER == 0).then(|| PageFill::new(request.header.node, offset, size as usize))
     }
 
     /// Snapshots the data with which the kernel fills its pages. Bytes beyond the end of the file are zero.
-    pub fn filled(&self, Filling { node, offset, size }: Filling, data: &[u8]) {
+    pub fn filled(&self, PageFill { node, offset, size }: PageFill, data: &[u8]) {
         let state = &mut *lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
             return;
@@ -129,7 +129,7 @@ impl PageSnapshots {
     }
 
     /// Returns the ranges of writeback `data` that guests have modified, and updates the snapshots.
-    pub fn stored(&self, node: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
+    pub fn modified_ranges(&self, node: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
         let mut state = lock(&self.state);
         let mut pages = state.files.get_mut(&node);
         let mut stored: Vec<Range<usize>> = Vec::new();
@@ -198,8 +198,8 @@ fn differences(before: &[u8], after: &[u8]) -> Vec<Range<usize>> {
 mod tests {
     use super::*;
 
-    fn filling(offset: u64, size: usize) -> Filling {
-        Filling {
+    fn filling(offset: u64, size: usize) -> PageFill {
+        PageFill {
             node: 7,
             offset,
             size,
@@ -222,20 +222,20 @@ mod tests {
         file[4000..4200].fill(b'b');
         file[7000] = b'c';
         assert_eq!(
-            ends(snapshots.stored(7, 4096, &file)),
+            ends(snapshots.modified_ranges(7, 4096, &file)),
             [(4000, 4200), (7000, 7001)]
         );
-        assert!(snapshots.stored(7, 4096, &file).is_empty());
+        assert!(snapshots.modified_ranges(7, 4096, &file).is_empty());
         // Home already has the data of an ordinary write.
         snapshots.written(7, 8190, b"written");
         file[4094..4101].copy_from_slice(b"written");
-        assert!(snapshots.stored(7, 4096, &file).is_empty());
+        assert!(snapshots.modified_ranges(7, 4096, &file).is_empty());
         // A page without a snapshot is written whole, merged with the adjacent range.
         file[8191] = b'd';
         let more = [&file[..], &[0; 100]].concat();
-        assert_eq!(ends(snapshots.stored(7, 4096, &more)), [(8191, 8292)]);
+        assert_eq!(ends(snapshots.modified_ranges(7, 4096, &more)), [(8191, 8292)]);
         snapshots.end(7);
-        assert_eq!(ends(snapshots.stored(7, 4096, &file)), [(0, 8192)]);
+        assert_eq!(ends(snapshots.modified_ranges(7, 4096, &file)), [(0, 8192)]);
         assert_eq!(lock(&snapshots.state).count, 0);
     }
 

@@ -2,20 +2,20 @@
 
 use std::ffi::CString;
 
-use afield_abi::fuse::ROOT_NODE;
+use afield_abi::fuse::ROOT_INODE;
 use afield_guests::sys::inodes;
 
 use crate::session::Shared;
 
 /// A path, with the base directory used if it is relative: a descriptor or [`libc::AT_FDCWD`].
 #[derive(Debug)]
-pub struct Way {
+pub struct GuestPath {
     from: i32,
     /// The path, without trailing slashes.
     bytes: Vec<u8>,
 }
 
-impl Way {
+impl GuestPath {
     /// Creates a path, stripping trailing slashes. Returns `None` if it has no components.
     pub fn new(from: i32, mut bytes: Vec<u8>) -> Option<Self> {
         let end = bytes.iter().rposition(|byte| *byte != b'/')?;
@@ -33,7 +33,7 @@ impl Way {
     pub fn directory(&self, shared: &Shared, tid: i32) -> Option<u64> {
         let (way, _) = self.split();
         // Only home can resolve paths for a process with a different root directory.
-        let root = node_of(shared, tid, "root").filter(|root| *root == ROOT_NODE)?;
+        let root = node_of(shared, tid, "root").filter(|root| *root == ROOT_INODE)?;
         let from = match (way.first(), self.from) {
             (Some(b'/'), _) => root,
             (_, libc::AT_FDCWD) => node_of(shared, tid, "cwd")?,
@@ -46,8 +46,8 @@ impl Way {
 /// Returns the home inode that the link `/proc/{tid}/{what}` refers to.
 pub fn node_of(shared: &Shared, tid: i32, what: &str) -> Option<u64> {
     let link = CString::new(format!("/proc/{tid}/{what}")).ok()?;
-    let (mount, node) = inodes::fuse_node(&link)?;
-    shared.files.places.is_mount(mount).then_some(node)
+    let (mount, node) = inodes::fuse_inode(&link)?;
+    shared.files.mount_points.is_mount(mount).then_some(node)
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn paths_end_with_a_name() {
         let split = |path: &str| {
-            let way = Way::new(libc::AT_FDCWD, path.into())?;
+            let way = GuestPath::new(libc::AT_FDCWD, path.into())?;
             let (before, name) = way.split();
             Some((before.to_vec(), name.to_vec()))
         };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use afield_abi::fuse::{
     AttributesReply, EntryReply, ForgetOne, Opcode, OpenReply, ReadRequest, StatxReply, open_reply_flag,
 };
-use afield_link::contents::{self, Told};
+use afield_link::contents::{self, ContentInfo};
 use afield_link::invalidation::FOREVER_SECONDS;
 use afield_link::prefetch::{self, Item};
 use afield_link::stream::LinkError;
@@ -20,17 +20,17 @@ use tracing::warn;
 use zerocopy::FromBytes;
 
 use super::coherent::listing::Listing;
-use super::coherent::opens::Way;
-use super::coherent::prefetch::{Answer, Brought, Question};
-use super::contents::Flight;
-use super::{OWN, Outcome, Request, data_reply, dev, error_reply, home};
+use super::coherent::opens::OpenKey;
+use super::coherent::prefetch::{Answer, HomeResource, PrefetchKey};
+use super::contents::Fetch;
+use super::{Outcome, RESERVED_BITS, Request, data_reply, dev, error_reply, home};
 use crate::session::Shared;
 
 /// Maximum length of a symbolic link's target on Linux.
 const LINK_BYTES_MAX: usize = 4096;
 
 /// File data to prefetch: the inode, home's file handle and the pieces.
-type Wanted = (u64, u64, Vec<Flight>);
+type ContentPrefetch = (u64, u64, Vec<Fetch>);
 
 /// Caches a frame of prefetched replies. Must be called in link order. If the frame was queued (`late`), its
 /// replies are released instead: other replies have overtaken them, so guests may have created names that
@@ -38,43 +38,55 @@ type Wanted = (u64, u64, Vec<Flight>);
 ///
 /// # Errors
 /// Fails if the payload is malformed.
-pub fn take_in(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), LinkError> {
+pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), LinkError> {
     let mut back = Vec::new();
-    let mut wanted: Vec<Wanted> = Vec::new();
+    let mut wanted: Vec<ContentPrefetch> = Vec::new();
     for item in prefetch::decode(payload)? {
         match item {
-            Item::Answer { question, result } => {
-                let question = Question::heard(&question);
+            Item::Answer {
+                request: question,
+                result,
+            } => {
+                let question = PrefetchKey::from_wire(&question);
                 let (answer, brought) = checked(shared, &question, result)?;
                 if late {
                     back.push(brought);
                     continue;
                 }
-                back.extend(shared.files.coherent.hold_early(question, answer, brought));
+                back.extend(shared.files.coherent.cache_prefetched(question, answer, brought));
             }
-            Item::Listing { node, full, entries } => {
-                let listing = Listing::parse(entries, full).filter(|_| node & OWN == 0);
+            Item::Listing {
+                inode: node,
+                full,
+                entries,
+            } => {
+                let listing = Listing::parse(entries, full).filter(|_| node & RESERVED_BITS == 0);
                 let listing = listing.ok_or(WireError::Malformed("prefetched listing"))?;
                 if late {
-                    back.extend(listing.nodes().map(Brought::Node));
+                    back.extend(listing.nodes().map(HomeResource::Node));
                     continue;
                 }
-                back.extend(shared.files.coherent.hold_early_listing(node, listing));
+                back.extend(shared.files.coherent.cache_prefetched_listing(node, listing));
             }
-            Item::Pieces { .. } if late => {}
-            Item::Pieces { node, first, end } => {
-                if let (Some(contents), Some(handle)) =
-                    (&shared.files.contents, shared.files.coherent.open_early(node))
-                {
+            Item::Chunks { .. } if late => {}
+            Item::Chunks {
+                inode: node,
+                first,
+                end,
+            } => {
+                if let (Some(contents), Some(handle)) = (
+                    &shared.files.contents,
+                    shared.files.coherent.prefetched_handle(node),
+                ) {
                     let pieces = u64::from(first)..u64::from(end);
-                    wanted.push((node, handle, contents.want(node, pieces)));
+                    wanted.push((node, handle, contents.reserve_pieces(node, pieces)));
                 }
             }
         }
     }
     if !back.is_empty() || !wanted.is_empty() {
         shared.with_memory(Box::new(move |shared| {
-            give_back(shared, back);
+            release(shared, back);
             fetch(shared, wanted);
         }));
     }
@@ -84,74 +96,74 @@ pub fn take_in(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
 /// Validates a prefetched reply, and returns it with the home resource that it holds.
 fn checked(
     shared: &Shared,
-    question: &Question,
+    question: &PrefetchKey,
     result: Result<&[u8], i32>,
-) -> Result<(Answer, Brought), LinkError> {
+) -> Result<(Answer, HomeResource), LinkError> {
     let malformed = || LinkError::from(WireError::Malformed("prefetched reply"));
-    if question.node() & OWN != 0 {
+    if question.node() & RESERVED_BITS != 0 {
         return Err(malformed());
     }
     match (question, result) {
-        (Question::Name(..), Ok(body)) => {
+        (PrefetchKey::Name(..), Ok(body)) => {
             let entry = EntryReply::read_from_bytes(body).map_err(|_| malformed())?;
             let lasts = entry.entry_valid == FOREVER_SECONDS
                 && (entry.node == 0 || entry.attributes_valid == FOREVER_SECONDS);
-            if !lasts || entry.node & OWN != 0 || dev::is_special(entry.attributes.mode) {
+            if !lasts || entry.node & RESERVED_BITS != 0 || dev::is_special(entry.attributes.mode) {
                 return Err(malformed());
             }
             let brought = match entry.node {
-                0 => Brought::Nothing,
-                node => Brought::Node(node),
+                0 => HomeResource::Nothing,
+                node => HomeResource::Node(node),
             };
             Ok((Ok(body.to_vec()), brought))
         }
-        (Question::Link(_), Ok(body)) if (1..=LINK_BYTES_MAX).contains(&body.len()) => {
-            Ok((Ok(body.to_vec()), Brought::Nothing))
+        (PrefetchKey::Link(_), Ok(body)) if (1..=LINK_BYTES_MAX).contains(&body.len()) => {
+            Ok((Ok(body.to_vec()), HomeResource::Nothing))
         }
-        (Question::Status(_), Ok(body)) => {
+        (PrefetchKey::Status(_), Ok(body)) => {
             // Home omits trailing zero bytes.
             let mut whole = [0; size_of::<StatxReply>()];
             let start = whole.get_mut(..body.len()).ok_or_else(malformed)?;
             start.copy_from_slice(body);
             let reply = StatxReply::read_from_bytes(&whole).map_err(|_| malformed())?;
             match reply.valid == FOREVER_SECONDS && !dev::is_special(reply.statx.mode.into()) {
-                true => Ok((Ok(whole.to_vec()), Brought::Nothing)),
+                true => Ok((Ok(whole.to_vec()), HomeResource::Nothing)),
                 false => Err(malformed()),
             }
         }
-        (Question::Attributes(_), Ok(body)) => {
+        (PrefetchKey::Attributes(_), Ok(body)) => {
             let reply = AttributesReply::read_from_bytes(body).map_err(|_| malformed())?;
             match reply.valid == FOREVER_SECONDS && !dev::is_special(reply.attributes.mode) {
-                true => Ok((Ok(body.to_vec()), Brought::Nothing)),
+                true => Ok((Ok(body.to_vec()), HomeResource::Nothing)),
                 false => Err(malformed()),
             }
         }
-        (Question::Open { node, directory, .. }, Ok(body)) => {
+        (PrefetchKey::Open { node, directory, .. }, Ok(body)) => {
             let (node, directory) = (*node, *directory);
             let (open, told) = OpenReply::read_from_prefix(body).map_err(|_| malformed())?;
             let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
             if open.open_flags & kept != open_reply_flag::KEEP_CACHE || directory && !told.is_empty() {
                 return Err(malformed());
             }
-            let brought = Brought::Open {
+            let brought = HomeResource::Open {
                 handle: open.handle,
                 node,
                 directory,
             };
             let mut body = body[..size_of::<OpenReply>()].to_vec();
             if !told.is_empty() {
-                hear(shared, node, told, &mut body)?;
+                register_contents(shared, node, told, &mut body)?;
             }
             Ok((Ok(body), brought))
         }
-        (Question::Of(_, question), result) => {
+        (PrefetchKey::Query(_, question), result) => {
             let errno = match result {
                 Ok([]) => 0,
                 Ok(_) => return Err(malformed()),
                 Err(errno) => errno,
             };
-            match question.is_settled_by(errno) {
-                true => Ok((result.map(<[u8]>::to_vec), Brought::Nothing)),
+            match question.is_cacheable_result(errno) {
+                true => Ok((result.map(<[u8]>::to_vec), HomeResource::Nothing)),
                 false => Err(malformed()),
             }
         }
@@ -161,7 +173,7 @@ fn checked(
 
 /// Registers the content description of a prefetched open immediately, and appends it to `body` without
 /// hashes or data.
-fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
+fn register_contents(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
     let Some(contents) = &shared.files.contents else {
         return Err(WireError::Malformed("prefetched reply").into());
     };
@@ -169,7 +181,7 @@ fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(
     let mut reply = data_reply(0, &[body, told]);
     contents.opened(node, &mut reply, true)?;
     let nothing = contents::Contents {
-        told: Told::Nothing,
+        info: ContentInfo::Nothing,
         ..said
     };
     contents::append(body, &nothing);
@@ -178,14 +190,14 @@ fn hear(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(
 
 /// Releases the lookups and handles of unused prefetched replies. Must not be called by a thread that is
 /// delivering frames from home.
-pub fn give_back(shared: &Shared, back: Vec<Brought>) {
+pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     let mut forgets = Vec::new();
     let mut closings = Vec::new();
     for brought in back {
         match brought {
-            Brought::Nothing => {}
-            Brought::Node(node) => forgets.push(ForgetOne { node, lookups: 1 }),
-            Brought::Open {
+            HomeResource::Nothing => {}
+            HomeResource::Node(node) => forgets.push(ForgetOne { node, lookups: 1 }),
+            HomeResource::Open {
                 handle,
                 node,
                 directory,
@@ -193,7 +205,7 @@ pub fn give_back(shared: &Shared, back: Vec<Brought>) {
                 let flags = 0;
                 closings.push((
                     handle,
-                    Way {
+                    OpenKey {
                         node,
                         flags,
                         directory,
@@ -208,30 +220,30 @@ pub fn give_back(shared: &Shared, back: Vec<Brought>) {
 
 /// Releases the resources of unused prefetched replies on the memory thread. Safe to call while delivering
 /// frames from home.
-pub fn give_back_later(shared: &Shared, back: Vec<Brought>) {
-    if back.iter().any(|brought| *brought != Brought::Nothing) {
-        shared.with_memory(Box::new(|shared| give_back(shared, back)));
+pub fn release_later(shared: &Shared, back: Vec<HomeResource>) {
+    if back.iter().any(|brought| *brought != HomeResource::Nothing) {
+        shared.with_memory(Box::new(|shared| release(shared, back)));
     }
 }
 
 /// Fetches the pieces that are not in the disk cache from home.
-fn fetch(shared: &Shared, wanted: Vec<Wanted>) {
+fn fetch(shared: &Shared, wanted: Vec<ContentPrefetch>) {
     let Some(contents) = &shared.files.contents else {
         return;
     };
     for (node, handle, flights) in wanted {
         let absent = contents.absent(flights);
-        super::contents::fly_with(shared, contents, absent, node, handle);
+        super::contents::send_readahead_with(shared, contents, absent, node, handle);
     }
 }
 
 /// Answers a request with a prefetched reply, if there is one, as if home had just sent it.
 pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     let files = &shared.files;
-    if files.places.is_maker(request.header.pid) || !files.coherent.may_be_early(request) {
+    if files.mount_points.is_mounter(request.header.pid) || !files.coherent.may_use_prefetched(request) {
         return None;
     }
-    let question = Question::of(request, files.coherent.way(request));
+    let question = PrefetchKey::of(request, files.coherent.open_key(request));
     let listing = match request.opcode {
         Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => request.record::<ReadRequest>().ok(),
         _ => None,
@@ -246,11 +258,11 @@ pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     }
     let unique = request.header.unique;
     let answer = match (question, listing) {
-        (Some(question), _) => files.coherent.take_early(&question)?,
+        (Some(question), _) => files.coherent.take_prefetched(&question)?,
         (None, Some(read)) => {
             let plus = request.opcode == Opcode::ReadDirectoryPlus;
             let (node, size) = (request.header.node, read.size as usize);
-            Ok(files.coherent.list_early(node, read.offset, size, plus)?)
+            Ok(files.coherent.list_prefetched(node, read.offset, size, plus)?)
         }
         (None, None) => return None,
     };

@@ -15,8 +15,8 @@ use afield_guests::sys::{self, memory};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
-use super::{OWN, REQUEST_BYTES, TRANSFER_BYTES_MAX};
-use crate::leases::{LENGTH_MAX, LENGTH_MIN, Lease, Leases};
+use super::{REQUEST_BYTES, RESERVED_BITS, TRANSFER_BYTES_MAX};
+use crate::leases::{LENGTH_MAX, LENGTH_MIN, SharedBuffer, SharedBuffers};
 
 /// Size of the headers that precede the data in a write request.
 pub const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();
@@ -25,16 +25,16 @@ const _: () = assert!(LENGTH_MAX >= TRANSFER_BYTES_MAX);
 
 /// The buffers for reading one FUSE request at a time.
 #[derive(Debug)]
-pub struct Intake {
+pub struct RequestBuffer {
     buffer: Box<[u8]>,
-    leases: Option<Arc<Leases>>,
+    leases: Option<Arc<SharedBuffers>>,
     /// A shared memory buffer reserved for the data of the next large write.
-    spare: Option<Lease>,
+    spare: Option<SharedBuffer>,
 }
 
-impl Intake {
+impl RequestBuffer {
     /// Creates buffers that fit any request. `leases` allocates memory shared with home.
-    pub fn new(leases: Option<Arc<Leases>>) -> Self {
+    pub fn new(leases: Option<Arc<SharedBuffers>>) -> Self {
         Self {
             buffer: vec![0; REQUEST_BYTES].into_boxed_slice(),
             leases,
@@ -47,16 +47,19 @@ impl Intake {
     ///
     /// # Errors
     /// Returns the error from reading the device.
-    pub fn read(&mut self, device: &OwnedFd) -> Result<(&mut [u8], Option<Lease>), Errno> {
+    pub fn read(&mut self, device: &OwnedFd) -> Result<(&mut [u8], Option<SharedBuffer>), Errno> {
         if self.spare.is_none() {
-            self.spare = self.leases.as_ref().and_then(|leases| leases.lend(LENGTH_MAX));
+            self.spare = self
+                .leases
+                .as_ref()
+                .and_then(|leases| leases.allocate(LENGTH_MAX));
         }
         let Some(spare) = &self.spare else {
             let count = rustix::io::read(device, &mut *self.buffer)?;
             return Ok((&mut self.buffer[..count], None));
         };
         let (head, rest) = self.buffer.split_at_mut(WRITE_HEAD_BYTES);
-        let count = memory::read_both(device.as_fd(), head, &spare.room())
+        let count = memory::read_both(device.as_fd(), head, &spare.as_destination())
             .map_err(|error| Errno::from_raw_os_error(sys::errno(&error)))?;
         let data_bytes = count.saturating_sub(WRITE_HEAD_BYTES);
         if data_bytes >= LENGTH_MIN && is_write_at_home(head) {
@@ -73,7 +76,7 @@ impl Intake {
 
 fn is_write_at_home(head: &[u8]) -> bool {
     RequestHeader::ref_from_prefix(head)
-        .is_ok_and(|(header, _)| header.opcode == Opcode::Write as u32 && header.node & OWN == 0)
+        .is_ok_and(|(header, _)| header.opcode == Opcode::Write as u32 && header.node & RESERVED_BITS == 0)
 }
 
 #[cfg(test)]
@@ -101,7 +104,7 @@ mod tests {
     #[test]
     fn only_large_writes_to_files_of_home_stay_in_shared_memory() {
         let memory = Area::create().unwrap();
-        let leases = Leases::new(memory.as_fd()).unwrap();
+        let leases = SharedBuffers::new(memory.as_fd()).unwrap();
         // Like the FUSE device, this socket delivers one message per read.
         let (device, kernel) = socketpair(
             AddressFamily::UNIX,
@@ -112,7 +115,7 @@ mod tests {
         .unwrap();
         for leases in [None, Some(Arc::clone(&leases))] {
             let shares = leases.is_some();
-            let mut intake = Intake::new(leases);
+            let mut intake = RequestBuffer::new(leases);
             let mut lent = Vec::new();
             for (opcode, node, data_bytes, is_shared) in [
                 (Opcode::Write, 7, 100_000, true),
@@ -129,7 +132,7 @@ mod tests {
                 assert_eq!(data.is_some(), shares && is_shared, "{opcode:?} {data_bytes}");
                 let mut whole = bytes.to_vec();
                 if let Some(data) = data {
-                    assert_eq!(data.place().1, data_bytes);
+                    assert_eq!(data.extent().1, data_bytes);
                     whole.resize(WRITE_HEAD_BYTES + data_bytes, 0);
                     data.get(&mut whole[WRITE_HEAD_BYTES..]);
                     lent.push((data, sent.clone()));
@@ -138,7 +141,7 @@ mod tests {
             }
             // Later reads have not overwritten the allocated buffers.
             for (data, sent) in lent {
-                let mut bytes = vec![0; data.place().1];
+                let mut bytes = vec![0; data.extent().1];
                 data.get(&mut bytes);
                 assert!(bytes == sent[WRITE_HEAD_BYTES..]);
             }
@@ -148,7 +151,7 @@ mod tests {
     #[test]
     fn without_a_place_nothing_is_shared() {
         let memory = Area::create().unwrap();
-        let leases = Leases::new(memory.as_fd()).unwrap();
+        let leases = SharedBuffers::new(memory.as_fd()).unwrap();
         let (device, kernel) = socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
@@ -156,8 +159,8 @@ mod tests {
             None,
         )
         .unwrap();
-        let all: Vec<_> = std::iter::from_fn(|| leases.lend(LENGTH_MAX)).collect();
-        let mut intake = Intake::new(Some(leases));
+        let all: Vec<_> = std::iter::from_fn(|| leases.allocate(LENGTH_MAX)).collect();
+        let mut intake = RequestBuffer::new(Some(leases));
         let sent = request(Opcode::Write, 7, 100_000);
         send(&kernel, &sent, SendFlags::empty()).unwrap();
         let (bytes, data) = intake.read(&device).unwrap();

@@ -21,13 +21,13 @@ use crate::fs::connections::{self, ConnectionSet};
 
 /// Prefix of the names that the revalidation helper looks up in the roots of FUSE connections. The inode ID
 /// follows it.
-pub const LOOK_PREFIX: &str = "look-";
+pub const REVALIDATE_PREFIX: &str = "look-";
 
 /// A request to revalidate an inode. It is sent as raw bytes, since the session and the helper are the same
 /// executable.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Wish {
+struct RevalidateRequest {
     node: u64,
     /// The bit set of FUSE connections on which the kernel has cached the inode.
     connections: u64,
@@ -35,13 +35,13 @@ struct Wish {
 
 /// The session's client for the revalidation helper.
 #[derive(Debug)]
-pub struct Looker {
+pub struct Revalidator {
     channel: UnixStream,
     /// The helper's pid in the sandbox, once it has announced itself.
     process: Option<u32>,
 }
 
-impl Looker {
+impl Revalidator {
     /// Creates a client for the helper at the other end of `channel`.
     pub fn new(channel: OwnedFd) -> Self {
         Self {
@@ -67,8 +67,8 @@ impl Looker {
     ///
     /// # Errors
     /// Fails if the helper has exited.
-    pub fn look(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
-        let wish = Wish {
+    pub fn revalidate(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
+        let wish = RevalidateRequest {
             node,
             connections: connections.into(),
         };
@@ -94,10 +94,10 @@ pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
 fn run(channel: &mut UnixStream, roots: &[OwnedFd]) -> io::Result<()> {
     channel.write_all(&std::process::id().to_ne_bytes())?;
     loop {
-        let mut wish = Wish::default();
+        let mut wish = RevalidateRequest::default();
         channel.read_exact(wish.as_mut_bytes())?;
-        let name = format!("{LOOK_PREFIX}{}", wish.node);
-        for root in connections::some(roots, wish.connections.into()) {
+        let name = format!("{REVALIDATE_PREFIX}{}", wish.node);
+        for root in connections::select(roots, wish.connections.into()) {
             // Only the lookup matters: its reply carries the attributes.
             let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
             let _ = rustix::fs::statx(root, &*name, flags, StatxFlags::SIZE);

@@ -5,7 +5,7 @@
 //! call on the file returns it. Each open file reports an error on its inode once, at a write, `fsync` or
 //! `close`.
 //!
-//! Home grants a write-behind lease per open file. The lease lasts for [`LEAVE`] and is renewed along with a
+//! Home grants a write-behind lease per open file. The lease lasts for [`LEASE_DURATION`] and is renewed along with a
 //! write. All leases expire as soon as home reports low free space or a slow write. Unconfirmed writes are
 //! bounded; beyond the bound, writes are synchronous (except for the writeback of mapped pages, of which the
 //! kernel never has many). The reply to any later FUSE request confirms all earlier writes.
@@ -19,19 +19,19 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    RequestHeader, SetAttributesRequest, WRITE_AMPLE, WriteReply, WriteRequest, set_flag, write_flag,
+    RequestHeader, SetAttributesRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, set_flag, write_flag,
 };
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, lock};
-use crate::leases::Lease;
+use crate::leases::SharedBuffer;
 
 /// Duration of a write-behind lease, during which home expects writes to succeed.
-const LEAVE: Duration = Duration::from_secs(2);
+const LEASE_DURATION: Duration = Duration::from_secs(2);
 
 /// A write-behind lease is renewed when less than this time remains.
-const LEAVE_WANED: Duration = Duration::from_millis(1500);
+const LEASE_RENEW_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Maximum number of written bytes that home has not confirmed.
 const WINDOW_BYTES: usize = 16 << 20;
@@ -40,10 +40,10 @@ const WINDOW_BYTES: usize = 16 << 20;
 const WINDOW_WRITES: usize = 4096;
 
 /// Number of written bytes after which an acknowledgement is requested from home.
-const ASKED_BYTES: usize = WINDOW_BYTES / 4;
+const ACK_INTERVAL_BYTES: usize = WINDOW_BYTES / 4;
 
 /// Number of writes after which an acknowledgement is requested from home.
-const ASKED_WRITES: usize = WINDOW_WRITES / 4;
+const ACK_INTERVAL_WRITES: usize = WINDOW_WRITES / 4;
 
 /// Writes that start beyond this offset are synchronous, because they may exceed the file system's maximum
 /// file size.
@@ -51,16 +51,16 @@ const END_MAX: u64 = 1 << 40;
 
 /// How a write is completed after it has been sent to home.
 #[derive(Debug)]
-pub enum Course {
+pub enum WriteCompletion {
     /// Report success to the caller immediately with this reply.
     Answer(Vec<u8>),
     /// Wait for home's reply.
-    Wait(Settling),
+    Wait(SyncPoint),
 }
 
 /// Home's result for a write that has already been reported as successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum WriteResult {
     /// The write succeeded.
     Done,
     /// The write failed, so the inode's cached contents differ from home's.
@@ -72,7 +72,7 @@ pub enum Word {
 
 /// Whether a `close` must wait for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Closing {
+pub enum CloseMode {
     /// Wait for home's reply, which may be an error.
     Waits,
     /// Return immediately and send the flush asynchronously. Its reply confirms the writes.
@@ -83,7 +83,7 @@ pub enum Closing {
 
 /// A request whose reply confirms all earlier writes.
 #[derive(Debug, Clone, Copy)]
-pub struct Settling {
+pub struct SyncPoint {
     handle: u64,
     /// The request asks home to renew the write-behind lease.
     asks: bool,
@@ -102,11 +102,11 @@ struct State {
     /// The writable open files, by handle.
     files: HashMap<u64, File>,
     /// The inodes that have writable open files.
-    nodes: HashMap<u64, Node>,
+    nodes: HashMap<u64, Inode>,
     /// Writes that home has not confirmed, in link order.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<UnconfirmedWrite>,
     /// The sequence number of each unconfirmed write, by FUSE request ID.
-    places: HashMap<u64, u64>,
+    sequence_numbers: HashMap<u64, u64>,
     /// Total size of the unconfirmed writes.
     sent_bytes: usize,
     /// Number of confirmed writes, which is also the sequence number of the first entry in `sent`.
@@ -114,24 +114,24 @@ struct State {
     /// Number of open files that allow shared writable mappings.
     mappable: usize,
     /// Bytes and writes sent since an acknowledgement was last requested.
-    unasked: (usize, usize),
+    since_ack_request: (usize, usize),
 }
 
 #[derive(Debug)]
 struct File {
     node: u64,
     /// The expiry time of the write-behind lease; `None` if write-behind is disabled for the file.
-    leave: Option<Instant>,
+    lease_until: Option<Instant>,
     /// A lease renewal is in flight.
-    is_asking: bool,
+    is_renewing: bool,
     /// The inode's failure count when this open file last reported an error.
-    told: u64,
+    reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct Inode {
     /// Number of writable open files for the inode.
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
@@ -143,17 +143,17 @@ struct Node {
     /// The errno of the last failed write.
     errno: i32,
     /// The last failure has been reported through at least one open file.
-    is_told: bool,
+    is_reported: bool,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct UnconfirmedWrite {
     unique: u64,
     node: u64,
     handle: u64,
     bytes: usize,
     /// Keeps the shared memory buffer allocated until home has written its data.
-    _data: Option<Lease>,
+    _data: Option<SharedBuffer>,
 }
 
 impl State {
@@ -162,7 +162,7 @@ impl State {
         while self.confirmed < through
             && let Some(sent) = self.sent.pop_front()
         {
-            self.places.remove(&sent.unique);
+            self.sequence_numbers.remove(&sent.unique);
             self.sent_bytes -= sent.bytes;
             self.confirmed += 1;
         }
@@ -177,19 +177,19 @@ impl State {
         if let Some(state) = self.nodes.get_mut(&node) {
             state.failures += 1;
             state.errno = errno;
-            state.is_told = false;
+            state.is_reported = false;
         } else {
             debug!("a write to inode {node}, which is no longer open, failed: errno {errno}");
         }
         for file in self.files.values_mut().filter(|file| file.node == node) {
             // Writes through this file are synchronous from now on.
-            file.leave = None;
+            file.lease_until = None;
         }
     }
 
-    fn send(&mut self, sent: Sent) {
+    fn send(&mut self, sent: UnconfirmedWrite) {
         let place = self.count();
-        self.places.insert(sent.unique, place);
+        self.sequence_numbers.insert(sent.unique, place);
         self.sent_bytes += sent.bytes;
         if let Some(node) = self.nodes.get_mut(&sent.node) {
             node.last = place + 1;
@@ -202,27 +202,35 @@ impl State {
     }
 
     /// Takes the inode's write error, if this open file has not reported it yet.
-    fn tell(&mut self, handle: u64) -> Option<i32> {
+    fn take_error(&mut self, handle: u64) -> Option<i32> {
         let file = self.files.get_mut(&handle)?;
         let node = self.nodes.get_mut(&file.node)?;
-        if file.told == node.failures {
+        if file.reported_failures == node.failures {
             return None;
         }
-        file.told = node.failures;
-        node.is_told = true;
+        file.reported_failures = node.failures;
+        node.is_reported = true;
         Some(node.errno)
     }
 
     fn answered(&mut self, handle: u64, is_ample: bool, now: Instant) {
         if let Some(file) = self.files.get_mut(&handle) {
-            file.is_asking = false;
+            file.is_renewing = false;
         }
         if is_ample {
-            if let Some(leave) = self.files.get_mut(&handle).and_then(|file| file.leave.as_mut()) {
-                *leave = now + LEAVE;
+            if let Some(leave) = self
+                .files
+                .get_mut(&handle)
+                .and_then(|file| file.lease_until.as_mut())
+            {
+                *leave = now + LEASE_DURATION;
             }
         } else {
-            for leave in self.files.values_mut().filter_map(|file| file.leave.as_mut()) {
+            for leave in self
+                .files
+                .values_mut()
+                .filter_map(|file| file.lease_until.as_mut())
+            {
                 *leave = now;
             }
         }
@@ -239,13 +247,13 @@ impl WriteBehind {
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
         // A new open file inherits an error that has not been reported yet.
-        let told = entry.failures - u64::from(entry.failures > 0 && !entry.is_told);
-        let leave = may.then(|| now + LEAVE);
+        let told = entry.failures - u64::from(entry.failures > 0 && !entry.is_reported);
+        let leave = may.then(|| now + LEASE_DURATION);
         let file = File {
             node,
-            leave,
-            is_asking: false,
-            told,
+            lease_until: leave,
+            is_renewing: false,
+            reported_failures: told,
             is_mappable,
         };
         state.files.insert(handle, file);
@@ -298,49 +306,53 @@ impl WriteBehind {
     ///
     /// # Errors
     /// Returns the errno of an earlier failed write, to be used as the reply.
-    pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<Course>, i32> {
+    pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<WriteCompletion>, i32> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;
         let bytes = record.size as usize;
         let mut state = lock(&self.state);
         let of_cache = record.write_flags & write_flag::CACHE != 0;
-        if !of_cache && let Some(errno) = state.tell(record.handle) {
+        if !of_cache && let Some(errno) = state.take_error(record.handle) {
             return Err(errno);
         }
         let is_full = state.is_full(bytes);
-        let is_due = state.unasked.0 >= ASKED_BYTES || state.unasked.1 >= ASKED_WRITES;
+        let is_due = state.since_ack_request.0 >= ACK_INTERVAL_BYTES
+            || state.since_ack_request.1 >= ACK_INTERVAL_WRITES;
         let Some(file) = state.files.get_mut(&record.handle) else {
             return Ok(None);
         };
         let node = file.node;
         let waits = (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) as u32;
-        let may = file.leave.is_some_and(|until| now < until) && record.flags & waits == 0;
+        let may = file.lease_until.is_some_and(|until| now < until) && record.flags & waits == 0;
         // Writeback of mapped pages is asynchronous even if the window is full: no caller waits for it, and
         // later operations rely on it being executed in order.
         let is_behind =
             node == request.header.node && (of_cache || may && !is_full && record.offset <= END_MAX);
-        let is_waning = file.leave.is_some_and(|until| until < now + LEAVE_WANED) && !file.is_asking;
+        let is_waning = file
+            .lease_until
+            .is_some_and(|until| until < now + LEASE_RENEW_THRESHOLD)
+            && !file.is_renewing;
         let mut flags = if is_behind { write_flag::BEHIND } else { 0 };
-        if is_waning || is_behind && is_due && file.leave.is_some() {
-            flags |= write_flag::ASKS;
-            file.is_asking = true;
-            state.unasked = (0, 0);
+        if is_waning || is_behind && is_due && file.lease_until.is_some() {
+            flags |= write_flag::WANTS_REPLY;
+            file.is_renewing = true;
+            state.since_ack_request = (0, 0);
         } else if is_behind {
-            state.unasked.0 += bytes;
-            state.unasked.1 += 1;
+            state.since_ack_request.0 += bytes;
+            state.since_ack_request.1 += 1;
         }
         let at = size_of::<RequestHeader>();
         if let Some(Ok((record, _))) = request.bytes.get_mut(at..).map(WriteRequest::mut_from_prefix) {
             record.write_flags |= flags;
         }
         if !is_behind {
-            return Ok(Some(Course::Wait(Settling {
+            return Ok(Some(WriteCompletion::Wait(SyncPoint {
                 handle: record.handle,
-                asks: flags & write_flag::ASKS != 0,
+                asks: flags & write_flag::WANTS_REPLY != 0,
                 through: state.count(),
             })));
         }
-        state.send(Sent {
+        state.send(UnconfirmedWrite {
             unique,
             node,
             handle: record.handle,
@@ -351,7 +363,7 @@ impl WriteBehind {
             size: record.size,
             padding: 0,
         };
-        Ok(Some(Course::Answer(super::data_reply(
+        Ok(Some(WriteCompletion::Answer(super::data_reply(
             unique,
             &[reply.as_bytes()],
         ))))
@@ -366,7 +378,8 @@ impl WriteBehind {
             return false;
         }
         let mut files = state.files.iter().filter(|(_, file)| file.node == node);
-        let Some((&handle, _)) = files.find(|(_, file)| file.leave.is_some_and(|until| now < until)) else {
+        let Some((&handle, _)) = files.find(|(_, file)| file.lease_until.is_some_and(|until| now < until))
+        else {
             return false;
         };
         let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
@@ -374,7 +387,7 @@ impl WriteBehind {
             return false;
         };
         record.valid |= set_flag::BEHIND;
-        state.send(Sent {
+        state.send(UnconfirmedWrite {
             unique: request.header.unique,
             node,
             handle,
@@ -386,8 +399,8 @@ impl WriteBehind {
 
     /// Captures the current write count for a request that is about to be sent, and whose reply will confirm
     /// all earlier writes.
-    pub fn settling(&self, handle: u64) -> Settling {
-        Settling {
+    pub fn sync_point(&self, handle: u64) -> SyncPoint {
+        SyncPoint {
             handle,
             asks: false,
             through: lock(&self.state).count(),
@@ -397,30 +410,30 @@ impl WriteBehind {
     /// Decides whether closing a file must wait for home. It need not if home granted a lease (so its file
     /// system reports nothing on close), no error is pending, and all writes are confirmed or the lease is
     /// still valid.
-    pub fn closing(&self, handle: u64, now: Instant) -> Closing {
+    pub fn closing(&self, handle: u64, now: Instant) -> CloseMode {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
-            return Closing::Waits;
+            return CloseMode::Waits;
         };
-        let (Some(until), Some(node)) = (file.leave, state.nodes.get(&file.node)) else {
-            return Closing::Waits;
+        let (Some(until), Some(node)) = (file.lease_until, state.nodes.get(&file.node)) else {
+            return CloseMode::Waits;
         };
-        if node.failures != file.told {
-            return Closing::Waits;
+        if node.failures != file.reported_failures {
+            return CloseMode::Waits;
         }
         match node.last <= state.confirmed {
-            true => Closing::Settled,
-            false if now < until => Closing::Behind,
-            false => Closing::Waits,
+            true => CloseMode::Settled,
+            false if now < until => CloseMode::Behind,
+            false => CloseMode::Waits,
         }
     }
 
     /// Returns whether home has granted a lease for a file, even an expired one. This implies that its file
     /// system does nothing on close.
-    pub fn has_leave(&self, handle: u64) -> bool {
+    pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
-        file.is_some_and(|file| file.leave.is_some())
+        file.is_some_and(|file| file.lease_until.is_some())
     }
 
     /// Returns whether an inode has unconfirmed writes.
@@ -430,11 +443,11 @@ impl WriteBehind {
 
     /// Handles home's reply to a flush or `fsync`. Returns the errno of an earlier failed write, to be
     /// reported instead of success.
-    pub fn settled(&self, settling: Settling, error: i32) -> Option<i32> {
+    pub fn settled(&self, settling: SyncPoint, error: i32) -> Option<i32> {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
         if error == 0 {
-            state.tell(settling.handle)
+            state.take_error(settling.handle)
         } else {
             None
         }
@@ -442,20 +455,20 @@ impl WriteBehind {
 
     /// Handles home's reply to an asynchronous flush. Any write error stays pending for the next call on the
     /// file.
-    pub fn confirmed(&self, settling: Settling) {
+    pub fn confirmed(&self, settling: SyncPoint) {
         lock(&self.state).confirm(settling.through);
     }
 
     /// Handles home's reply to a synchronous write, and clears the lease flag in `body` before the kernel
     /// sees it.
-    pub fn waited(&self, settling: Settling, error: i32, body: &mut [u8], now: Instant) {
+    pub fn waited(&self, settling: SyncPoint, error: i32, body: &mut [u8], now: Instant) {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
         let mut is_ample = false;
         if error == 0
             && let Ok((reply, _)) = WriteReply::mut_from_prefix(body)
         {
-            is_ample = std::mem::take(&mut reply.padding) & WRITE_AMPLE != 0;
+            is_ample = std::mem::take(&mut reply.padding) & WRITE_BEHIND_ALLOWED != 0;
         }
         if settling.asks {
             state.answered(settling.handle, is_ample, now);
@@ -463,20 +476,20 @@ impl WriteBehind {
     }
 
     /// Handles home's reply if it is for an asynchronous write. Returns `None` for other requests.
-    pub fn replied(&self, unique: u64, error: i32, body: &[u8], now: Instant) -> Option<Word> {
+    pub fn replied(&self, unique: u64, error: i32, body: &[u8], now: Instant) -> Option<WriteResult> {
         let mut state = lock(&self.state);
-        let &place = state.places.get(&unique)?;
+        let &place = state.sequence_numbers.get(&unique)?;
         state.confirm(place);
-        let &Sent { node, handle, .. } = state.sent.front()?;
+        let &UnconfirmedWrite { node, handle, .. } = state.sent.front()?;
         state.confirm(place + 1);
         if error != 0 {
             state.fail(node, error.saturating_neg());
             state.answered(handle, false, now);
-            Some(Word::Failed { node })
+            Some(WriteResult::Failed { node })
         } else {
             let reply = WriteReply::read_from_prefix(body).map_or(0, |(reply, _)| reply.padding);
-            state.answered(handle, reply & WRITE_AMPLE != 0, now);
-            Some(Word::Done)
+            state.answered(handle, reply & WRITE_BEHIND_ALLOWED != 0, now);
+            Some(WriteResult::Done)
         }
     }
 }
@@ -489,7 +502,7 @@ mod tests {
 
     const NODE: u64 = 7;
 
-    struct Door {
+    struct Fixture {
         write_behind: WriteBehind,
         now: Instant,
         next: u64,
@@ -503,7 +516,7 @@ mod tests {
         Failed(i32),
     }
 
-    impl Door {
+    impl Fixture {
         fn new() -> Self {
             Self {
                 write_behind: WriteBehind::default(),
@@ -516,7 +529,7 @@ mod tests {
             self.write_behind.opened(handle, NODE, may, true, self.now);
         }
 
-        fn write(&mut self, handle: u64, size: u32, flags: i32) -> (Written, Option<Settling>) {
+        fn write(&mut self, handle: u64, size: u32, flags: i32) -> (Written, Option<SyncPoint>) {
             let record = WriteRequest {
                 handle,
                 size,
@@ -541,15 +554,15 @@ mod tests {
                 Ok(course) => course.unwrap(),
             };
             let flags = request.record::<WriteRequest>().unwrap().write_flags;
-            let asks = flags & write_flag::ASKS != 0;
+            let asks = flags & write_flag::WANTS_REPLY != 0;
             let is_behind = flags & write_flag::BEHIND != 0;
             match course {
-                Course::Answer(_) => {
+                WriteCompletion::Answer(_) => {
                     assert!(is_behind);
                     let unique = header.unique;
                     (Written::Accepted { unique, asks }, None)
                 }
-                Course::Wait(settling) => {
+                WriteCompletion::Wait(settling) => {
                     assert!(!is_behind);
                     (Written::Waits { asks }, Some(settling))
                 }
@@ -565,21 +578,21 @@ mod tests {
 
         fn fails(&self, unique: u64, errno: i32) {
             let word = self.write_behind.replied(unique, -errno, &[], self.now);
-            assert_eq!(word, Some(Word::Failed { node: NODE }));
+            assert_eq!(word, Some(WriteResult::Failed { node: NODE }));
         }
 
-        fn closing(&self, handle: u64) -> Closing {
+        fn closing(&self, handle: u64) -> CloseMode {
             self.write_behind.closing(handle, self.now)
         }
 
         fn closes(&self, handle: u64) -> Option<i32> {
-            self.write_behind.settled(self.write_behind.settling(handle), 0)
+            self.write_behind.settled(self.write_behind.sync_point(handle), 0)
         }
     }
 
     #[test]
     fn only_with_leave_and_without_a_demand_to_wait() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
         door.open(2, false);
         assert!(door.is_behind(1, 10).is_some());
@@ -591,9 +604,9 @@ mod tests {
 
     #[test]
     fn leave_wanes_and_is_renewed() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
-        door.now += LEAVE / 2;
+        door.now += LEASE_DURATION / 2;
         let (first, _) = door.write(1, 10, 0);
         let Written::Accepted { unique, asks: true } = first else {
             panic!("{first:?}")
@@ -607,14 +620,14 @@ mod tests {
         );
         let ample = WriteReply {
             size: 10,
-            padding: WRITE_AMPLE,
+            padding: WRITE_BEHIND_ALLOWED,
         };
         let word = door.write_behind.replied(unique, 0, ample.as_bytes(), door.now);
-        assert_eq!(word, Some(Word::Done));
-        door.now += LEAVE / 2;
+        assert_eq!(word, Some(WriteResult::Done));
+        door.now += LEASE_DURATION / 2;
         assert!(door.is_behind(1, 10).is_some());
         // Home has not renewed the lease in time.
-        door.now += LEAVE;
+        door.now += LEASE_DURATION;
         let (late, settling) = door.write(1, 10, 0);
         assert_eq!(late, Written::Waits { asks: false });
         assert!(settling.is_some());
@@ -622,18 +635,18 @@ mod tests {
 
     #[test]
     fn no_room_anywhere_is_no_leave_for_anybody() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
         door.open(2, true);
         let unique = door.is_behind(1, 10).unwrap();
         let tight = WriteReply { size: 10, padding: 0 };
         let word = door.write_behind.replied(unique, 0, tight.as_bytes(), door.now);
-        assert_eq!(word, Some(Word::Done));
+        assert_eq!(word, Some(WriteResult::Done));
         let (waits, settling) = door.write(2, 10, 0);
         assert_eq!(waits, Written::Waits { asks: true });
         let mut ample = WriteReply {
             size: 10,
-            padding: WRITE_AMPLE,
+            padding: WRITE_BEHIND_ALLOWED,
         };
         door.write_behind
             .waited(settling.unwrap(), 0, ample.as_mut_bytes(), door.now);
@@ -644,7 +657,7 @@ mod tests {
 
     #[test]
     fn what_is_under_way_is_bounded() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
         let mut sent = 0;
         while door.is_behind(1, 1 << 20).is_some() {
@@ -653,14 +666,14 @@ mod tests {
         assert_eq!(sent, WINDOW_BYTES >> 20);
         // The reply to a synchronous write confirms all earlier writes.
         let (_, settling) = door.write(1, 1 << 20, 0);
-        assert_eq!(door.closing(1), Closing::Behind);
-        door.now += LEAVE;
-        assert_eq!(door.closing(1), Closing::Waits);
+        assert_eq!(door.closing(1), CloseMode::Behind);
+        door.now += LEASE_DURATION;
+        assert_eq!(door.closing(1), CloseMode::Waits);
         let mut reply = WriteReply::default();
         door.write_behind
             .waited(settling.unwrap(), 0, reply.as_mut_bytes(), door.now);
-        assert_eq!(door.closing(1), Closing::Settled);
-        door.now -= LEAVE;
+        assert_eq!(door.closing(1), CloseMode::Settled);
+        door.now -= LEASE_DURATION;
         let mut count = 0;
         while door.is_behind(1, 1).is_some() {
             count += 1;
@@ -670,7 +683,7 @@ mod tests {
 
     #[test]
     fn an_error_is_told_once_to_each_open_file() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
         door.open(2, true);
         let unique = door.is_behind(1, 10).unwrap();
@@ -679,7 +692,7 @@ mod tests {
         // Writes through this file are now synchronous.
         assert!(matches!(door.write(1, 10, 0).0, Written::Waits { .. }));
         assert_eq!(door.closes(1), None);
-        assert_eq!(door.closing(2), Closing::Waits);
+        assert_eq!(door.closing(2), CloseMode::Waits);
         assert_eq!(door.closes(2), Some(libc::ENOSPC));
         // The error has been reported, so a new open file does not see it.
         door.open(3, true);
@@ -693,10 +706,10 @@ mod tests {
 
     #[test]
     fn a_close_that_succeeds_at_home_may_still_fail() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.open(1, true);
         let unique = door.is_behind(1, 10).unwrap();
-        let settling = door.write_behind.settling(1);
+        let settling = door.write_behind.sync_point(1);
         door.fails(unique, libc::ENOSPC);
         assert_eq!(door.write_behind.settled(settling, 0), Some(libc::ENOSPC));
         assert_eq!(door.write_behind.settled(settling, 0), None);

@@ -2,7 +2,7 @@
 //!
 //! This applies to asynchronous writes ([`write_behind`](super::write_behind)) that start where the previous
 //! one ended, from the same caller and through the same open file. Each is held briefly at its position in
-//! link order ([`Writer::hold_frame`]), and writes that follow within [`CLOSELY`] are appended to it. Any
+//! link order ([`Writer::hold_frame`]), and writes that follow within [`COALESCE_INTERVAL`] are appended to it. Any
 //! other frame is sent after it. The caller thus also avoids waiting for the socket write, which takes longer
 //! than all other work on its request.
 
@@ -18,17 +18,17 @@ use super::lock;
 use super::request_buffers::WRITE_HEAD_BYTES;
 
 /// Maximum interval between writes that are coalesced.
-const CLOSELY: Duration = Duration::from_millis(1);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Maximum size of a write that is eligible for coalescing.
 const SMALL_BYTES_MAX: usize = 8 << 10;
 
 /// Maximum size of a coalesced write.
-const JOINED_BYTES_MAX: usize = 64 << 10;
+const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// Coalesces writes by tracking the last small write sent to home.
 #[derive(Debug, Default)]
-pub struct Joined {
+pub struct WriteCoalescer {
     last: Mutex<Option<Last>>,
 }
 
@@ -83,7 +83,7 @@ impl Head {
     }
 }
 
-impl Joined {
+impl WriteCoalescer {
     /// Queues an asynchronous write to be sent shortly, appending it to the previous one if possible. `bytes`
     /// is the complete request. Returns false, without sending, if the write is not eligible.
     ///
@@ -95,7 +95,7 @@ impl Joined {
         };
         let mut last = lock(&self.last);
         let goes_on = last.as_ref().is_some_and(|last| {
-            last.head.is_followed_by(&head) && now.saturating_duration_since(last.when) < CLOSELY
+            last.head.is_followed_by(&head) && now.saturating_duration_since(last.when) < COALESCE_INTERVAL
         });
         *last = Some(Last { head, when: now });
         if goes_on && writer.extend_held(|frame| extend(frame, &head, bytes)) {
@@ -124,7 +124,7 @@ fn extend(frame: &mut Frame, next: &Head, bytes: &[u8]) -> bool {
         header: *header,
         record: *record,
     };
-    if !is_write || !before.is_followed_by(next) || length > WRITE_HEAD_BYTES + JOINED_BYTES_MAX {
+    if !is_write || !before.is_followed_by(next) || length > WRITE_HEAD_BYTES + COALESCED_BYTES_MAX {
         return false;
     }
     header.length = length as u32;
@@ -143,8 +143,8 @@ mod tests {
 
     use super::*;
 
-    struct Door {
-        joined: Joined,
+    struct Fixture {
+        joined: WriteCoalescer,
         writer: Writer,
         home: Reader,
         _back: Writer,
@@ -152,14 +152,14 @@ mod tests {
         unique: u64,
     }
 
-    impl Door {
+    impl Fixture {
         fn new() -> Self {
             let (node, home) = UnixStream::pair().unwrap();
             let (_, writer) = split(Socket::Unix(node)).unwrap();
             let (home, back) = split(Socket::Unix(home)).unwrap();
             writer.start_holding().unwrap();
             Self {
-                joined: Joined::default(),
+                joined: WriteCoalescer::default(),
                 writer,
                 home,
                 _back: back,
@@ -250,8 +250,8 @@ mod tests {
         assert!(extend(&mut frame, &request(6, b"de")));
         assert!(extend(&mut frame, &request(8, b"f")));
         assert_eq!(frame.payload, request(3, b"abcdef"));
-        frame.payload = request(0, &[7; JOINED_BYTES_MAX]);
-        assert!(!extend(&mut frame, &request(JOINED_BYTES_MAX as u64, b"x")));
+        frame.payload = request(0, &[7; COALESCED_BYTES_MAX]);
+        assert!(!extend(&mut frame, &request(COALESCED_BYTES_MAX as u64, b"x")));
         assert!(Head::of(&request(0, &[7; SMALL_BYTES_MAX])).is_some());
         assert!(Head::of(&request(0, &[7; SMALL_BYTES_MAX + 1])).is_none());
         assert!(Head::of(&request(0, b"")).is_none());
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn what_follows_closely_is_one_write() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         for (offset, data) in [(0, "ab"), (2, "c"), (3, "def"), (6, "g")] {
             // The kernel sets `KILL_SUIDGID` for guests, which have no capabilities outside their sandbox.
             let flags = write_flag::BEHIND | write_flag::KILL_SUIDGID;
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn nobody_has_to_say_anything_for_it_to_go() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.write(1, 0, b"ab");
         assert_eq!(door.next(), (1, 0, b"ab".to_vec()));
         // The thread that sends held frames is idle by now, or soon will be.
@@ -287,9 +287,9 @@ mod tests {
 
     #[test]
     fn others_are_others() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         door.write(1, 0, b"ab");
-        door.now += CLOSELY;
+        door.now += COALESCE_INTERVAL;
         door.write(1, 2, b"c");
         // Not coalesced: a different file, a different offset, a synchronous write and a late write.
         door.write(2, 3, b"d");
@@ -297,7 +297,7 @@ mod tests {
         door.write_as(2, 10, b"f", 0);
         door.write(2, 11, b"g");
         door.write_as(2, 12, b"h", write_flag::BEHIND | write_flag::KILL_SUIDGID);
-        door.now += CLOSELY;
+        door.now += COALESCE_INTERVAL;
         door.write_as(2, 13, b"i", write_flag::BEHIND | write_flag::KILL_SUIDGID);
         let seen: Vec<_> = (0..8).map(|_| door.next()).collect();
         let data: Vec<&[u8]> = seen.iter().map(|(_, _, data)| &data[..]).collect();
@@ -307,14 +307,14 @@ mod tests {
 
     #[test]
     fn no_write_becomes_too_long() {
-        let mut door = Door::new();
+        let mut door = Fixture::new();
         let data = vec![7; SMALL_BYTES_MAX];
         for at in 0..20 {
             door.write(1, (at * SMALL_BYTES_MAX) as u64, &data);
         }
         door.other(b"other");
         let all = door.until(b"other");
-        assert!(all.iter().all(|data| data.len() <= JOINED_BYTES_MAX));
+        assert!(all.iter().all(|data| data.len() <= COALESCED_BYTES_MAX));
         assert_eq!(all.concat().len(), 20 * SMALL_BYTES_MAX);
     }
 }

@@ -19,10 +19,10 @@ pub const VERSION_MAJOR: u32 = 7;
 pub const VERSION_MINOR: u32 = 40;
 
 /// First minor version that can expire a dentry without dropping it (`EXPIRE_ONLY`).
-pub const MINOR_OF_EXPIRY: u32 = 38;
+pub const EXPIRE_ONLY_MINOR: u32 = 38;
 
 /// Inode ID of the mount's root directory.
-pub const ROOT_NODE: u64 = 1;
+pub const ROOT_INODE: u64 = 1;
 
 /// Minimum size of a buffer for reading requests, in bytes.
 pub const READ_BUFFER_BYTES_MIN: usize = 8192;
@@ -193,8 +193,8 @@ impl Opcode {
 pub enum Notification {
     /// A polled file may have become ready: [`NotifyPoll`].
     Poll = 1,
-    /// Invalidates an inode's cached attributes and data: [`NotifyInvalidateNode`].
-    InvalidateNode = 2,
+    /// Invalidates an inode's cached attributes and data: [`NotifyInvalidateInode`].
+    InvalidateInode = 2,
     /// Invalidates a dentry: [`NotifyInvalidateEntry`], name and NUL.
     InvalidateEntry = 3,
     /// Stores data in a file's page cache: [`NotifyStore`] and data.
@@ -324,7 +324,7 @@ pub mod release_flag {
     pub const FLOCK_UNLOCK: u32 = 1 << 1;
     /// afield extension, set by the session: the file is idle. Home closes it and reopens it on the next use
     /// of the handle. An error reply means that the file stays open.
-    pub const REST: u32 = 1 << 31;
+    pub const SUSPEND: u32 = 1 << 31;
 }
 
 /// Bit of [`LockRequest::flags`]: a `flock` lock, not a POSIX record lock.
@@ -332,23 +332,23 @@ pub const LOCK_FLOCK: u32 = 1 << 0;
 
 /// [`LockRequest`] flag set by the session: the caller used an open file description lock (`F_OFD_SETLK` and
 /// related commands), which the kernel's request does not indicate.
-pub const LOCK_DESCRIPTION: u32 = 1 << 31;
+pub const LOCK_OFD: u32 = 1 << 31;
 
 /// [`FlushRequest`] flag set by the session: `close` has already returned to the caller. The reply only
 /// acknowledges earlier writes.
-pub const FLUSH_BEHIND: u32 = 1;
+pub const FLUSH_ASYNC: u32 = 1;
 
 /// [`LockRequest`] flag set by the session: an asynchronous unlock whose caller has already continued. There
 /// is no reply.
-pub const LOCK_BEHIND: u32 = 1 << 30;
+pub const LOCK_ASYNC: u32 = 1 << 30;
 
 /// [`AccessRequest`] mask bit set by the session: if access is granted, the directory becomes the caller's
 /// working directory.
-pub const ACCESS_DIRECTORY: u32 = 1 << 31;
+pub const ACCESS_CHDIR: u32 = 1 << 31;
 
-/// Mask bit set together with [`ACCESS_DIRECTORY`]: the directory is the job's initial working directory,
+/// Mask bit set together with [`ACCESS_CHDIR`]: the directory is the job's initial working directory,
 /// which its deputy already has. There is no permission check, as in a native run, and no reply.
-pub const ACCESS_BEGINS: u32 = 1 << 30;
+pub const ACCESS_JOB_START: u32 = 1 << 30;
 
 /// Bits of [`WriteRequest::write_flags`].
 pub mod write_flag {
@@ -360,17 +360,17 @@ pub mod write_flag {
     pub const KILL_SUIDGID: u32 = 1 << 2;
     /// Write-behind, set by the session: the write has already been reported to the caller as complete. Home
     /// performs it before handling any later message from the node, and replies only if it fails, is slow, or
-    /// [requests a reply](ASKS).
+    /// [requests a reply](WANTS_REPLY).
     pub const BEHIND: u32 = 1 << 31;
     /// Set by the session: requests a reply that states whether later writes may use [write-behind](BEHIND).
-    pub const ASKS: u32 = 1 << 30;
+    pub const WANTS_REPLY: u32 = 1 << 30;
     /// Set by the session: the data is in shared memory instead of following the request.
     pub const SHARED: u32 = 1 << 29;
 }
 
 /// Bit of [`WriteReply::padding`], set by home and hidden from the kernel: later writes may use
 /// [write-behind](write_flag::BEHIND).
-pub const WRITE_AMPLE: u32 = 1 << 0;
+pub const WRITE_BEHIND_ALLOWED: u32 = 1 << 0;
 
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
@@ -391,7 +391,7 @@ pub mod shared_read_flag {
 
 /// A file `ioctl` command that home supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileControl {
+pub struct FileIoctl {
     /// The command number as passed by the caller.
     pub command: u32,
     /// Size of the argument buffer in bytes.
@@ -400,7 +400,7 @@ pub struct FileControl {
     pub sets: bool,
 }
 
-impl FileControl {
+impl FileIoctl {
     /// All supported commands. Each is either harmless or subject to the owner's permissions.
     pub const ALL: [Self; 5] = [
         // FS_IOC_GETFLAGS and FS_IOC_SETFLAGS encode the size of a `long` but take an `int`.
@@ -419,7 +419,7 @@ impl FileControl {
 
     /// Returns the command of `request`, or `None` if it is unsupported. The reply is then `ENOTTY`, which is
     /// how programs detect that a file is not a terminal.
-    pub fn asked(request: &IoctlRequest) -> Option<Self> {
+    pub fn from_request(request: &IoctlRequest) -> Option<Self> {
         let other_sizes =
             ioctl_flag::COMPAT | ioctl_flag::BITS_32 | ioctl_flag::COMPAT_X32 | ioctl_flag::UNRESTRICTED;
         Self::ALL
@@ -475,14 +475,14 @@ pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 
 /// Bit of an [`OpenRequest`]'s `open_flags`, set by the session: the caller's `open` has already returned.
 /// Home must open the file before handling any later request, and sends no information about its contents.
-pub const OPEN_PROMISED: u32 = 1 << 31;
+pub const OPEN_ASYNC: u32 = 1 << 31;
 
 /// Bit of a [`CreateRequest`]'s `open_flags`, set by the session: if home creates the file, it immediately
 /// takes an exclusive `flock` on it.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
 /// [`Attributes`] flag set by home for the session: reads will not update the atime for the next hour.
-pub const ATTRIBUTES_SETTLED: u32 = 1 << 31;
+pub const ATTRIBUTES_ATIME_STABLE: u32 = 1 << 31;
 
 /// A device number in the 32-bit encoding of [`Attributes::device`] and [`MakeNodeRequest::device`].
 pub fn device_number(major: u32, minor: u32) -> u32 {

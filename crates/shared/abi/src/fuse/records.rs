@@ -275,7 +275,7 @@ records! {
     FlushRequest, 24 {
         /// File handle.
         handle: u64,
-        /// Zero, or [`FLUSH_BEHIND`](super::FLUSH_BEHIND) if set by the session.
+        /// Zero, or [`FLUSH_ASYNC`](super::FLUSH_ASYNC) if set by the session.
         flags: u32,
         /// Padding; zero.
         padding: u32,
@@ -298,7 +298,7 @@ records! {
         /// Flags of the open file.
         flags: u32,
         /// Location in shared memory if `READ_SHARED` is set. Zero padding in the kernel's struct.
-        place: u32,
+        shared_offset: u32,
     }
 
     /// Writes to a file; the data follows.
@@ -316,7 +316,7 @@ records! {
         /// Flags of the open file.
         flags: u32,
         /// Location in shared memory if `write_flag::SHARED` is set. Zero padding in the kernel's struct.
-        place: u32,
+        shared_offset: u32,
     }
 
     /// Home's reply to a read into shared memory. Never passed to the kernel.
@@ -331,7 +331,7 @@ records! {
     WriteReply, 8 {
         /// Number of bytes written.
         size: u32,
-        /// Carries [`WRITE_AMPLE`](super::WRITE_AMPLE) from home to the session. Zero when passed to the
+        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the session. Zero when passed to the
         /// kernel.
         padding: u32,
     }
@@ -741,8 +741,8 @@ records! {
         kernel_handle: u64,
     }
 
-    /// Payload of [`Notification::InvalidateNode`](super::Notification::InvalidateNode).
-    NotifyInvalidateNode, 24 {
+    /// Payload of [`Notification::InvalidateInode`](super::Notification::InvalidateInode).
+    NotifyInvalidateInode, 24 {
         /// Inode ID.
         node: u64,
         /// Start of the range to invalidate; negative to invalidate only attributes.

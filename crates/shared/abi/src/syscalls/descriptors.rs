@@ -2,7 +2,7 @@
 
 use super::Arg::{Fd, In, InOut, Out, String, Value};
 use super::Class::{Event, File, Home, Never, Node};
-use super::Door::{Notify, Trace};
+use super::Interception::{Notify, Trace};
 use super::Len::{Argument, Fixed, Pointee};
 use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Any, Equal};
@@ -33,7 +33,7 @@ const ADDRESS: Len = Argument {
     max: 128,
 };
 /// Length of an output socket address buffer, read from the `addrlen` argument.
-const ADDRESS_ROOM: Len = Pointee { index: 2, max: 128 };
+const ADDRESS_BUFFER: Len = Pointee { index: 2, max: 128 };
 
 /// Maximum size of a socket option value.
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
@@ -137,7 +137,7 @@ pub(super) const ROWS: &[Row] = &[
         ])
         .note("locks are held at home; status flags of home objects are forwarded"),
     call(nr::IOCTL, File)
-        .handler(Handler::DeviceControl)
+        .handler(Handler::Ioctl)
         .interrupted(Restart)
         .rules(&[
             rule(
@@ -219,23 +219,23 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::ACCEPT, Home)
         .handler(Handler::Accept)
         .interrupted(Restart)
-        .shaped([Fd, Out(ADDRESS_ROOM), InOut(Fixed(4))])
+        .shaped([Fd, Out(ADDRESS_BUFFER), InOut(Fixed(4))])
         .blocks()
         .opens(None, false)
         .note(PRIVATE),
     call(nr::ACCEPT4, Home)
         .handler(Handler::Accept)
         .interrupted(Restart)
-        .shaped([Fd, Out(ADDRESS_ROOM), InOut(Fixed(4)), Value])
+        .shaped([Fd, Out(ADDRESS_BUFFER), InOut(Fixed(4)), Value])
         .blocks()
         .opens(Some(3), false)
         .note(PRIVATE),
     call(nr::SHUTDOWN, Home).shaped([Fd, Value]).note(PRIVATE),
     call(nr::GETSOCKNAME, Home)
-        .shaped([Fd, Out(ADDRESS_ROOM), InOut(Fixed(4))])
+        .shaped([Fd, Out(ADDRESS_BUFFER), InOut(Fixed(4))])
         .note(PRIVATE),
     call(nr::GETPEERNAME, Home)
-        .shaped([Fd, Out(ADDRESS_ROOM), InOut(Fixed(4))])
+        .shaped([Fd, Out(ADDRESS_BUFFER), InOut(Fixed(4))])
         .note(PRIVATE),
     call(nr::SETSOCKOPT, Home)
         .handler(Handler::SocketOption)
@@ -267,32 +267,32 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SENDTO, Event(Notify))
         .handler(Handler::Send)
         .interrupted(Restart)
-        .impatient(3, libc::MSG_DONTWAIT)
+        .nonblocking(3, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::RECVFROM, Event(Notify))
         .handler(Handler::Receive)
         .interrupted(Restart)
-        .impatient(3, libc::MSG_DONTWAIT)
+        .nonblocking(3, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::SENDMSG, Event(Notify))
         .handler(Handler::Send)
         .interrupted(Restart)
-        .impatient(2, libc::MSG_DONTWAIT)
+        .nonblocking(2, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::RECVMSG, Event(Notify))
         .handler(Handler::Receive)
         .interrupted(Restart)
-        .impatient(2, libc::MSG_DONTWAIT)
+        .nonblocking(2, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::SENDMMSG, Event(Notify))
         .handler(Handler::Send)
         .interrupted(Restart)
-        .impatient(3, libc::MSG_DONTWAIT)
+        .nonblocking(3, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::RECVMMSG, Event(Notify))
         .handler(Handler::Receive)
         .interrupted(Restart)
-        .impatient(3, libc::MSG_DONTWAIT)
+        .nonblocking(3, libc::MSG_DONTWAIT)
         .note(MESSAGES),
     call(nr::IO_URING_SETUP, Never(libc::ENOSYS))
         .note("its operations would bypass the filter; programs fall back"),

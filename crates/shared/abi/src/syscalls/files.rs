@@ -2,14 +2,15 @@
 
 use super::Arg::{Fd, In, Out, String, Value};
 use super::Class::{Both, Event, File, Home, Never};
-use super::Door::{Notify, Trace};
+use super::Interception::{Notify, Trace};
 use super::Len::{self, Argument};
 use super::Restart::{Fails, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
 /// Note explaining why xattr calls are intercepted.
-const LISTS: &str = "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
+const XATTR_NOTE: &str =
+    "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
 
 /// Mode bit that is set for character and block devices, and for no other file type that `mknod` can create.
 const DEVICE: u32 = libc::S_IFCHR;
@@ -139,32 +140,32 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::SETXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String, In(ATTRIBUTE), Value, Value])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::LSETXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String, In(ATTRIBUTE), Value, Value])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::FSETXATTR, Event(Notify))
         .handler(Handler::Attribute)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::SETXATTRAT, Event(Notify))
         .handler(Handler::AttributeAt)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     // The node adds a fifth argument that identifies the file whose ACL is read.
     call(nr::GETXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String, Out(ATTRIBUTE), Value, Value])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::LGETXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String, Out(ATTRIBUTE), Value, Value])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::FGETXATTR, Event(Notify))
         .handler(Handler::Attribute)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::GETXATTRAT, Event(Notify))
         .handler(Handler::AttributeAt)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::LISTXATTR, File),
     call(nr::LLISTXATTR, File),
     call(nr::FLISTXATTR, File),
@@ -172,17 +173,17 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::REMOVEXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::LREMOVEXATTR, Event(Notify))
         .handler(Handler::Attribute)
         .shaped([String, String])
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::FREMOVEXATTR, Event(Notify))
         .handler(Handler::Attribute)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::REMOVEXATTRAT, Event(Notify))
         .handler(Handler::AttributeAt)
-        .note(LISTS),
+        .note(XATTR_NOTE),
     call(nr::FILE_GETATTR, File),
     call(nr::FILE_SETATTR, File),
     call(nr::EXECVE, File),

@@ -7,7 +7,7 @@ pub enum Handler {
     /// No handler; the call is dispatched by its class.
     Class,
     /// The call works only at home, so the process is migrated there.
-    Homecoming,
+    MigrateHome,
 
     /// The `sched_*` calls that name a thread, which may be a guest's or one at home.
     Scheduling,
@@ -24,7 +24,7 @@ pub enum Handler {
     /// Handles `setpgid`.
     ProcessGroup,
     /// Handles `getppid`, `uname` and other queries of home state that rarely changes.
-    Question,
+    CachedQuery,
     /// Handles the CPU and I/O priority calls for a thread, process group or user.
     Priority,
     /// Handles `alarm`, `setitimer` and `timer_settime`.
@@ -69,7 +69,7 @@ pub enum Handler {
     /// Handles `copy_file_range`.
     Copy,
     /// Handles `ioctl`.
-    DeviceControl,
+    Ioctl,
     /// Handles `dup`, `dup2` and `dup3`.
     Duplicate,
     /// Handles `fcntl`.

@@ -67,7 +67,7 @@ pub(super) const ROWS: &[Row] = &[
         .handler(Handler::Capabilities)
         .shaped([InOut(Fixed(CAPABILITY_HEADER_BYTES)), In(Fixed(CAPABILITY_BYTES))]),
     call(nr::UNAME, Home)
-        .handler(Handler::Question)
+        .handler(Handler::CachedQuery)
         .shaped([Out(Fixed(390))]),
     call(nr::SETHOSTNAME, Home).shaped([
         In(Argument {

@@ -2,7 +2,7 @@
 //! guests.
 
 use super::Class::{Event, Node};
-use super::Door::Notify;
+use super::Interception::Notify;
 use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};

@@ -1,7 +1,7 @@
 //! Table rows for memory and thread calls, which the node's kernel executes.
 
 use super::Class::{Event, Never, Node};
-use super::Door::Notify;
+use super::Interception::Notify;
 use super::Restart::Restart;
 use super::Test::{Equal, MaskClear, MaskSet};
 use super::{Handler, Row, call, nr, rule};

@@ -55,14 +55,14 @@ pub enum Class {
     /// Executed by the deputy and, on success, also by the node's kernel, whose result is returned.
     Both,
     /// Intercepted because afield must observe or handle the call itself.
-    Event(Door),
+    Event(Interception),
     /// Unsupported on a node. Fails with this errno and is reported to the user once.
     Never(i32),
 }
 
 /// The mechanism that intercepts a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Door {
+pub enum Interception {
     /// The tracer stops the thread before the call (`SECCOMP_RET_TRACE`).
     Trace,
     /// The session's syscall supervisor is notified (`SECCOMP_RET_USER_NOTIF`).
@@ -215,7 +215,7 @@ pub enum Restart {
 
 /// Describes a call that returns a new descriptor for an object at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opens {
+pub struct NewDescriptor {
     /// Index of the argument, if any, that may contain `O_NONBLOCK` and `O_CLOEXEC` (or aliases such as
     /// `SOCK_NONBLOCK` and `IN_CLOEXEC`).
     pub flags: Option<u8>,
@@ -223,7 +223,7 @@ pub struct Opens {
     pub always_cloexec: bool,
 }
 
-impl Opens {
+impl NewDescriptor {
     /// Returns the `O_NONBLOCK` and `O_CLOEXEC` bits of the new descriptor, given the call's registers.
     pub fn flags(self, arguments: &[u64; 6]) -> u32 {
         let asked = self.flags.map_or(0, |index| arguments[index as usize] as u32);
@@ -254,11 +254,11 @@ pub struct Row {
     /// Restart behavior of an interrupted call if no rule matches.
     pub restart: Restart,
     /// Argument index and flag bits that make the call non-blocking.
-    pub impatient: Option<(u8, u32)>,
+    pub nonblocking: Option<(u8, u32)>,
     /// Whether the call may block indefinitely at home.
     pub blocks: bool,
     /// Set if the call returns a new descriptor for an object at home.
-    pub opens: Option<Opens>,
+    pub opens: Option<NewDescriptor>,
     /// Whether the call reads or sets file ownership, which needs translation in a sandbox without ID
     /// mappings.
     pub owners: bool,
@@ -281,7 +281,7 @@ impl Row {
 
     /// Returns the call's restart behavior for the given arguments.
     pub fn restart(&self, arguments: &[u64; 6]) -> Restart {
-        match self.impatient {
+        match self.nonblocking {
             Some((index, bits)) if arguments[index as usize] as u32 & bits != 0 => Restart::Always,
             _ => self.rule(arguments).map_or(self.restart, |rule| rule.restart),
         }
@@ -289,7 +289,7 @@ impl Row {
 
     /// Describes the descriptor that the call creates at home for the given arguments, or returns `None` if
     /// it creates none.
-    pub fn gives(&self, arguments: &[u64; 6]) -> Option<Opens> {
+    pub fn new_descriptor(&self, arguments: &[u64; 6]) -> Option<NewDescriptor> {
         self.opens.filter(|_| self.class(arguments) == Class::Home)
     }
 
@@ -324,13 +324,13 @@ impl Row {
         self
     }
 
-    const fn impatient(mut self, argument: u8, bits: i32) -> Self {
-        self.impatient = Some((argument, bits as u32));
+    const fn nonblocking(mut self, argument: u8, bits: i32) -> Self {
+        self.nonblocking = Some((argument, bits as u32));
         self
     }
 
     const fn opens(mut self, flags: Option<u8>, always_cloexec: bool) -> Self {
-        self.opens = Some(Opens {
+        self.opens = Some(NewDescriptor {
             flags,
             always_cloexec,
         });
@@ -370,7 +370,7 @@ const fn call(number: u32, class: Class) -> Row {
         handler: Handler::Class,
         shape: [Arg::None; 6],
         restart: Restart::Always,
-        impatient: None,
+        nonblocking: None,
         blocks: false,
         opens: None,
         owners: false,
@@ -459,7 +459,7 @@ pub fn row(number: u32) -> Option<&'static Row> {
 }
 
 /// Returns true if any stop of the calling thread makes the call fail with `EINTR`, even if no handler runs.
-pub fn ends_when_stopped(number: i64) -> bool {
+pub fn is_interrupted_by_stop(number: i64) -> bool {
     let row = u32::try_from(number).ok().and_then(row);
     row.is_some_and(|row| row.restart == Restart::Fails)
 }
@@ -476,11 +476,11 @@ pub fn named(name: &str) -> Option<&'static Row> {
 
 /// Returns true if a process making this call should migrate home, where the call works. For the other
 /// unsupported calls, programs already expect that a kernel may lack them.
-pub fn is_for_home(number: u32) -> bool {
+pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(
             row.handler,
-            Handler::Homecoming | Handler::Scheduling | Handler::Trace
+            Handler::MigrateHome | Handler::Scheduling | Handler::Trace
         )
     })
 }
@@ -497,8 +497,8 @@ impl std::fmt::Display for Class {
             Self::File => f.write_str("file"),
             Self::Home => f.write_str("home"),
             Self::Both => f.write_str("both"),
-            Self::Event(Door::Trace) => f.write_str("event (trace)"),
-            Self::Event(Door::Notify) => f.write_str("event (notify)"),
+            Self::Event(Interception::Trace) => f.write_str("event (trace)"),
+            Self::Event(Interception::Notify) => f.write_str("event (notify)"),
             Self::Never(number) => match errno::name(*number) {
                 Some(name) => write!(f, "never ({name})"),
                 None => write!(f, "never ({number})"),
@@ -628,14 +628,17 @@ mod tests {
         let first = |value: u64| [value, 0, 0, 0, 0, 0];
         assert_eq!(
             class_of(nr::CLONE, &first(libc::SIGCHLD as u64)),
-            Class::Event(Door::Trace)
+            Class::Event(Interception::Trace)
         );
         assert_eq!(
             class_of(nr::CLONE, &first(libc::CLONE_THREAD as u64)),
             Class::Node
         );
         let odd = (libc::CLONE_THREAD | libc::CLONE_NEWUTS) as u64;
-        assert_eq!(class_of(nr::CLONE, &first(odd)), Class::Event(Door::Trace));
+        assert_eq!(
+            class_of(nr::CLONE, &first(odd)),
+            Class::Event(Interception::Trace)
+        );
         // The kernel ignores the upper 32 bits.
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::MAX)), Class::Home);
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::from(u32::MAX))), Class::Home);

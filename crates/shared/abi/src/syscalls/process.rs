@@ -2,7 +2,7 @@
 
 use super::Arg::{Fd, In, InOut, Out, Value};
 use super::Class::{Both, Event, Home, Never, Node};
-use super::Door::{Notify, Trace};
+use super::Interception::{Notify, Trace};
 use super::Len::Fixed;
 use super::Restart::{NoHandler, Restart};
 use super::Test::{Any, Equal, MaskSet};
@@ -54,14 +54,14 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::WAIT4, Home)
         .handler(Handler::Wait)
         .interrupted(Restart)
-        .impatient(2, libc::WNOHANG)
+        .nonblocking(2, libc::WNOHANG)
         // Status and usage are written only if a child is reported.
         .shaped([Value, InOut(Fixed(4)), Value, InOut(Fixed(RUSAGE_BYTES))])
         .blocks(),
     call(nr::WAITID, Home)
         .handler(Handler::Wait)
         .interrupted(Restart)
-        .impatient(3, libc::WNOHANG)
+        .nonblocking(3, libc::WNOHANG)
         // In-out, because the kernel leaves the padding of `siginfo_t` untouched.
         .shaped([
             Value,
@@ -84,10 +84,14 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::GETPID, Node).note("the same number at home and on the node"),
     call(nr::GETTID, Node),
     call(nr::SET_TID_ADDRESS, Node),
-    call(nr::GETPPID, Home).handler(Handler::Question),
-    call(nr::GETPGID, Home).handler(Handler::Question).shaped([Value]),
-    call(nr::GETPGRP, Home).handler(Handler::Question),
-    call(nr::GETSID, Home).handler(Handler::Question).shaped([Value]),
+    call(nr::GETPPID, Home).handler(Handler::CachedQuery),
+    call(nr::GETPGID, Home)
+        .handler(Handler::CachedQuery)
+        .shaped([Value]),
+    call(nr::GETPGRP, Home).handler(Handler::CachedQuery),
+    call(nr::GETSID, Home)
+        .handler(Handler::CachedQuery)
+        .shaped([Value]),
     call(nr::SETSID, Home),
     // The session adds a third argument to `setpgid` below: whether the target has called `execve`.
     call(nr::VHANGUP, Home).note("the terminal is home's"),

@@ -14,47 +14,47 @@ const MISSING: &str = "no kernel of this architecture has it";
 
 pub(super) const ROWS: &[Row] = &[
     call(nr::MOUNT, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::UMOUNT2, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::MOVE_MOUNT, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::MOUNT_SETATTR, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::FSOPEN, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::FSCONFIG, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::FSMOUNT, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::FSPICK, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::OPEN_TREE, Never(libc::ENOSYS)).note("as on a kernel before 5.2"),
     call(nr::OPEN_TREE_ATTR, Never(libc::ENOSYS)).note("as on a kernel before 6.15"),
     call(nr::STATMOUNT, Never(libc::ENOSYS)).note(MOUNTS),
     call(nr::LISTMOUNT, Never(libc::ENOSYS)).note(MOUNTS),
     call(nr::PIVOT_ROOT, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::UNSHARE, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note("as on a system without unprivileged namespaces"),
     call(nr::SETNS, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note("as on a system without unprivileged namespaces"),
     call(nr::SWAPON, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::SWAPOFF, Never(libc::EPERM))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note(PRIVILEGED),
     call(nr::REBOOT, Never(libc::EPERM)).note(PRIVILEGED),
     call(nr::ACCT, Never(libc::EPERM)).note(PRIVILEGED),
@@ -69,10 +69,10 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::QUOTACTL, Never(libc::ENOSYS)).note("as on a kernel built without quotas"),
     call(nr::QUOTACTL_FD, Never(libc::ENOSYS)).note("as on a kernel built without quotas"),
     call(nr::BPF, Never(libc::ENOSYS))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note("programs would run in the node's kernel"),
     call(nr::PERF_EVENT_OPEN, Never(libc::ENOSYS))
-        .handler(Handler::Homecoming)
+        .handler(Handler::MigrateHome)
         .note("guests may not open the node's counters"),
     call(nr::ADD_KEY, Never(libc::ENOSYS)).note(KEYS),
     call(nr::REQUEST_KEY, Never(libc::ENOSYS)).note(KEYS),

@@ -2,7 +2,7 @@
 
 use super::Arg::{In, None, Value};
 use super::Class::{Both, Event, Home, Node};
-use super::Door::{Notify, Trace};
+use super::Interception::{Notify, Trace};
 use super::Len::Fixed;
 use super::Restart::{Fails, NoHandler};
 use super::Test::Any;

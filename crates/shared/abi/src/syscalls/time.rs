@@ -2,7 +2,7 @@
 
 use super::Arg::{In, InOut, Out, Value};
 use super::Class::{Event, Home, Never, Node};
-use super::Door::Notify;
+use super::Interception::Notify;
 use super::Len::{Argument, Fixed};
 use super::Restart::NoHandler;
 use super::Test::{Any, Equal};

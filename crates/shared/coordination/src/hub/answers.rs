@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use super::{Asked, Hub, Now, What};
+use super::{Hub, Now, PendingRequest, RequestKind};
 use crate::events::{Event, Kind};
 use crate::locks::{self, Mode};
 use crate::mailboxes;
@@ -16,22 +16,22 @@ const LOG_BYTES_MAX: usize = 512 << 10;
 
 impl Hub {
     /// Converts the pending outcomes of lock, mailbox, service and log requests into messages to clients.
-    pub(super) fn settle(&mut self, now: Now) {
+    pub(super) fn flush_outcomes(&mut self, now: Now) {
         while let Some((ticket, connection, outcome)) = self.locks.poll() {
-            self.tell_lock(now, ticket, connection, outcome);
+            self.send_lock_outcome(now, ticket, connection, outcome);
         }
         while let Some((ticket, connection, outcome)) = self.mailboxes.poll() {
-            self.tell_mail(now, ticket, connection, outcome);
+            self.send_mail_outcome(now, ticket, connection, outcome);
         }
         if !self.finding.is_empty() {
             self.answer_finding(now);
         }
         while let Some((connection, ticket, change)) = self.names.poll() {
             let (verb, service) = match change {
-                Change::Came(service) => ("came", service),
-                Change::Gone(service) => ("gone", service),
+                Change::Added(service) => ("came", service),
+                Change::Removed(service) => ("gone", service),
             };
-            let id = self.asked.get(&ticket).and_then(|asked| asked.id.clone());
+            let id = self.pending.get(&ticket).and_then(|asked| asked.id.clone());
             let line = service_line(verb, &service).maybe("id", id);
             self.send(connection, line, None);
         }
@@ -40,19 +40,25 @@ impl Hub {
         }
     }
 
-    fn tell_lock(&mut self, now: Now, ticket: Ticket, connection: Connection, outcome: locks::Outcome) {
+    fn send_lock_outcome(
+        &mut self,
+        now: Now,
+        ticket: Ticket,
+        connection: Connection,
+        outcome: locks::Outcome,
+    ) {
         let pid = self.pid(connection);
         let (line, id) = match outcome {
             locks::Outcome::Wanted => {
-                let id = self.asked.get(&ticket).and_then(|asked| asked.id.clone());
+                let id = self.pending.get(&ticket).and_then(|asked| asked.id.clone());
                 (LineWriter::new("wanted"), id)
             }
             locks::Outcome::Granted(granted) => {
-                let Some(Asked {
+                let Some(PendingRequest {
                     id,
-                    what: What::Lock { name, token },
+                    kind: RequestKind::Lock { name, token },
                     ..
-                }) = self.asked.get_mut(&ticket)
+                }) = self.pending.get_mut(&ticket)
                 else {
                     return;
                 };
@@ -63,9 +69,9 @@ impl Hub {
                 (line.value("time", time), id.clone())
             }
             outcome => {
-                let Some(Asked {
+                let Some(PendingRequest {
                     id,
-                    what: What::Lock { name, token },
+                    kind: RequestKind::Lock { name, token },
                     ..
                 }) = self.finish(ticket)
                 else {
@@ -85,16 +91,22 @@ impl Hub {
         self.send(connection, line.maybe("id", id), None);
     }
 
-    fn tell_mail(&mut self, now: Now, ticket: Ticket, connection: Connection, outcome: mailboxes::Outcome) {
+    fn send_mail_outcome(
+        &mut self,
+        now: Now,
+        ticket: Ticket,
+        connection: Connection,
+        outcome: mailboxes::Outcome,
+    ) {
         use mailboxes::Outcome;
-        let Some(Asked { id, what, .. }) = self.finish(ticket) else {
+        let Some(PendingRequest { id, kind: what, .. }) = self.finish(ticket) else {
             return;
         };
         let (line, body) = match outcome {
             Outcome::Sent => ("sent", None),
             Outcome::Answer(body) => ("answer", Some(body)),
             Outcome::Full => ("full", None),
-            Outcome::NobodyReceives => ("nobody", None),
+            Outcome::NoReceiver => ("nobody", None),
             Outcome::Unanswered => ("timeout", None),
             Outcome::ReceiverGone => ("gone", None),
             Outcome::Nothing => ("nothing", None),
@@ -105,7 +117,7 @@ impl Hub {
                 is_call,
                 is_repeated,
             } => {
-                let (What::Send(mailbox) | What::Receive(mailbox)) = &what else {
+                let (RequestKind::Send(mailbox) | RequestKind::Receive(mailbox)) = &what else {
                     return;
                 };
                 let text = format!("message {} from {mailbox}", message.0);
@@ -128,11 +140,11 @@ impl Hub {
     fn answer_finding(&mut self, now: Now) {
         let tickets: Vec<_> = self.finding.iter().copied().collect();
         for ticket in tickets {
-            let Some(Asked {
-                what: What::Find { query, until, watch },
+            let Some(PendingRequest {
+                kind: RequestKind::Find { query, until, watch },
                 connection,
                 id,
-            }) = self.asked.get(&ticket)
+            }) = self.pending.get(&ticket)
             else {
                 continue;
             };
@@ -161,8 +173,8 @@ impl Hub {
             match key {
                 Some(key) => {
                     self.names.watch(&key, connection, ticket, home);
-                    if let Some(asked) = self.asked.get_mut(&ticket) {
-                        asked.what = What::Watch;
+                    if let Some(asked) = self.pending.get_mut(&ticket) {
+                        asked.kind = RequestKind::Watch;
                     }
                 }
                 None => drop(self.finish(ticket)),
@@ -175,11 +187,11 @@ impl Hub {
     fn answer_log(&mut self, now: Now) {
         let tickets: Vec<_> = self.reading_log.iter().copied().collect();
         for ticket in tickets {
-            let Some(Asked {
-                what: What::Log { after, until },
+            let Some(PendingRequest {
+                kind: RequestKind::Log { after, until },
                 connection,
                 ..
-            }) = self.asked.get(&ticket)
+            }) = self.pending.get(&ticket)
             else {
                 continue;
             };
@@ -219,7 +231,7 @@ impl Hub {
                         .value("pid", self.pid(entry.connection))
                         .maybe("home", self.home(entry.connection))
                         .flag("shared", entry.mode == Mode::Shared)
-                        .flag("unreachable", entry.is_cut_off)
+                        .flag("unreachable", entry.is_unreachable)
                         .maybe("token", entry.token)
                         .value("seconds", age(entry.since));
                     add(line);
@@ -237,7 +249,7 @@ impl Hub {
             }
             _ => {
                 let all = self.names.all().into_iter();
-                for (service, is_cut_off) in all.filter(|(service, _)| service.is_open_to(home)) {
+                for (service, is_cut_off) in all.filter(|(service, _)| service.is_visible_to(home)) {
                     let line = service_line("service", &service)
                         .flag("unreachable", is_cut_off)
                         .value("seconds", age(service.since));

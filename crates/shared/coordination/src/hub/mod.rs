@@ -1,7 +1,7 @@
 //! The hub: a server for locks, mailboxes, service names and the event log behind one protocol.
 //!
 //! Feed input with [`open`](Hub::open), [`message`](Hub::message), [`close`](Hub::close),
-//! [`cut_off`](Hub::cut_off) and [`reached`](Hub::reached), and call [`advance`](Hub::advance) at the time
+//! [`mark_unreachable`](Hub::mark_unreachable) and [`mark_reachable`](Hub::mark_reachable), and call [`advance`](Hub::advance) at the time
 //! returned by [`deadline`](Hub::deadline). Then call [`poll`](Hub::poll) until it returns `None`.
 //!
 //! | request | replies |
@@ -76,15 +76,15 @@ struct Peer {
 
 /// An outstanding request.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     connection: Connection,
     /// The client's request id, echoed in replies.
     id: Option<String>,
-    what: What,
+    kind: RequestKind,
 }
 
 #[derive(Debug)]
-enum What {
+enum RequestKind {
     Lock {
         name: Arc<str>,
         /// The fencing token, once the lock has been granted.
@@ -108,7 +108,7 @@ enum What {
 #[derive(Debug)]
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
-    asked: HashMap<Ticket, Asked>,
+    pending: HashMap<Ticket, PendingRequest>,
     /// The requests waiting for a service. `reading_log` holds those waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
@@ -127,7 +127,7 @@ impl Hub {
     pub fn new(seed: u64, clock: u64) -> Self {
         Self {
             peers: HashMap::new(),
-            asked: HashMap::new(),
+            pending: HashMap::new(),
             finding: BTreeSet::new(),
             reading_log: BTreeSet::new(),
             locks: LockTable::new(),
@@ -160,7 +160,7 @@ impl Hub {
     /// Supplies a new range of fencing tokens, which must be higher than any used before.
     pub fn add_tokens(&mut self, now: Now, tokens: std::ops::Range<u64>) {
         self.locks.add_tokens(now.time, tokens);
-        self.settle(now);
+        self.flush_outcomes(now);
     }
 
     /// Registers a new client. `mailbox` is set if it connected through that mailbox's own socket.
@@ -182,45 +182,45 @@ impl Hub {
         for ticket in &peer.open {
             self.finding.remove(ticket);
             self.reading_log.remove(ticket);
-            if let Some(asked) = self.asked.remove(ticket)
-                && let What::Lock {
+            if let Some(asked) = self.pending.remove(ticket)
+                && let RequestKind::Lock {
                     name,
                     token: Some(token),
-                } = asked.what
+                } = asked.kind
             {
                 let text = format!("{name} released, token {token}");
                 self.log.record(now.wall_ms, Kind::Lock, peer.pid, text);
             }
         }
-        self.locks.leave(now.time, connection);
-        self.mailboxes.leave(connection);
-        for service in self.names.leave(connection) {
+        self.locks.disconnect(now.time, connection);
+        self.mailboxes.disconnect(connection);
+        for service in self.names.disconnect(connection) {
             let text = format!("{} ended, service {:016x}", service.key, service.id);
             self.log.record(now.wall_ms, Kind::Name, peer.pid, text);
         }
-        self.settle(now);
+        self.flush_outcomes(now);
     }
 
     /// Marks a client as unreachable because the link to its machine is down.
-    pub fn cut_off(&mut self, now: Now, connection: Connection) {
-        self.locks.cut_off(now.time, connection);
-        self.mailboxes.cut_off(now.time, connection);
-        self.names.cut_off(connection);
-        self.settle(now);
+    pub fn mark_unreachable(&mut self, now: Now, connection: Connection) {
+        self.locks.mark_unreachable(now.time, connection);
+        self.mailboxes.mark_unreachable(now.time, connection);
+        self.names.mark_unreachable(connection);
+        self.flush_outcomes(now);
     }
 
     /// Marks a client as reachable again.
-    pub fn reached(&mut self, now: Now, connection: Connection) {
-        self.locks.reached(now.time, connection);
-        self.mailboxes.reached(connection);
-        self.names.reached(connection);
-        self.settle(now);
+    pub fn mark_reachable(&mut self, now: Now, connection: Connection) {
+        self.locks.mark_reachable(now.time, connection);
+        self.mailboxes.mark_reachable(connection);
+        self.names.mark_reachable(connection);
+        self.flush_outcomes(now);
     }
 
     /// Logs an event that occurred outside the hub and returns its logical time.
     pub fn record(&mut self, now: Now, kind: Kind, pid: u32, text: String) -> u64 {
         let time = self.log.record(now.wall_ms, kind, pid, text);
-        self.settle(now);
+        self.flush_outcomes(now);
         time
     }
 
@@ -233,20 +233,20 @@ impl Hub {
     }
 
     /// Logs a message that bypassed the hub, given the pids of its sender and receiver and its length.
-    pub fn record_passed(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
+    pub fn record_direct_message(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
         self.last_ticket += 1;
         let number = self.last_ticket;
         let sent = format!("message {number} to {mailbox}, {bytes} bytes");
         self.log.record(now.wall_ms, Kind::Message, from, sent);
         let received = format!("message {number} from {mailbox}");
         self.log.record(now.wall_ms, Kind::Message, to, received);
-        self.settle(now);
+        self.flush_outcomes(now);
     }
 
     /// Returns the time at which [`advance`](Self::advance) must next be called.
     pub fn deadline(&self) -> Option<Time> {
-        let until = |ticket: &Ticket| match &self.asked.get(ticket)?.what {
-            What::Find { until, .. } | What::Log { until, .. } => *until,
+        let until = |ticket: &Ticket| match &self.pending.get(ticket)?.kind {
+            RequestKind::Find { until, .. } | RequestKind::Log { until, .. } => *until,
             _ => None,
         };
         let own = self.finding.iter().chain(&self.reading_log).filter_map(until);
@@ -258,7 +258,7 @@ impl Hub {
     pub fn advance(&mut self, now: Now) {
         self.locks.advance(now.time);
         self.mailboxes.advance(now.time);
-        self.settle(now);
+        self.flush_outcomes(now);
     }
 
     /// Returns the next message to send to a client.
@@ -283,20 +283,24 @@ impl Hub {
     }
 
     /// Registers an outstanding request and returns its ticket.
-    fn ask(&mut self, connection: Connection, id: Option<String>, what: What) -> Ticket {
+    fn add_request(&mut self, connection: Connection, id: Option<String>, what: RequestKind) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         if let Some(peer) = self.peers.get_mut(&connection) {
             peer.open.insert(ticket);
         }
-        let asked = Asked { connection, id, what };
-        self.asked.insert(ticket, asked);
+        let asked = PendingRequest {
+            connection,
+            id,
+            kind: what,
+        };
+        self.pending.insert(ticket, asked);
         ticket
     }
 
     /// Removes an outstanding request and returns it.
-    fn finish(&mut self, ticket: Ticket) -> Option<Asked> {
-        let asked = self.asked.remove(&ticket)?;
+    fn finish(&mut self, ticket: Ticket) -> Option<PendingRequest> {
+        let asked = self.pending.remove(&ticket)?;
         self.finding.remove(&ticket);
         self.reading_log.remove(&ticket);
         if let Some(peer) = self.peers.get_mut(&asked.connection) {

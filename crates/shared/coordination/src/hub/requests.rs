@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Asked, Hub, Now, OPEN_MAX, What};
+use super::{Hub, Now, OPEN_MAX, PendingRequest, RequestKind};
 use crate::events::Kind;
 use crate::locks::{self, Mode};
 use crate::mailboxes::{Acknowledgement, Message};
@@ -53,7 +53,7 @@ impl Hub {
             let answer = LineWriter::new("error").value("code", code).maybe("id", id);
             self.send(connection, answer, Some(Arc::new(why.into_bytes())));
         }
-        self.settle(now);
+        self.flush_outcomes(now);
     }
 
     fn request(
@@ -92,16 +92,16 @@ impl Hub {
             }
             "raise" => {
                 let (name, token) = (line.name()?, line.number("token")?.unwrap_or(0));
-                let ticket = self.locks.of(connection, &name);
+                let ticket = self.locks.find_request(connection, &name);
                 let Some(ticket) = ticket.filter(|_| token < self.locks.tokens_end()) else {
                     return Err(Refusal::Missing(format!(
                         "{name} is not held, or there is no such number"
                     )));
                 };
-                if let Some(Asked {
-                    what: What::Lock { token: own, .. },
+                if let Some(PendingRequest {
+                    kind: RequestKind::Lock { token: own, .. },
                     ..
-                }) = self.asked.get_mut(&ticket)
+                }) = self.pending.get_mut(&ticket)
                 {
                     *own = own.map(|_| token);
                 }
@@ -123,7 +123,7 @@ impl Hub {
             "log" => {
                 let until = until(now.time, line)?;
                 let after = line.number("after")?.unwrap_or(0);
-                let ticket = self.ask(connection, id, What::Log { after, until });
+                let ticket = self.add_request(connection, id, RequestKind::Log { after, until });
                 self.reading_log.insert(ticket);
                 Ok(())
             }
@@ -151,14 +151,14 @@ impl Hub {
         let name: Arc<str> = line.name()?.into();
         let lease = seconds(line, "lease")?.unwrap_or(LEASE_DEFAULT).max(LEASE_MIN);
         let until = until(now.time, line)?;
-        if !self.locks.has_room() {
+        if !self.locks.has_capacity() {
             return Err(Refusal::Limit("requests for locks"));
         }
-        let what = What::Lock {
+        let what = RequestKind::Lock {
             name: Arc::clone(&name),
             token: None,
         };
-        let ticket = self.ask(connection, id, what);
+        let ticket = self.add_request(connection, id, what);
         let request = locks::Request {
             ticket,
             connection,
@@ -184,7 +184,7 @@ impl Hub {
         id: Option<String>,
     ) -> Result<(), Refusal> {
         let name = line.name()?;
-        let Some(ticket) = self.locks.of(connection, &name) else {
+        let Some(ticket) = self.locks.find_request(connection, &name) else {
             return Err(Refusal::Missing(format!("this connection does not hold {name}")));
         };
         self.release(now, connection, ticket);
@@ -195,10 +195,10 @@ impl Hub {
     /// Releases a lock or cancels the wait for it.
     fn release(&mut self, now: Now, connection: Connection, ticket: Ticket) {
         if let Some(asked) = self.finish(ticket)
-            && let What::Lock {
+            && let RequestKind::Lock {
                 name,
                 token: Some(token),
-            } = asked.what
+            } = asked.kind
         {
             let text = format!("{name} released, token {token}");
             let pid = self.pid(connection);
@@ -223,11 +223,11 @@ impl Hub {
             _ => Acknowledgement::Kept,
         };
         let until = until(now.time, line)?;
-        if !self.mailboxes.has_room(body.len()) {
+        if !self.mailboxes.has_capacity(body.len()) {
             return Err(Refusal::Limit("messages in all mailboxes"));
         }
         let bytes = body.len();
-        let ticket = self.ask(connection, id, What::Send(Arc::clone(&mailbox)));
+        let ticket = self.add_request(connection, id, RequestKind::Send(Arc::clone(&mailbox)));
         let text = format!("message {} to {mailbox}, {bytes} bytes", ticket.0);
         let pid = self.pid(connection);
         self.log.record(now.wall_ms, Kind::Message, pid, text);
@@ -261,10 +261,10 @@ impl Hub {
         if let Some(number) = line.number("done")? {
             self.acknowledge(now, connection, Ticket(number), body);
         }
-        if !self.mailboxes.has_room(0) {
+        if !self.mailboxes.has_capacity(0) {
             return Err(Refusal::Limit("receivers"));
         }
-        let ticket = self.ask(connection, id, What::Receive(Arc::clone(&mailbox)));
+        let ticket = self.add_request(connection, id, RequestKind::Receive(Arc::clone(&mailbox)));
         self.mailboxes
             .receive(now.time, ticket, connection, &mailbox, until);
         Ok(())
@@ -290,7 +290,7 @@ impl Hub {
         id: Option<String>,
     ) -> Result<(), Refusal> {
         let key: Arc<str> = line.name()?.into();
-        if !self.names.has_room() {
+        if !self.names.has_capacity() {
             return Err(Refusal::Limit("services"));
         }
         let own = match service_id(line)? {
@@ -336,13 +336,13 @@ impl Hub {
             Query::Key(line.name()?.into(), version.into_owned())
         };
         let until = until(now.time, line)?;
-        if !self.names.has_room() {
+        if !self.names.has_capacity() {
             return Err(Refusal::Limit("watches"));
         }
         // A query by id or pid has no name, so its flag may stand in the name's place.
         let is_named = matches!(query, Query::Key(..));
         let watch = line.has("watch") || !is_named && line.name().is_ok_and(|word| word == "watch");
-        let ticket = self.ask(connection, id, What::Find { query, until, watch });
+        let ticket = self.add_request(connection, id, RequestKind::Find { query, until, watch });
         self.finding.insert(ticket);
         Ok(())
     }
@@ -351,7 +351,7 @@ impl Hub {
         let Some(peer) = self.peers.get(&connection) else {
             return;
         };
-        let of_id = |ticket: &&Ticket| self.asked.get(ticket).is_some_and(|asked| asked.id == id);
+        let of_id = |ticket: &&Ticket| self.pending.get(ticket).is_some_and(|asked| asked.id == id);
         let tickets: Vec<_> = peer.open.iter().filter(of_id).copied().collect();
         for ticket in tickets {
             self.release(now, connection, ticket);

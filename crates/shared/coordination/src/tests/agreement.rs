@@ -9,8 +9,8 @@ use std::time::Duration;
 use todc_utils::{Action as Act, History, WGLChecker};
 
 use super::network::{Event, Network};
-use super::simulation::{Counter, Random, Register, Use, run_all};
-use crate::agreement::{Action, Agreement, Terms};
+use super::simulation::{Counter, Random, Register, RegisterOperation, run_all};
+use crate::agreement::{Action, Agreement, LockRequest};
 use crate::hub::{Hub, Now};
 use crate::protocol::Line;
 use crate::{Connection, Time};
@@ -19,7 +19,7 @@ const NODES: usize = 3;
 const HOMES: usize = 4;
 
 /// How long a restarted node refuses to grant locks.
-const CLOSED: Duration = Duration::from_secs(12);
+const RESTART_DELAY: Duration = Duration::from_secs(12);
 
 /// Maximum time for a command to exit after losing its lock, and maximum delay of its in-flight writes.
 const END_TIME_MAX_MS: u64 = 5_000;
@@ -79,7 +79,7 @@ struct Home {
     call: usize,
 }
 
-struct World {
+struct Simulation {
     random: Random,
     network: Network,
     is_lossy: bool,
@@ -88,13 +88,13 @@ struct World {
     /// The home and node indices of each connection.
     ends: BTreeMap<u64, (usize, usize)>,
     register: Register,
-    history: Vec<(usize, Act<Use>)>,
+    history: Vec<(usize, Act<RegisterOperation>)>,
     faults: Time,
     refused: u32,
     lost: u32,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let is_lossy = seed.is_multiple_of(2);
         let home = || Home {
@@ -211,9 +211,9 @@ impl World {
                 match event {
                     Event::Message(text) => {
                         let (line, body) = text.split_once('\n').unwrap_or_default();
-                        agreement.heard(now.time, node, Line::new(line), body.as_bytes());
+                        agreement.handle_message(now.time, node, Line::new(line), body.as_bytes());
                     }
-                    Event::Ended => agreement.ended(now.time, node, "silence"),
+                    Event::Ended => agreement.handle_disconnect(now.time, node, "silence"),
                 }
             }
             _ => {}
@@ -241,7 +241,7 @@ impl World {
                 self.homes[index].due = now;
             }
             Action::Wanted => {}
-            Action::TimedOut => self.finish(index, Use::Nothing),
+            Action::TimedOut => self.finish(index, RegisterOperation::Nothing),
             Action::Failed(_) if matches!(self.homes[index].state, State::Holds { .. }) => {
                 self.lost += 1;
                 if self.is_lossy {
@@ -252,7 +252,7 @@ impl World {
                         Some(now + Duration::from_millis(self.random.below(END_TIME_MAX_MS)));
                 }
             }
-            Action::Failed(_) => self.finish(index, Use::Nothing),
+            Action::Failed(_) => self.finish(index, RegisterOperation::Nothing),
         }
     }
 
@@ -263,7 +263,7 @@ impl World {
             // The node crashes and loses all state except its fencing token counter.
             let seed = self.random.below(u64::MAX);
             self.nodes[node].hub = Hub::new(seed, 0);
-            self.nodes[node].opens = Some(self.network.now + CLOSED);
+            self.nodes[node].opens = Some(self.network.now + RESTART_DELAY);
             let of_it: Vec<_> = self
                 .ends
                 .iter()
@@ -301,7 +301,7 @@ impl World {
     }
 
     /// Records the result of a home's operation and closes its connections.
-    fn finish(&mut self, index: usize, result: Use) {
+    fn finish(&mut self, index: usize, result: RegisterOperation) {
         let now = self.network.now;
         let home = &mut self.homes[index];
         home.state = State::Idle;
@@ -320,26 +320,27 @@ impl World {
     fn act(&mut self, index: usize) {
         let now = self.network.now;
         if self.homes[index].ends.is_some_and(|ends| ends <= now) {
-            return self.finish(index, Use::Nothing);
+            return self.finish(index, RegisterOperation::Nothing);
         }
         let pause = Duration::from_millis(self.random.below(4000));
         self.homes[index].due = now + pause;
         match self.homes[index].state {
             State::Idle => {
                 self.homes[index].call = self.history.len();
-                self.history.push((self.history.len(), Act::Call(Use::Nothing)));
+                self.history
+                    .push((self.history.len(), Act::Call(RegisterOperation::Nothing)));
                 let connections: [_; NODES] = std::array::from_fn(|node| {
                     let connection = self.network.connect(index, node)?;
                     self.ends.insert(connection, (index, node));
                     self.nodes[node].hub.open(Connection(connection), 1, None);
                     Some(connection)
                 });
-                let terms = Terms {
+                let terms = LockRequest {
                     name: "x".to_owned(),
                     shared: false,
                     until: self.random.one_in(3).then_some(now + pause),
                     notify: false,
-                    more_numbers: self.random.below(3),
+                    extra_tokens: self.random.below(3),
                 };
                 let reached =
                     connections.map(|connection| connection.map(drop).ok_or_else(|| "cut".to_owned()));
@@ -351,7 +352,7 @@ impl World {
             State::Waits => {}
             State::Holds { token, .. } if token < self.register.writer => {
                 self.refused += 1;
-                self.finish(index, Use::Nothing);
+                self.finish(index, RegisterOperation::Nothing);
             }
             State::Holds { token, read: None } => {
                 self.register.writer = token;
@@ -362,7 +363,7 @@ impl World {
                 read: Some(value), ..
             } => {
                 self.register.value = value + 1;
-                self.finish(index, Use::Increment(value));
+                self.finish(index, RegisterOperation::Increment(value));
             }
         }
     }
@@ -370,14 +371,14 @@ impl World {
 
 /// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = World::new(seed);
+    let mut world = Simulation::new(seed);
     for _ in 0..steps {
         world.step();
     }
     world.recover();
     for index in 0..HOMES {
         if !matches!(world.homes[index].state, State::Idle) {
-            world.finish(index, Use::Nothing);
+            world.finish(index, RegisterOperation::Nothing);
         }
     }
     let history = History::from_actions(world.history);

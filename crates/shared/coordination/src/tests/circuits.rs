@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use super::simulation::{Random, run_all};
-use crate::circuits::{End, Packet, Returned, Role, settle};
+use crate::circuits::{Endpoint, EndpointState, Packet, Role, settle};
 use crate::hub::{Hub, Now};
 use crate::protocol::Line;
 use crate::{Connection, Time};
@@ -16,14 +16,14 @@ const FRONT: Connection = Connection(1);
 const BACK: Connection = Connection(2);
 const OTHER: Connection = Connection(3);
 
-struct World {
+struct Simulation {
     random: Random,
     hub: Hub,
     now: u64,
     is_call: bool,
     /// The two endpoints while the circuit is active. `ways` holds the packets in flight to each.
-    ends: Option<[End; 2]>,
-    ways: [VecDeque<Packet>; 2],
+    ends: Option<[Endpoint; 2]>,
+    in_flight: [VecDeque<Packet>; 2],
     /// Simulated socket buffers: messages that the hub has not read yet and, in `inbox`, its messages to each
     /// client.
     outbox: VecDeque<Vec<u8>>,
@@ -47,7 +47,7 @@ struct World {
     settled: u32,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut hub = Hub::new(seed, 0);
         for connection in [FRONT, BACK] {
@@ -60,7 +60,7 @@ impl World {
             now: 0,
             is_call: seed % 2 == 1,
             ends: None,
-            ways: Default::default(),
+            in_flight: Default::default(),
             outbox: VecDeque::new(),
             inbox: Default::default(),
             sleeps: [false; 2],
@@ -126,7 +126,7 @@ impl World {
 
     /// Wakes a client if its endpoint has a newly readable message.
     fn wake(&mut self, end: usize) {
-        if self.ends.as_mut().is_some_and(|ends| ends[end].take_news()) {
+        if self.ends.as_mut().is_some_and(|ends| ends[end].take_wakeup()) {
             self.sleeps[end] = false;
         }
     }
@@ -154,7 +154,7 @@ impl World {
                 true => [Role::Caller, Role::Server],
                 false => [Role::Sender, Role::Receiver],
             };
-            self.ends = Some(roles.map(End::new));
+            self.ends = Some(roles.map(Endpoint::new));
             self.lent += 1;
         }
     }
@@ -164,10 +164,10 @@ impl World {
         let Some(mut ends) = self.ends.take() else {
             return;
         };
-        self.ways = Default::default();
-        let [front, back]: [Returned; 2] = [0, 1].map(|end| ends[end].give_back());
+        self.in_flight = Default::default();
+        let [front, back]: [EndpointState; 2] = [0, 1].map(|end| ends[end].close());
         let settled = settle(self.is_call, Some(&front), Some(&back));
-        self.has_next = settled.in_hand;
+        self.has_next = settled.call_in_progress;
         self.settled += u32::from(!settled.written.is_empty());
         self.outbox = settled.written.into();
         self.inbox[0] = settled.answers.into();
@@ -179,7 +179,7 @@ impl World {
         match &mut self.ends {
             Some(ends) => match ends[end].write(body.clone()) {
                 Ok(packet) => {
-                    self.ways[1 - end].extend(packet);
+                    self.in_flight[1 - end].extend(packet);
                     self.wake(end);
                 }
                 Err(_) => {
@@ -205,7 +205,7 @@ impl World {
         let body = match &mut self.ends {
             Some(ends) => {
                 let body = ends[end].read();
-                self.ways[1 - end].extend(ends[end].acknowledge());
+                self.in_flight[1 - end].extend(ends[end].acknowledge());
                 body
             }
             None => self.inbox[end].pop_front(),
@@ -246,8 +246,8 @@ impl World {
             }
             _ => {
                 let end = self.random.below(2) as usize;
-                if let (Some(ends), Some(packet)) = (&mut self.ends, self.ways[end].pop_front()) {
-                    ends[end].hear(packet).unwrap();
+                if let (Some(ends), Some(packet)) = (&mut self.ends, self.in_flight[end].pop_front()) {
+                    ends[end].handle_packet(packet).unwrap();
                     self.wake(end);
                 }
             }
@@ -258,7 +258,7 @@ impl World {
 /// Runs one simulation and returns how many circuits were opened and how many closed with outstanding
 /// messages.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = World::new(seed);
+    let mut world = Simulation::new(seed);
     (0..steps).for_each(|_| world.step());
     world.is_ending = true;
     // Run long enough for all messages to arrive.
@@ -289,47 +289,59 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
 /// Outstanding messages are recovered from the surviving endpoint when the other is lost.
 #[test]
 fn what_a_lost_end_had_is_not_lost() {
-    let (mut sender, mut receiver) = (End::new(Role::Sender), End::new(Role::Receiver));
+    let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
     for text in ["a", "b", "c"] {
         let packet = sender.write(text.into()).unwrap().unwrap();
-        receiver.hear(packet).unwrap();
+        receiver.handle_packet(packet).unwrap();
     }
     assert_eq!(receiver.read().unwrap(), b"a");
-    let (front, back) = (sender.give_back(), receiver.give_back());
+    let (front, back) = (sender.close(), receiver.close());
     assert_eq!(settle(false, None, Some(&back)).written, bytes(&["b", "c"]));
     // A lost receiver is treated as having exited before completing any message.
     assert_eq!(settle(false, Some(&front), None).written, bytes(&["a", "b", "c"]));
 
-    let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));
+    let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
     for text in ["a", "b"] {
-        server.hear(caller.write(text.into()).unwrap().unwrap()).unwrap();
+        server
+            .handle_packet(caller.write(text.into()).unwrap().unwrap())
+            .unwrap();
     }
     assert_eq!(server.read().unwrap(), b"a");
     assert_eq!(server.read(), None);
-    caller.hear(server.write("A".into()).unwrap().unwrap()).unwrap();
-    let (front, back) = (caller.give_back(), server.give_back());
+    caller
+        .handle_packet(server.write("A".into()).unwrap().unwrap())
+        .unwrap();
+    let (front, back) = (caller.close(), server.close());
     let settled = settle(true, Some(&front), None);
     assert_eq!(
-        (settled.written, settled.in_hand, settled.answers),
+        (settled.written, settled.call_in_progress, settled.answers),
         (bytes(&["b"]), true, bytes(&["A"]))
     );
     let settled = settle(true, Some(&front), Some(&back));
-    assert_eq!((settled.written, settled.in_hand), (bytes(&["b"]), false));
+    assert_eq!(
+        (settled.written, settled.call_in_progress),
+        (bytes(&["b"]), false)
+    );
 }
 
 /// The reply to a lost caller must not be delivered to the next caller.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
-    let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));
+    let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
     for text in ["a", "b"] {
-        server.hear(caller.write(text.into()).unwrap().unwrap()).unwrap();
+        server
+            .handle_packet(caller.write(text.into()).unwrap().unwrap())
+            .unwrap();
     }
     assert_eq!(server.read().unwrap(), b"a");
-    let settled = settle(true, None, Some(&server.give_back()));
-    assert_eq!((settled.written, settled.in_hand), (bytes(&["", "b"]), true));
+    let settled = settle(true, None, Some(&server.close()));
+    assert_eq!(
+        (settled.written, settled.call_in_progress),
+        (bytes(&["", "b"]), true)
+    );
     assert!(settled.answers.is_empty());
 
-    let idle = settle(true, None, Some(&End::new(Role::Server).give_back()));
+    let idle = settle(true, None, Some(&Endpoint::new(Role::Server).close()));
     assert_eq!(idle, Default::default());
 }
 
@@ -340,34 +352,38 @@ fn an_end_believes_nothing_that_cannot_be() {
         done,
         body: vec![1],
     };
-    let mut end = End::new(Role::Receiver);
-    assert!(end.hear(packet(2, 0)).is_err());
-    assert!(end.hear(packet(1, 1)).is_err());
-    assert!(end.hear(packet(1, 0)).is_ok());
-    assert!(end.hear(packet(1, 0)).is_err());
+    let mut end = Endpoint::new(Role::Receiver);
+    assert!(end.handle_packet(packet(2, 0)).is_err());
+    assert!(end.handle_packet(packet(1, 1)).is_err());
+    assert!(end.handle_packet(packet(1, 0)).is_ok());
+    assert!(end.handle_packet(packet(1, 0)).is_err());
     let much = Packet {
         number: 2,
         done: 0,
         body: vec![0; crate::circuits::BYTES_MAX],
     };
-    assert!(end.hear(much).is_err());
-    assert!(End::new(Role::Sender).hear(packet(1, 0)).is_err());
+    assert!(end.handle_packet(much).is_err());
+    assert!(Endpoint::new(Role::Sender).handle_packet(packet(1, 0)).is_err());
 }
 
 /// A polling client is woken by a new message, and a server by its own reply if the next call is already
 /// queued.
 #[test]
 fn an_end_says_when_there_is_something_new() {
-    let (mut caller, mut server) = (End::new(Role::Caller), End::new(Role::Server));
-    assert!(!server.take_news());
+    let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
+    assert!(!server.take_wakeup());
     for text in ["a", "b"] {
-        server.hear(caller.write(text.into()).unwrap().unwrap()).unwrap();
+        server
+            .handle_packet(caller.write(text.into()).unwrap().unwrap())
+            .unwrap();
     }
-    assert!(server.take_news());
-    assert!(!server.take_news());
+    assert!(server.take_wakeup());
+    assert!(!server.take_wakeup());
     assert_eq!(server.read().unwrap(), b"a");
-    assert!(server.peek().is_none() && !server.take_news());
-    caller.hear(server.write("A".into()).unwrap().unwrap()).unwrap();
-    assert!(caller.take_news() && server.take_news());
+    assert!(server.peek().is_none() && !server.take_wakeup());
+    caller
+        .handle_packet(server.write("A".into()).unwrap().unwrap())
+        .unwrap();
+    assert!(caller.take_wakeup() && server.take_wakeup());
     assert_eq!(server.peek(), Some(&b"b"[..]));
 }

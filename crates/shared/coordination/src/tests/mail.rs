@@ -34,7 +34,7 @@ const CLIENTS: [Role; 9] = [
 ];
 
 /// Length of the final fault-free phase, in which all clients catch up.
-const PEACE: Duration = Duration::from_secs(120);
+const FAULT_FREE_TIME: Duration = Duration::from_secs(120);
 
 /// Minimum number of messages stored in each run. Some seeds partition both senders most of the time, so they
 /// send the rest in the fault-free phase.
@@ -54,7 +54,7 @@ struct Client {
     services: BTreeSet<String>,
 }
 
-struct World {
+struct Simulation {
     random: Random,
     network: Network,
     hub: Hub,
@@ -67,10 +67,10 @@ struct World {
     repeated: u32,
     ended: u32,
     faults: Time,
-    is_peaceful: bool,
+    is_fault_free: bool,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         Self {
             random: Random::new(seed),
@@ -84,7 +84,7 @@ impl World {
             repeated: 0,
             ended: 0,
             faults: Time::ZERO,
-            is_peaceful: false,
+            is_fault_free: false,
         }
     }
 
@@ -98,7 +98,7 @@ impl World {
     fn step(&mut self) {
         let clients = self.clients.iter().map(|client| client.due);
         let others = [self.network.next_time(), self.hub.deadline()];
-        let faults = (!self.is_peaceful).then_some(self.faults);
+        let faults = (!self.is_fault_free).then_some(self.faults);
         let next = clients.chain(others.into_iter().flatten()).chain(faults).min();
         let time = next.unwrap_or_default().max(self.network.now);
         for (connection, end, event) in self.network.advance(time) {
@@ -116,7 +116,7 @@ impl World {
         if self.hub.deadline().is_some_and(|deadline| deadline <= time) {
             self.hub.advance(self.now());
         }
-        if !self.is_peaceful && self.faults <= time {
+        if !self.is_fault_free && self.faults <= time {
             self.faults = time + Duration::from_millis(self.random.below(5000));
             let (client, is_cut) = (self.random.below(CLIENTS.len() as u64), self.random.one_in(2));
             self.network.set_cut(client as usize, 0, is_cut);
@@ -161,13 +161,13 @@ impl World {
                 Role::Sender | Role::Receiver => {}
             };
         };
-        if !self.is_peaceful && self.random.one_in(30) {
+        if !self.is_fault_free && self.random.one_in(30) {
             // The client crashes.
             self.network.close(connection, 0);
             self.clients[index].connection = None;
         } else if !self.clients[index].waits {
             match CLIENTS[index] {
-                Role::Sender if !self.is_peaceful || self.kept.len() < KEPT_MIN => {
+                Role::Sender if !self.is_fault_free || self.kept.len() < KEPT_MIN => {
                     self.sent += 1;
                     let text = format!("send box id={}\n{connection} {}", self.sent, self.sent);
                     self.say(index, text);
@@ -233,13 +233,13 @@ impl World {
 
 /// Runs one simulation and returns the numbers of redelivered messages and lost connections.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = World::new(seed);
+    let mut world = Simulation::new(seed);
     for _ in 0..steps {
         world.step();
     }
-    world.is_peaceful = true;
+    world.is_fault_free = true;
     world.network.heal();
-    let end = world.network.now + PEACE;
+    let end = world.network.now + FAULT_FREE_TIME;
     while world.network.now < end {
         world.step();
     }

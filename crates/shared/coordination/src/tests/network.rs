@@ -40,8 +40,8 @@ struct Side {
     sent: BTreeMap<u64, String>,
     next: u64,
     /// Number of messages received from the peer.
-    taken: u64,
-    heard: Time,
+    received: u64,
+    last_received: Time,
     due: Time,
 }
 
@@ -58,7 +58,7 @@ pub enum Event {
 #[derive(Debug, Clone)]
 struct Datagram {
     messages: BTreeMap<u64, String>,
-    taken: u64,
+    received: u64,
     /// Whether the sender has closed the connection.
     is_last: bool,
 }
@@ -72,7 +72,7 @@ pub struct Network {
     pub now: Time,
     connections: BTreeMap<u64, ((usize, usize), [Side; 2])>,
     next_connection: u64,
-    flying: BTreeMap<(Time, u64), (u64, End, Datagram)>,
+    in_flight: BTreeMap<(Time, u64), (u64, End, Datagram)>,
     count: u64,
     cut: BTreeSet<(usize, usize)>,
 }
@@ -85,7 +85,7 @@ impl Network {
             now: Time::ZERO,
             connections: BTreeMap::new(),
             next_connection: 1,
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             count: 0,
             cut: BTreeSet::new(),
         }
@@ -111,7 +111,7 @@ impl Network {
             return None;
         }
         let side = || Side {
-            heard: self.now,
+            last_received: self.now,
             due: self.now + PERIOD,
             ..Side::default()
         };
@@ -128,7 +128,7 @@ impl Network {
             let side = &mut sides[end];
             side.sent.insert(side.next, message);
             side.next += 1;
-            self.speak(connection, end);
+            self.transmit(connection, end);
         }
     }
 
@@ -136,7 +136,7 @@ impl Network {
     pub fn close(&mut self, connection: u64, end: End) {
         if let Some((_, sides)) = self.connections.get_mut(&connection) {
             sides[end].state = State::Closed;
-            self.speak(connection, end);
+            self.transmit(connection, end);
             self.forget(connection);
         }
     }
@@ -150,7 +150,7 @@ impl Network {
     }
 
     /// Sends a datagram, which may be lost, duplicated or reordered.
-    fn speak(&mut self, connection: u64, end: End) {
+    fn transmit(&mut self, connection: u64, end: End) {
         let Some((way, sides)) = self.connections.get_mut(&connection) else {
             return;
         };
@@ -158,7 +158,7 @@ impl Network {
         side.due = self.now + PERIOD;
         let datagram = Datagram {
             messages: side.sent.clone(),
-            taken: side.taken,
+            received: side.received,
             is_last: side.state == State::Closed,
         };
         if self.cut.contains(way) {
@@ -172,16 +172,16 @@ impl Network {
         for _ in 0..copies {
             let arrival = self.now + Duration::from_millis(1 + self.random.below(200));
             self.count += 1;
-            self.flying
+            self.in_flight
                 .insert((arrival, self.count), (connection, 1 - end, datagram.clone()));
         }
     }
 
     /// Returns the time of the next network event.
     pub fn next_time(&self) -> Option<Time> {
-        let flying = self.flying.keys().next().map(|(time, _)| *time);
+        let flying = self.in_flight.keys().next().map(|(time, _)| *time);
         let of_side = |(end, side): (End, &Side)| match side.state {
-            State::Open => Some(side.due.min(side.heard + SILENCE_MAX[end])),
+            State::Open => Some(side.due.min(side.last_received + SILENCE_MAX[end])),
             State::Quiet => None,
             State::Closed => Some(side.due),
         };
@@ -197,7 +197,7 @@ impl Network {
     pub fn advance(&mut self, now: Time) -> Vec<(u64, End, Event)> {
         self.now = now;
         let mut events = Vec::new();
-        while let Some(entry) = self.flying.first_entry()
+        while let Some(entry) = self.in_flight.first_entry()
             && entry.key().0 <= now
         {
             let (connection, end, datagram) = entry.remove();
@@ -210,14 +210,14 @@ impl Network {
                     continue;
                 };
                 let side = &mut sides[end];
-                if side.state == State::Open && side.heard + SILENCE_MAX[end] <= now {
+                if side.state == State::Open && side.last_received + SILENCE_MAX[end] <= now {
                     events.push((connection, end, Event::Ended));
                     match end {
                         0 => side.state = State::Quiet,
                         _ => self.close(connection, end),
                     }
                 } else if side.state != State::Quiet && side.due <= now {
-                    self.speak(connection, end);
+                    self.transmit(connection, end);
                 }
             }
         }
@@ -233,11 +233,11 @@ impl Network {
             return;
         }
         let side = &mut sides[end];
-        side.heard = self.now;
-        side.sent.retain(|number, _| *number >= datagram.taken);
+        side.last_received = self.now;
+        side.sent.retain(|number, _| *number >= datagram.received);
         for (number, message) in datagram.messages {
-            if number == side.taken {
-                side.taken += 1;
+            if number == side.received {
+                side.received += 1;
                 events.push((connection, end, Event::Message(message)));
             }
         }

@@ -38,7 +38,7 @@ impl Random {
 
 /// An operation performed on the register under the lock.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Use {
+pub enum RegisterOperation {
     /// A read that returned this value.
     Read(u64),
     /// An increment from this previous value.
@@ -51,17 +51,17 @@ pub struct Counter;
 
 impl Specification for Counter {
     type State = u64;
-    type Operation = Use;
+    type Operation = RegisterOperation;
 
     fn init() -> u64 {
         0
     }
 
-    fn apply(operation: &Use, state: &u64) -> (bool, u64) {
+    fn apply(operation: &RegisterOperation, state: &u64) -> (bool, u64) {
         match operation {
-            Use::Read(value) => (value == state, *state),
-            Use::Increment(before) => (before == state, *state + 1),
-            Use::Nothing => (true, *state),
+            RegisterOperation::Read(value) => (value == state, *state),
+            RegisterOperation::Increment(before) => (before == state, *state + 1),
+            RegisterOperation::Nothing => (true, *state),
         }
     }
 }
@@ -97,14 +97,14 @@ struct Client {
     call: Option<usize>,
 }
 
-struct World {
+struct Simulation {
     random: Random,
     hub: Hub,
     now: Time,
     next_connection: u64,
     clients: Vec<Client>,
     register: Register,
-    history: Vec<(usize, Action<Use>)>,
+    history: Vec<(usize, Action<RegisterOperation>)>,
     /// Maps each message number to its sender and per-sender sequence number.
     sent: HashMap<u64, (u64, u64)>,
     /// The last sequence number delivered from each sender, not counting redeliveries.
@@ -115,7 +115,7 @@ struct World {
     lost: u32,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut world = Self {
             random: Random::new(seed),
@@ -192,7 +192,7 @@ impl World {
     }
 
     /// Records the result of a client's register operation in the history.
-    fn finish(&mut self, index: usize, result: Use) {
+    fn finish(&mut self, index: usize, result: RegisterOperation) {
         if let Some(call) = self.clients[index].call.take() {
             let process = self.history[call].0;
             self.history[call].1 = Action::Call(result.clone());
@@ -215,8 +215,8 @@ impl World {
                 self.clients[index].is_cut_off = is_cut_off;
                 let (now, connection) = (self.now(), self.clients[index].connection);
                 match is_cut_off {
-                    true => self.hub.cut_off(now, connection),
-                    false => self.hub.reached(now, connection),
+                    true => self.hub.mark_unreachable(now, connection),
+                    false => self.hub.mark_reachable(now, connection),
                 }
             }
             _ => self.act(index),
@@ -225,7 +225,7 @@ impl World {
     }
 
     fn crash(&mut self, index: usize) {
-        self.finish(index, Use::Nothing);
+        self.finish(index, RegisterOperation::Nothing);
         let (now, connection) = (self.now(), self.clients[index].connection);
         self.hub.close(now, connection);
         self.clients[index] = self.connect();
@@ -242,10 +242,10 @@ impl World {
                     "granted" => client.state = State::Holds(line.number("token").unwrap().unwrap()),
                     "lost" => {
                         self.lost += 1;
-                        return self.finish(index, Use::Nothing);
+                        return self.finish(index, RegisterOperation::Nothing);
                     }
                     "timeout" if matches!(client.state, State::Waits) => {
-                        return self.finish(index, Use::Nothing);
+                        return self.finish(index, RegisterOperation::Nothing);
                     }
                     _ => {}
                 }
@@ -263,7 +263,7 @@ impl World {
                 // Model each operation as a separate process, since a crashed client may return before its
                 // last operation completes.
                 self.history
-                    .push((self.history.len(), Action::Call(Use::Nothing)));
+                    .push((self.history.len(), Action::Call(RegisterOperation::Nothing)));
                 let mode = if shares { "shared" } else { "" };
                 let wait = if self.random.one_in(3) { "wait=2" } else { "" };
                 self.says(index, &format!("lock x {mode} {wait} lease=3"), &[]);
@@ -271,7 +271,7 @@ impl World {
             State::Waits => {}
             State::Holds(token) if token < self.register.writer => self.refuse(index),
             State::Holds(_) if shares => {
-                self.finish(index, Use::Read(self.register.value));
+                self.finish(index, RegisterOperation::Read(self.register.value));
                 self.unlock(index);
             }
             State::Holds(token) => {
@@ -282,7 +282,7 @@ impl World {
             State::HasRead(token, _) if token < self.register.writer => self.refuse(index),
             State::HasRead(_, value) => {
                 self.register.value = value + 1;
-                self.finish(index, Use::Increment(value));
+                self.finish(index, RegisterOperation::Increment(value));
                 self.unlock(index);
             }
         }
@@ -290,7 +290,7 @@ impl World {
 
     fn refuse(&mut self, index: usize) {
         self.refused += 1;
-        self.finish(index, Use::Nothing);
+        self.finish(index, RegisterOperation::Nothing);
         self.unlock(index);
     }
 
@@ -318,12 +318,12 @@ impl World {
 
 /// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = World::new(seed);
+    let mut world = Simulation::new(seed);
     for _ in 0..steps {
         world.step();
     }
     for index in 0..world.clients.len() {
-        world.finish(index, Use::Nothing);
+        world.finish(index, RegisterOperation::Nothing);
     }
     if !world.history.is_empty() {
         let history = History::from_actions(world.history);

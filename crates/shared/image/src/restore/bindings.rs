@@ -100,7 +100,7 @@ impl Restore {
                     path.push(0);
                     self.write(scratch, &path, &step)?;
                     let open = Call::new(libc::SYS_openat, [number.into(), scratch, flags.into()]);
-                    let opened = self.injector.must(caller, &step, open)?;
+                    let opened = self.injector.call_checked(caller, &step, open)?;
                     if offset != 0 {
                         calls.push(Call::new(
                             libc::SYS_lseek,
@@ -157,7 +157,7 @@ impl Restore {
                 }
             };
             for call in calls {
-                self.injector.must(&self.caller, &step, call)?;
+                self.injector.call_checked(&self.caller, &step, call)?;
             }
         }
         Ok(())

@@ -22,7 +22,7 @@ impl Restore {
         }
         let (kind, path) = (libc::CLONE_NEWTIME as u64, self.layout.data());
         self.write(path, b"/proc/self/ns/time_for_children\0", &step)?;
-        let mut call = |call| self.injector.must(&self.caller, &step, call);
+        let mut call = |call| self.injector.call_checked(&self.caller, &step, call);
         call(Call::new(libc::SYS_unshare, [kind]))?;
         let offsets = now.later(self.image.clocks).minus(Clocks::of_kernel());
         std::fs::write(

@@ -36,9 +36,9 @@ impl Restore {
                 libc::SYS_mmap,
                 [span.start, span.length(), protection.into(), kind, file, 0],
             );
-            self.injector.must(&self.caller, STEP, map)?;
+            self.injector.call_checked(&self.caller, STEP, map)?;
             self.injector
-                .must(&self.caller, STEP, Call::new(libc::SYS_close, [file]))?;
+                .call_checked(&self.caller, STEP, Call::new(libc::SYS_close, [file]))?;
         }
         Ok(())
     }
@@ -48,10 +48,10 @@ impl Restore {
         let place = self.scratch();
         self.write(place, &[copy_name(path), vec![0]].concat(), STEP)?;
         let create = Call::new(libc::SYS_memfd_create, [place, libc::MFD_CLOEXEC.into()]);
-        let file = self.injector.must(&self.caller, STEP, create)?;
+        let file = self.injector.call_checked(&self.caller, STEP, create)?;
         while span.start < span.end {
             let write = Call::new(libc::SYS_write, [file, span.start, span.length()]);
-            span.start += self.injector.must(&self.caller, STEP, write)?;
+            span.start += self.injector.call_checked(&self.caller, STEP, write)?;
         }
         Ok(file)
     }

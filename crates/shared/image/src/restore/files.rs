@@ -38,10 +38,12 @@ impl Restore {
             let place = self.scratch();
             self.write(place, &name, "memory's name")?;
             let make = Call::new(libc::SYS_memfd_create, [place, libc::MFD_CLOEXEC.into()]);
-            let made = self.injector.must(&self.caller, "creating shared memory", make)?;
+            let made = self
+                .injector
+                .call_checked(&self.caller, "creating shared memory", make)?;
             let extend = Call::new(libc::SYS_ftruncate, [made, length]);
             self.injector
-                .must(&self.caller, "creating shared memory", extend)?;
+                .call_checked(&self.caller, "creating shared memory", extend)?;
             self.files[index] = made as i32;
         }
         Ok(())

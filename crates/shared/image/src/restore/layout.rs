@@ -41,7 +41,7 @@ fn kernel_parts(mappings: &[Mapping]) -> Vec<(&str, Span)> {
 }
 
 /// Finds a range that is unmapped in both address spaces.
-fn find_room(length: u64, spaces: [&[Mapping]; 2]) -> Span {
+fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     // Start above non-PIE executables and far below the kernel's mmap area.
     let mut room = Span {
         start: 0x2_0000_0000,
@@ -72,11 +72,11 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     let (from, to) = (extent(&ours), extent(&wanted));
     // Another CPU needs an origin page, which replaces the vDSO's data.
     let needs_origin_page = image.origin.page.is_none() && image.origin.cpu != crate::arch::local_cpu();
-    let is_known = !needs_origin_page && is_kernel_code(caller.tid, image, (&ours, from), (&wanted, to))?;
+    let is_known = !needs_origin_page && has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
     // Leave one unmapped page between the vDSO and the scratch memory.
-    let room = find_room(
+    let room = find_free_range(
         from.length() + PAGE_BYTES + scratch_bytes,
         [&present, &image.mappings],
     );
@@ -86,7 +86,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         for (name, span) in &ours {
             let (at, length) = (span.start - first, span.length());
             let call = Call::new(libc::SYS_mremap, [from + at, length, length, FLAGS, to + at]);
-            injector.must(caller, &format!("moving {name}"), call)?;
+            injector.call_checked(caller, &format!("moving {name}"), call)?;
             if (from + at..from + at + length).contains(&injector.instruction()) {
                 injector.set_instruction(injector.instruction() - from + to);
             }
@@ -109,7 +109,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         },
     ] {
         let call = Call::new(libc::SYS_munmap, [span.start, span.length()]);
-        injector.must(caller, "emptying the new process", call)?;
+        injector.call_checked(caller, "emptying the new process", call)?;
     }
     let scratch = Span {
         start: kept.end + PAGE_BYTES,
@@ -121,7 +121,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         libc::SYS_mmap,
         [scratch.start, scratch.length(), access, kind, u64::MAX, 0],
     );
-    injector.must(caller, "memory for calls", call)?;
+    injector.call_checked(caller, "memory for calls", call)?;
     injector.place_stub(caller, scratch.start, RECORDS)?;
     let code = |parts: &[(&str, Span)]| {
         parts
@@ -151,7 +151,7 @@ type Parts<'a> = (&'a [(&'a str, Span)], Span);
 const VDSO: &str = "[vdso]";
 
 /// Returns whether the image has the same vDSO as this kernel, with the same layout of data pages.
-fn is_kernel_code(tid: i32, image: &Image, here: Parts<'_>, there: Parts<'_>) -> Result<bool, Error> {
+fn has_matching_vdso(tid: i32, image: &Image, here: Parts<'_>, there: Parts<'_>) -> Result<bool, Error> {
     let shape = |(parts, whole): Parts<'_>| -> Vec<(String, u64, u64)> {
         let part =
             |(name, span): &(&str, Span)| ((*name).to_owned(), span.start - whole.start, span.length());

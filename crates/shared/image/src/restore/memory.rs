@@ -34,7 +34,7 @@ const ADVICE: [(u32, i32); 8] = [
 ];
 
 /// Returns whether a non-writable mapping is temporarily made writable while its pages are filled.
-fn opens_for_pages(image: &Image, mapping: &Mapping) -> bool {
+fn is_temporarily_writable(image: &Image, mapping: &Mapping) -> bool {
     let opens_without_pages = match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
         // `mprotect` split this mapping from writable memory. If its neighbours were filled as separate
@@ -48,7 +48,7 @@ fn opens_for_pages(image: &Image, mapping: &Mapping) -> bool {
 
 /// Returns the protection that a mapping has while its pages are filled.
 pub(super) fn first_protection(image: &Image, mapping: &Mapping) -> u32 {
-    match opens_for_pages(image, mapping) {
+    match is_temporarily_writable(image, mapping) {
         true => (libc::PROT_READ | libc::PROT_WRITE) as u32,
         false => mapping.protection,
     }
@@ -59,7 +59,7 @@ impl Restore {
     pub(super) fn mapping_call(&self, mapping: &Mapping, part: Span) -> Call {
         let mut kind = libc::MAP_FIXED_NOREPLACE;
         let protection = first_protection(&self.image, mapping);
-        if opens_for_pages(&self.image, mapping) && mapping.flags & flags::ACCOUNTED == 0 {
+        if is_temporarily_writable(&self.image, mapping) && mapping.flags & flags::ACCOUNTED == 0 {
             // The range may be a mostly unused reservation. The kernel merges only mappings that agree in
             // this flag, and `mremap` needs them merged.
             kind |= libc::MAP_NORESERVE;
@@ -242,13 +242,13 @@ impl Restore {
     }
 
     /// Applies final protections, protection keys and memory locks, once the pages are filled.
-    pub(super) fn settle_mappings(&mut self) -> Result<(), Error> {
+    pub(super) fn finalize_mappings(&mut self) -> Result<(), Error> {
         self.back_copies()?;
         let protect: Vec<Call> = self
             .image
             .mappings
             .iter()
-            .filter(|mapping| opens_for_pages(&self.image, mapping))
+            .filter(|mapping| is_temporarily_writable(&self.image, mapping))
             .map(|mapping| {
                 let (span, protection) = (mapping.span, mapping.protection.into());
                 Call::new(libc::SYS_mprotect, [span.start, span.length(), protection])

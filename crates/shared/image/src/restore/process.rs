@@ -71,7 +71,7 @@ impl Restore {
         // Unprivileged users cannot always set the executable, so retry without it.
         map.executable = -1;
         self.write(place, map.as_bytes(), STEP)?;
-        self.injector.must(&self.caller, STEP, call).map(drop)
+        self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
     /// Restores signal dispositions, `membarrier` registrations, the personality and the dumpable flag.
@@ -141,7 +141,7 @@ impl Restore {
             let [interval, left] = [split(interval), split(left)];
             self.write(place, [interval, left].as_bytes(), "a timer")?;
             let call = Call::new(libc::SYS_setitimer, [which as u64, place, 0]);
-            self.injector.must(&self.caller, "a timer", call)?;
+            self.injector.call_checked(&self.caller, "a timer", call)?;
         }
         let timers = self.image.timers.clone();
         if timers.is_empty() {
@@ -153,7 +153,7 @@ impl Restore {
             self.make_timer(timer, takes_wishes)?;
         }
         if takes_wishes {
-            self.injector.must(&self.caller, "timers", wishes(0))?;
+            self.injector.call_checked(&self.caller, "timers", wishes(0))?;
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Restore {
         self.write(place, event.as_bytes(), STEP)?;
         for _ in 0..TIMERS_PASSED_MAX {
             self.write(id_place, &timer.id.to_ne_bytes(), STEP)?;
-            self.injector.must(&self.caller, STEP, make)?;
+            self.injector.call_checked(&self.caller, STEP, make)?;
             let mut id = [0; 4];
             crate::sys::memory::read(self.leader.outer, id_place, &mut id).step(STEP)?;
             let id = i32::from_ne_bytes(id);
@@ -186,7 +186,7 @@ impl Restore {
                 break;
             }
             let delete = Call::new(libc::SYS_timer_delete, [id as u64]);
-            self.injector.must(&self.caller, STEP, delete)?;
+            self.injector.call_checked(&self.caller, STEP, delete)?;
             if takes_wishes || id > timer.id {
                 return Err(Error::Malformed("a timer's id"));
             }
@@ -194,6 +194,6 @@ impl Restore {
         let times = [timer.interval.0, timer.interval.1, timer.left.0, timer.left.1];
         self.write(place, times.as_bytes(), STEP)?;
         let set = Call::new(libc::SYS_timer_settime, [timer.id as u64, 0, place, 0]);
-        self.injector.must(&self.caller, STEP, set).map(drop)
+        self.injector.call_checked(&self.caller, STEP, set).map(drop)
     }
 }

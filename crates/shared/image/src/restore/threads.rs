@@ -9,7 +9,7 @@ use crate::image::{Signal, Thread, ThreadId};
 use crate::injector::{Caller, succeeded};
 use crate::restore::Restore;
 use crate::sys::{memory, ptrace};
-use crate::waits::{self, CONTINUED};
+use crate::waits::{self, RESTART_BLOCK};
 use crate::{procfs, settings};
 
 /// `struct clone_args` of clone3(2), version 1 (80 bytes).
@@ -49,7 +49,7 @@ impl Restore {
     /// After an error the process is unusable.
     pub fn finish(mut self) -> Result<Vec<ThreadId>, Error> {
         self.restore_clocks()?;
-        self.settle_mappings()?;
+        self.finalize_mappings()?;
         self.connect_vdso()?;
         self.describe_memory()?;
         self.close_files()?;
@@ -61,7 +61,7 @@ impl Restore {
         self.bind_descriptors(&callers)?;
         let threads = std::mem::take(&mut self.image.threads);
         for (thread, caller) in threads.iter().zip(&callers) {
-            self.equip(thread, caller)?;
+            self.restore_thread_state(thread, caller)?;
         }
         self.lock_mappings()?;
         self.set_settings_and_credentials(&threads, &callers)?;
@@ -82,7 +82,7 @@ impl Restore {
         if let (Some(thread), Some(registers)) = (threads.first(), registers.first_mut()) {
             let leader = self.caller;
             // The leader starts its wait now, before the scratch memory is unmapped.
-            *registers = self.leave_scratch(thread, &leader)?;
+            *registers = self.unmap_scratch(thread, &leader)?;
         }
         for ((thread, caller), registers) in threads.iter().zip(&callers).zip(&registers) {
             let mut state = ptrace::extended_state(caller.tid).step("extended registers")?;
@@ -184,11 +184,13 @@ impl Restore {
         }
         // A change of credentials resets this.
         let dumpable = settings::prctl(libc::PR_SET_DUMPABLE, self.image.dumpable.into(), 0);
-        injector.must(&self.caller, "PR_SET_DUMPABLE", dumpable).map(drop)
+        injector
+            .call_checked(&self.caller, "PR_SET_DUMPABLE", dumpable)
+            .map(drop)
     }
 
     /// Restores a thread's name, robust futex list, signal stack, rseq area and `clear_child_tid` address.
-    fn equip(&mut self, thread: &Thread, caller: &Caller) -> Result<(), Error> {
+    fn restore_thread_state(&mut self, thread: &Thread, caller: &Caller) -> Result<(), Error> {
         let place = self.layout.data();
         let (stack, flags, size) = thread.alternate_stack;
         let name_place = place + 24;
@@ -246,7 +248,7 @@ impl Restore {
                 ),
                 false => Call::new(libc::SYS_rt_sigqueueinfo, [process, number, place]),
             };
-            self.injector.must(caller, "a pending signal", call)?;
+            self.injector.call_checked(caller, "a pending signal", call)?;
         }
         Ok(())
     }
@@ -259,7 +261,7 @@ impl Restore {
         };
         let place = self.layout.data();
         let clock = Call::new(libc::SYS_clock_gettime, [libc::CLOCK_MONOTONIC as u64, place]);
-        self.injector.must(caller, "the time", clock)?;
+        self.injector.call_checked(caller, "the time", clock)?;
         let mut now = <[u64; 2]>::new_zeroed();
         memory::read(caller.tid, place, now.as_mut_bytes()).step("the time")?;
         let now_ns = now[0] * 1_000_000_000 + now[1];
@@ -274,7 +276,7 @@ impl Restore {
             _ => self.injector.interrupted(caller, call)?,
         };
         Ok(match result {
-            CONTINUED => thread.registers,
+            RESTART_BLOCK => thread.registers,
             // The wait has finished, or does not use `restart_syscall`.
             result => thread.registers.after_call(result),
         })
@@ -307,12 +309,13 @@ impl Restore {
     }
 
     /// Restores the leader's timed wait, then has the leader unmap the scratch memory.
-    fn leave_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
+    fn unmap_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
         let registers = self.begin_wait(thread, leader)?;
         self.injector.forget_stub();
         let scratch = self.layout.scratch;
         let call = Call::new(libc::SYS_munmap, [scratch.start, scratch.length()]);
-        self.injector.must(leader, "unmapping memory for calls", call)?;
+        self.injector
+            .call_checked(leader, "unmapping memory for calls", call)?;
         Ok(registers)
     }
 }

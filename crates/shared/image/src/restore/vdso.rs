@@ -71,7 +71,7 @@ impl Restore {
             libc::SYS_mmap,
             [area.start, area.length(), access, kind, u64::MAX, 0],
         );
-        self.injector.must(&self.caller, STEP, call).map(drop)
+        self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
     /// Writes the copy of the source's vDSO and the origin page. Neither depends on the process's memory,
@@ -130,7 +130,7 @@ impl Restore {
             libc::SYS_mprotect,
             [span.start, span.length(), (libc::PROT_READ | access) as u64],
         );
-        self.injector.must(&self.caller, STEP, call).map(drop)
+        self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 }
 

@@ -187,7 +187,7 @@ pub fn pending(tid: i32, of_process: bool, from: u64) -> io::Result<Vec<[u8; SIG
 /// `struct ptrace_rseq_configuration`.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-pub struct SequenceArea {
+pub struct RseqArea {
     /// Address of the thread's rseq area, or 0 if none is registered.
     pub address: u64,
     /// Size of the rseq area in bytes.
@@ -199,9 +199,9 @@ pub struct SequenceArea {
 }
 
 /// Returns a thread's restartable sequences (rseq) registration, if any.
-pub fn sequence_area(tid: i32) -> io::Result<Option<SequenceArea>> {
-    let mut area = SequenceArea::default();
-    let size = size_of::<SequenceArea>();
+pub fn rseq_area(tid: i32) -> io::Result<Option<RseqArea>> {
+    let mut area = RseqArea::default();
+    let size = size_of::<RseqArea>();
     match request(GET_RSEQ_CONFIGURATION, tid, size, &raw mut area as usize) {
         Ok(_) => Ok(Some(area).filter(|area| area.address != 0)),
         // The kernel was built without rseq.
@@ -240,7 +240,7 @@ pub fn wait(tid: i32) -> io::Result<i32> {
 }
 
 /// Returns a tracee's wait status if it has stopped or exited, without blocking.
-pub fn look(tid: i32) -> io::Result<Option<i32>> {
+pub fn try_wait(tid: i32) -> io::Result<Option<i32>> {
     wait_with(tid, libc::WNOHANG)
 }
 

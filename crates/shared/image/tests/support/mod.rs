@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use afield_image::sys::ptrace::{self, Resume};
 use afield_image::{
-    Held, Image, MappedFile, Pages, Program, Restore, SKELETON, ThreadId, Tracking, capture, replace,
+    Image, MappedFile, Pages, Program, Restore, SKELETON, StoppedProcess, ThreadId, Tracking, capture,
+    replace,
 };
 
 /// The ptrace options that a node uses.
@@ -132,7 +133,7 @@ impl Running {
 
     /// Moves the program, letting `see` inspect or modify its image.
     pub fn relocate_as(self, directory: &Directory, see: impl FnOnce(&mut Image)) -> Self {
-        let held = Held::stop(self.pid).unwrap();
+        let held = StoppedProcess::stop(self.pid).unwrap();
         let mut image = held.capture();
         see(&mut image);
         let (moved, skeleton) = Self::enter_world(directory, &image, self.output.clone());
@@ -144,7 +145,7 @@ impl Running {
     /// Moves the program into new namespaces with `rounds` of pre-copy. `meanwhile` runs before the first
     /// round.
     pub fn relocate_ahead(self, directory: &Directory, rounds: usize, meanwhile: impl FnOnce(&Self)) -> Self {
-        let held = Held::stop(self.pid).unwrap();
+        let held = StoppedProcess::stop(self.pid).unwrap();
         let early = held.capture();
         let mut tracking = Tracking::begin(held.threads[0], &early).unwrap();
         held.release();
@@ -160,7 +161,7 @@ impl Running {
         for _ in 0..rounds {
             fill(tracking.round().unwrap());
         }
-        let held = Held::stop(self.pid).unwrap();
+        let held = StoppedProcess::stop(self.pid).unwrap();
         let mut image = held.capture();
         let mut pages = tracking.finish(&mut image).unwrap();
         let image = Image::decode(&image.encode().unwrap()).unwrap();
@@ -238,7 +239,7 @@ impl Running {
     /// Moves the program into new namespaces and leaves a mock deputy in its place, which waits for
     /// `come_home`.
     pub fn depart(&self, directory: &Directory) -> Self {
-        let held = Held::stop(self.pid).unwrap();
+        let held = StoppedProcess::stop(self.pid).unwrap();
         let image = held.capture();
         let script = format!("read go < {0}/go; . {0}/return", directory.0.display());
         let go = Command::new("mkfifo").arg(directory.0.join("go")).status();
@@ -265,7 +266,7 @@ impl Running {
 
     /// Restores the moved program into its mock deputy.
     pub fn come_home(&self, moved: Self, directory: &Directory) {
-        let held = Held::stop(moved.pid).unwrap();
+        let held = StoppedProcess::stop(moved.pid).unwrap();
         let image = held.capture();
         let (redirections, files) = open_files(&image);
         let program = quoted(&image.files[image.executable as usize].path);
@@ -304,7 +305,7 @@ trait Captured {
     fn capture(&self) -> Image;
 }
 
-impl Captured for Held {
+impl Captured for StoppedProcess {
     /// Captures the image and round-trips it through the wire encoding.
     fn capture(&self) -> Image {
         let image = capture(&self.threads, &self.sleepers).unwrap();

@@ -7,11 +7,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::byte_stream::ByteStream;
 use crate::resume::ProtocolError;
-use crate::resume::handshake::{Greeting, Outcome};
+use crate::resume::handshake::{Handshake, Outcome};
 
 /// Error from the session handshake.
 #[derive(Debug, thiserror::Error)]
-pub enum GreetingError {
+pub enum HandshakeError {
     /// The connection failed or timed out.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -22,25 +22,25 @@ pub enum GreetingError {
 
 /// Runs the session handshake. `received` returns the number of frame fragments that this end has received so
 /// far.
-pub fn greet(
+pub fn run_handshake(
     stream: &dyn ByteStream,
-    mut greeting: Greeting,
+    mut greeting: Handshake,
     deadline: Instant,
     mut received: impl FnMut() -> u64,
-) -> Result<Outcome, GreetingError> {
-    say(stream, &greeting.begin(), deadline)?;
+) -> Result<Outcome, HandshakeError> {
+    write_all(stream, &greeting.begin(), deadline)?;
     loop {
-        let mut message = vec![0; greeting.wanted()];
-        hear(stream, &mut message, deadline)?;
-        let step = greeting.hear(&message, received())?;
-        say(stream, &step.say, deadline)?;
+        let mut message = vec![0; greeting.next_message_bytes()];
+        read_exact(stream, &mut message, deadline)?;
+        let step = greeting.handle_message(&message, received())?;
+        write_all(stream, &step.output, deadline)?;
         if let Some(outcome) = step.outcome {
             return Ok(outcome);
         }
     }
 }
 
-fn say(stream: &dyn ByteStream, mut bytes: &[u8], deadline: Instant) -> io::Result<()> {
+fn write_all(stream: &dyn ByteStream, mut bytes: &[u8], deadline: Instant) -> io::Result<()> {
     while !bytes.is_empty() {
         match stream.write(&[IoSlice::new(bytes)]) {
             Ok(count) => bytes = &bytes[count..],
@@ -57,7 +57,7 @@ fn say(stream: &dyn ByteStream, mut bytes: &[u8], deadline: Instant) -> io::Resu
     Ok(())
 }
 
-fn hear(stream: &dyn ByteStream, mut bytes: &mut [u8], deadline: Instant) -> io::Result<()> {
+fn read_exact(stream: &dyn ByteStream, mut bytes: &mut [u8], deadline: Instant) -> io::Result<()> {
     while !bytes.is_empty() {
         match stream.read(bytes, false) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::{Dial, GREETING_TIME_MAX, Inner, Over, Redial, Shared, greet, nonce, timespec};
-use crate::resume::handshake::Greeting;
-use crate::resume::proof::Agreed;
+use super::{
+    CloseReason, Dial, HANDSHAKE_TIMEOUT, Inner, RedialError, Shared, nonce, run_handshake, timespec,
+};
+use crate::resume::handshake::Handshake;
+use crate::resume::proof::ConnectionParameters;
 use crate::resume::{Phase, Timeout};
 
 /// Initial and maximum delay between reconnection attempts. The delay doubles after each failure.
@@ -29,15 +31,15 @@ struct Dialler {
 
 impl Shared {
     /// Runs the maintenance loop until the session has ended and, if possible, the peer has been notified.
-    pub(super) fn keep(&self, dial: Option<Dial>) {
+    pub(super) fn run_maintenance(&self, dial: Option<Dial>) {
         let mut dialler = dial.map(|dial| Dialler {
             dial,
-            epoch: Agreed::EPOCH_FIRST,
+            epoch: ConnectionParameters::EPOCH_FIRST,
             next: Instant::now(),
             back_off: BACK_OFF_FIRST,
         });
         loop {
-            self.tell_events();
+            self.deliver_events();
             let up = {
                 let inner = self.lock();
                 if self.is_done(&inner) {
@@ -57,12 +59,12 @@ impl Shared {
         inner.finished = true;
         self.finished.notify_all();
         drop(inner);
-        self.tell_events();
+        self.deliver_events();
     }
 
     /// Returns true if the maintenance thread can exit.
     fn is_done(&self, inner: &Inner) -> bool {
-        match (&inner.over, inner.closing_until) {
+        match (&inner.close_reason, inner.closing_until) {
             (None, _) => false,
             // The peer closes the connection once it receives the close record.
             (Some(_), Some(until)) => inner.stream.is_none() || Instant::now() >= until,
@@ -70,7 +72,7 @@ impl Shared {
         }
     }
 
-    fn tell_events(&self) {
+    fn deliver_events(&self) {
         loop {
             let (event, mut callback) = {
                 let mut inner = self.lock();
@@ -95,7 +97,7 @@ impl Shared {
         let (stream, mut wanted, until) = {
             let inner = self.lock();
             let mut wanted = PollFlags::RDHUP;
-            if inner.blocked && !inner.helped {
+            if inner.blocked && !inner.writer_is_polling {
                 wanted |= PollFlags::OUT;
             }
             // Watch for the peer closing its end.
@@ -131,7 +133,7 @@ impl Shared {
         let timeout = until.is_some_and(|until| until <= Instant::now());
         wanted = PollFlags::IN | PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
         if timeout || found.intersects(wanted) {
-            self.read_for_others();
+            self.drain_input();
         }
         if timeout {
             self.tick();
@@ -140,7 +142,7 @@ impl Shared {
 
     fn tick(&self) {
         let mut inner = self.lock();
-        if inner.over.is_some() {
+        if inner.close_reason.is_some() {
             return;
         }
         let now = self.now();
@@ -151,12 +153,12 @@ impl Shared {
             Timeout::Nothing => self.pump(&mut inner),
             Timeout::Lost => {
                 let silence = inner.core.limits().silence_max.as_secs_f32();
-                self.lose(&mut inner, format!("nothing received for {silence} s"));
+                self.drop_connection(&mut inner, format!("nothing received for {silence} s"));
             }
             Timeout::Dead => {
                 let grace = inner.core.limits().grace.as_secs_f32();
-                let why = format!("no connection for {grace} s: {}", inner.lost);
-                self.end(&mut inner, Over::Dead(why));
+                let why = format!("no connection for {grace} s: {}", inner.disconnect_reason);
+                self.end(&mut inner, CloseReason::Dead(why));
             }
         }
     }
@@ -171,7 +173,7 @@ impl Shared {
             };
             self.began + since + inner.core.limits().grace
         };
-        let deadline = || end.min(Instant::now() + GREETING_TIME_MAX);
+        let deadline = || end.min(Instant::now() + HANDSHAKE_TIMEOUT);
         let outcome = (dialler.dial)(self.session, deadline()).and_then(|stream| {
             // Dialling may have included a slow login.
             let deadline = deadline();
@@ -179,13 +181,13 @@ impl Shared {
                 let inner = self.lock();
                 (inner.core.limits().clone(), inner.core.received())
             };
-            let later = |error: io::Error| Redial::Later(error.to_string());
+            let later = |error: io::Error| RedialError::Temporary(error.to_string());
             let nonce = nonce().map_err(later)?;
-            let greeting = Greeting::home_resumes(limits, self.secret, dialler.epoch, received, nonce);
-            let greeted = greet(&*stream, greeting, deadline, || received);
+            let greeting = Handshake::home_resumes(limits, self.secret, dialler.epoch, received, nonce);
+            let greeted = run_handshake(&*stream, greeting, deadline, || received);
             let adopted = match greeted {
                 Ok(outcome) => self.adopt(Arc::clone(&stream), &outcome.agreed).map_err(later),
-                Err(error) => Err(Redial::Later(error.to_string())),
+                Err(error) => Err(RedialError::Temporary(error.to_string())),
             };
             if !matches!(adopted, Ok(true)) {
                 stream.shutdown();
@@ -197,12 +199,12 @@ impl Shared {
                 dialler.back_off = BACK_OFF_FIRST;
                 dialler.next = Instant::now() + BACK_OFF_FIRST;
             }
-            Err(Redial::Later(why)) => {
-                self.lock().lost = why;
+            Err(RedialError::Temporary(why)) => {
+                self.lock().disconnect_reason = why;
                 dialler.next = Instant::now() + dialler.back_off;
                 dialler.back_off = (dialler.back_off * 2).min(BACK_OFF_MAX);
             }
-            Err(Redial::Never(why)) => self.end(&mut self.lock(), Over::Dead(why)),
+            Err(RedialError::Permanent(why)) => self.end(&mut self.lock(), CloseReason::Dead(why)),
         }
         // The grace period may have expired during the attempt.
         self.tick();

@@ -32,31 +32,31 @@ use thiserror::Error;
 use crate::byte_stream::ByteStream;
 use crate::frame::{Frame, FrameError, Kind};
 use crate::invalidation;
-use crate::piggyback::Around;
+use crate::piggyback::FrameHooks;
 use crate::preamble::SessionId;
-use crate::resume::handshake::{Greeting, Outcome};
-use crate::resume::proof::{Agreed, Nonce, Secret};
+use crate::resume::handshake::{Handshake, Outcome};
+use crate::resume::proof::{ConnectionParameters, Nonce, Secret};
 use crate::resume::{Class, Core, Limits, Phase, ProtocolError, Time, Traffic};
-pub use handshake::GreetingError;
-use handshake::{greet, timespec};
+pub use handshake::HandshakeError;
+use handshake::{run_handshake, timespec};
 
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
 /// A thread writing a frame of at least `BULK_BYTES_MIN` bytes first reads pending acknowledgements if at
-/// least `KEPT_BYTES_MANY` bytes are unacknowledged.
+/// least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
-const KEPT_BYTES_MANY: usize = 1 << 20;
+const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
 /// Timeout for connection setup and the session handshake.
-pub const GREETING_TIME_MAX: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of connections that may try to resume a session concurrently.
 const CANDIDATES_MAX: usize = 8;
 
 /// The reason a session ended.
 #[derive(Debug, Error, Clone)]
-pub enum Over {
+pub enum CloseReason {
     /// One side closed the session.
     #[error("the other side closed the link")]
     Closed,
@@ -81,18 +81,18 @@ pub enum LinkEvent {
 
 /// Error from a reconnection attempt.
 #[derive(Debug, Error)]
-pub enum Redial {
+pub enum RedialError {
     /// Temporary failure; a later attempt may succeed.
     #[error("{0}")]
-    Later(String),
+    Temporary(String),
     /// Permanent failure.
     #[error("{0}")]
-    Never(String),
+    Permanent(String),
 }
 
 /// Callback that opens a new connection for a session by a deadline. Returns a stream that is ready for the
 /// session handshake.
-pub type Dial = Box<dyn FnMut(SessionId, Instant) -> Result<Arc<dyn ByteStream>, Redial> + Send>;
+pub type Dial = Box<dyn FnMut(SessionId, Instant) -> Result<Arc<dyn ByteStream>, RedialError> + Send>;
 
 /// Connection state and statistics of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,9 +124,9 @@ impl fmt::Debug for Carrier {
 struct Shared {
     inner: Mutex<Inner>,
     /// The read buffer. Its lock is held while reading from the connection and feeding the data to the core.
-    turn: Mutex<Box<[u8]>>,
+    read_buffer: Mutex<Box<[u8]>>,
     /// Signalled when the send queues may have free space.
-    room: Condvar,
+    space_available: Condvar,
     /// Signalled when the maintenance thread finishes.
     finished: Condvar,
     /// Epoll instance watching the connection and `arrived`; readable when a frame may be available.
@@ -138,7 +138,7 @@ struct Shared {
     wake: OwnedFd,
     /// Eventfd that wakes the blocked writer that is polling the connection in place of the maintenance
     /// thread.
-    help: OwnedFd,
+    wake_writer: OwnedFd,
     /// Origin of the timestamps passed to the core.
     began: Instant,
     session: SessionId,
@@ -157,27 +157,27 @@ struct Inner {
     /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
     blocked: bool,
     /// A writer waiting for queue space is polling the connection in place of the maintenance thread.
-    helped: bool,
-    over: Option<Over>,
+    writer_is_polling: bool,
+    close_reason: Option<CloseReason>,
     /// The `arrived` eventfd is readable.
     signalled: bool,
     /// Events not yet delivered to `on_event`. Recorded only once a callback is registered.
     events: VecDeque<LinkEvent>,
     on_event: Option<OnEvent>,
-    listened: bool,
+    has_callback: bool,
     /// Deadline for notifying the peer, if this end is closing the session.
     closing_until: Option<Instant>,
     /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
     /// Whether the maintenance thread has started (`kept`) and exited (`finished`).
-    kept: bool,
+    maintenance_started: bool,
     finished: bool,
     /// The reason the last connection or reconnection attempt failed.
-    lost: String,
+    disconnect_reason: String,
 }
 
 /// Maximum time spent notifying the peer that the session is closed.
-const FAREWELL_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Carrier {
     /// Starts a session at home on a stream that is ready for the session handshake. `dial` is used to
@@ -187,9 +187,9 @@ impl Carrier {
         limits: Limits,
         dial: Dial,
         deadline: Instant,
-    ) -> Result<Self, GreetingError> {
-        let outcome = greet(&*stream, Greeting::home_new(limits.clone()), deadline, || 0)?;
-        let (session, secret) = outcome.made.ok_or(ProtocolError::FirstWords)?;
+    ) -> Result<Self, HandshakeError> {
+        let outcome = run_handshake(&*stream, Handshake::home_new(limits.clone()), deadline, || 0)?;
+        let (session, secret) = outcome.new_session.ok_or(ProtocolError::Handshake)?;
         Ok(Self::start(
             limits,
             session,
@@ -207,10 +207,10 @@ impl Carrier {
         mut limits: Limits,
         session: SessionId,
         deadline: Instant,
-    ) -> Result<Self, GreetingError> {
+    ) -> Result<Self, HandshakeError> {
         let secret = Secret(nonce()?);
-        let greeting = Greeting::node_new(limits.clone(), session, secret);
-        let outcome = greet(&*stream, greeting, deadline, || 0)?;
+        let greeting = Handshake::node_new(limits.clone(), session, secret);
+        let outcome = run_handshake(&*stream, greeting, deadline, || 0)?;
         limits.grace = limits.grace.min(outcome.grace.unwrap_or(limits.grace));
         Ok(Self::start(
             limits,
@@ -227,7 +227,7 @@ impl Carrier {
         session: SessionId,
         secret: Secret,
         stream: Arc<dyn ByteStream>,
-        agreed: &Agreed,
+        agreed: &ConnectionParameters,
         dial: Option<Dial>,
     ) -> io::Result<Self> {
         let ready = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -242,25 +242,25 @@ impl Carrier {
                     stream: None,
                     generation: 0,
                     blocked: false,
-                    helped: false,
-                    over: None,
+                    writer_is_polling: false,
+                    close_reason: None,
                     signalled: false,
                     events: VecDeque::new(),
                     on_event: None,
-                    listened: false,
+                    has_callback: false,
                     closing_until: None,
                     dial,
-                    kept: false,
+                    maintenance_started: false,
                     finished: false,
-                    lost: String::new(),
+                    disconnect_reason: String::new(),
                 }),
-                turn: Mutex::new(vec![0; READ_BYTES].into_boxed_slice()),
-                room: Condvar::new(),
+                read_buffer: Mutex::new(vec![0; READ_BYTES].into_boxed_slice()),
+                space_available: Condvar::new(),
                 finished: Condvar::new(),
                 ready,
                 arrived,
                 wake,
-                help,
+                wake_writer: help,
                 began: Instant::now(),
                 session,
                 secret,
@@ -273,17 +273,17 @@ impl Carrier {
 
     /// Starts the maintenance thread; call only once. Until then the process can stay single-threaded, but a
     /// lost connection is not replaced.
-    pub fn keep(&self) -> io::Result<()> {
+    pub fn start_maintenance(&self) -> io::Result<()> {
         let dial = {
             let mut inner = self.shared.lock();
-            inner.kept = true;
+            inner.maintenance_started = true;
             inner.dial.take()
         };
         let shared = Arc::clone(&self.shared);
         std::thread::Builder::new()
             .name("keeper".to_owned())
             .stack_size(256 << 10)
-            .spawn(move || shared.keep(dial))?;
+            .spawn(move || shared.run_maintenance(dial))?;
         Ok(())
     }
 
@@ -297,8 +297,8 @@ impl Carrier {
     pub fn on_event(&self, callback: impl FnMut(LinkEvent) + Send + 'static) {
         let mut inner = self.shared.lock();
         inner.on_event = Some(Box::new(callback));
-        inner.listened = true;
-        if inner.over.is_some() {
+        inner.has_callback = true;
+        if inner.close_reason.is_some() {
             inner.events.push_back(LinkEvent::Dead);
         } else if inner.stream.is_none() {
             inner.events.push_back(LinkEvent::Down);
@@ -331,63 +331,63 @@ impl Carrier {
         id: u64,
         parts: &[&[u8]],
     ) -> Result<(), CarrierError> {
-        let around = Around {
+        let around = FrameHooks {
             piggyback: None,
             answer: None,
         };
-        self.write_around(class, kind, id, parts, around)
+        self.write_with_hooks(class, kind, id, parts, around)
     }
 
     /// Like `write_frame`, but also sends the piggybacked frames from `around`, which are exempt from the
     /// queue limit.
-    pub(crate) fn write_around(
+    pub(crate) fn write_with_hooks(
         &self,
         class: Class,
         kind: Kind,
         id: u64,
         parts: &[&[u8]],
-        mut around: Around<'_>,
+        mut around: FrameHooks<'_>,
     ) -> Result<(), CarrierError> {
         let length = parts.iter().map(|part| part.len()).sum();
         if length >= BULK_BYTES_MIN {
-            self.shared.hear_in_passing();
+            self.shared.poll_acknowledgements();
         }
         let mut inner = self.shared.lock();
         let mut waited = false;
         loop {
-            if let Some(over) = &inner.over {
+            if let Some(over) = &inner.close_reason {
                 return Err(over.clone().into());
             }
-            if inner.core.has_room(class, length) {
+            if inner.core.has_capacity(class, length) {
                 break;
             }
-            inner = self.shared.wait_for_room(inner);
+            inner = self.shared.wait_for_capacity(inner);
             waited = true;
         }
         for (kind, payload) in around.before().frames() {
-            inner.core.send(class_ahead(kind), kind, 0, &[payload])?;
+            inner.core.send(piggyback_class(kind), kind, 0, &[payload])?;
         }
         inner.core.send(class, kind, id, parts)?;
         if let Some(payload) = around.after() {
             inner.core.send(Class::Fence, Kind::Invalidate, 0, &[&payload])?;
         }
         self.shared.pump(&mut inner);
-        if waited && inner.blocked && !inner.helped {
+        if waited && inner.blocked && !inner.writer_is_polling {
             self.shared.wake();
         }
         Ok(())
     }
 
     /// Sends pending piggybacked frames on their own. Returns false if the send queue is too full.
-    pub(crate) fn write_ahead(&self, around: &Around<'_>) -> Result<bool, CarrierError> {
+    pub(crate) fn try_flush_piggyback(&self, around: &FrameHooks<'_>) -> Result<bool, CarrierError> {
         let mut inner = self.shared.lock();
-        if let Some(over) = &inner.over {
+        if let Some(over) = &inner.close_reason {
             return Err(over.clone().into());
         }
-        let has_room = inner.core.has_room(Class::Fence, invalidation::BYTES_MAX);
+        let has_room = inner.core.has_capacity(Class::Fence, invalidation::BYTES_MAX);
         if has_room {
             for (kind, payload) in around.before().frames() {
-                inner.core.send(class_ahead(kind), kind, 0, &[payload])?;
+                inner.core.send(piggyback_class(kind), kind, 0, &[payload])?;
             }
             self.shared.pump(&mut inner);
         }
@@ -396,14 +396,14 @@ impl Carrier {
 
     /// Returns the next frame if one has arrived, without blocking.
     pub fn read_frame_now(&self) -> Result<Option<Frame>, CarrierError> {
-        let mut turn = self.shared.turn();
+        let mut turn = self.shared.lock_read_buffer();
         loop {
             if let Some(frame) = self.take_frame()? {
                 return Ok(Some(frame));
             }
             if !self.shared.pull(&mut turn) {
                 let mut inner = self.shared.lock();
-                self.shared.settle(&mut inner);
+                self.shared.clear_arrived(&mut inner);
                 return Ok(None);
             }
         }
@@ -439,10 +439,10 @@ impl Carrier {
         if let Some(frame) = inner.core.next_frame() {
             // Consuming a frame may produce a credit update for the peer.
             self.shared.pump(&mut inner);
-            self.shared.settle(&mut inner);
+            self.shared.clear_arrived(&mut inner);
             return Ok(Some(frame));
         }
-        match &inner.over {
+        match &inner.close_reason {
             Some(over) => Err(over.clone().into()),
             None => Ok(None),
         }
@@ -452,7 +452,7 @@ impl Carrier {
     pub fn is_drained(&self) -> bool {
         let stream = {
             let inner = self.shared.lock();
-            if inner.core.has_frame() || inner.over.is_some() {
+            if inner.core.has_frame() || inner.close_reason.is_some() {
                 return false;
             }
             match &inner.stream {
@@ -474,23 +474,23 @@ impl Carrier {
     /// after receiving everything sent before it.
     pub fn shutdown(&self) {
         let mut inner = self.shared.lock();
-        if inner.over.is_some() {
+        if inner.close_reason.is_some() {
             return;
         }
         inner.core.close();
-        inner.closing_until = Some(Instant::now() + FAREWELL_MAX);
+        inner.closing_until = Some(Instant::now() + CLOSE_TIMEOUT);
         self.shared.pump(&mut inner);
-        self.shared.end(&mut inner, Over::Closed);
+        self.shared.end(&mut inner, CloseReason::Closed);
     }
 
     /// Waits until the peer has been notified of the close, or the attempt is abandoned after one second.
     pub fn finish(&self) {
         let inner = self.shared.lock();
-        let waits = |inner: &mut Inner| inner.kept && !inner.finished;
+        let waits = |inner: &mut Inner| inner.maintenance_started && !inner.finished;
         let _ = self
             .shared
             .finished
-            .wait_timeout_while(inner, 2 * FAREWELL_MAX, waits);
+            .wait_timeout_while(inner, 2 * CLOSE_TIMEOUT, waits);
     }
 
     /// Offers an incoming connection for resuming this session, on a node. `secure` turns it into a stream by
@@ -520,7 +520,7 @@ impl Carrier {
 pub enum CarrierError {
     /// The session has ended.
     #[error(transparent)]
-    Over(#[from] Over),
+    Ended(#[from] CloseReason),
     /// The frame is invalid.
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -531,7 +531,7 @@ pub enum CarrierError {
 
 /// Returns the ordering class of a piggybacked frame. Invalidations must not overtake the file data they
 /// invalidate; stream updates never refer to data-class frames.
-fn class_ahead(kind: Kind) -> Class {
+fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
         _ => Class::Ordered,
@@ -547,8 +547,8 @@ fn nonce() -> io::Result<Nonce> {
 }
 
 impl Inner {
-    fn note(&mut self, event: LinkEvent) {
-        if self.listened {
+    fn queue_event(&mut self, event: LinkEvent) {
+        if self.has_callback {
             self.events.push_back(event);
         }
     }
@@ -559,8 +559,8 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn turn(&self) -> MutexGuard<'_, Box<[u8]>> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_read_buffer(&self) -> MutexGuard<'_, Box<[u8]>> {
+        self.read_buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> Time {
@@ -572,11 +572,11 @@ impl Shared {
     }
 
     /// Wakes the writers that are waiting for queue space.
-    fn tell_writers(&self, inner: &Inner) {
-        if inner.helped {
-            let _ = rustix::io::write(&self.help, &1u64.to_ne_bytes());
+    fn wake_writers(&self, inner: &Inner) {
+        if inner.writer_is_polling {
+            let _ = rustix::io::write(&self.wake_writer, &1u64.to_ne_bytes());
         }
-        self.room.notify_all();
+        self.space_available.notify_all();
     }
 
     /// Writes the core's pending output to the connection, without blocking.
@@ -604,30 +604,35 @@ impl Shared {
                 Ok(count) => inner.core.transmitted(count),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     inner.blocked = true;
-                    if !inner.helped {
+                    if !inner.writer_is_polling {
                         self.wake();
                     }
                     break;
                 }
                 Err(error) => {
-                    self.lose(inner, error.to_string());
+                    self.drop_connection(inner, error.to_string());
                     break;
                 }
             }
         }
-        if inner.helped && inner.core.waiting_bytes() < waiting {
-            self.tell_writers(inner);
+        if inner.writer_is_polling && inner.core.waiting_bytes() < waiting {
+            self.wake_writers(inner);
         }
     }
 
     /// Waits for an event that may free queue space. One of the waiting writers polls the connection itself,
     /// which saves waking the maintenance thread.
-    fn wait_for_room<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
+    fn wait_for_capacity<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
         let stream = match &inner.stream {
-            Some(stream) if !inner.helped => Arc::clone(stream),
-            _ => return self.room.wait(inner).unwrap_or_else(PoisonError::into_inner),
+            Some(stream) if !inner.writer_is_polling => Arc::clone(stream),
+            _ => {
+                return self
+                    .space_available
+                    .wait(inner)
+                    .unwrap_or_else(PoisonError::into_inner);
+            }
         };
-        inner.helped = true;
+        inner.writer_is_polling = true;
         let mut wanted = PollFlags::IN;
         if inner.blocked {
             wanted |= PollFlags::OUT;
@@ -635,43 +640,43 @@ impl Shared {
         drop(inner);
         let mut polls = [
             PollFd::from_borrowed_fd(stream.socket(), wanted),
-            PollFd::new(&self.help, PollFlags::IN),
+            PollFd::new(&self.wake_writer, PollFlags::IN),
         ];
         // An interrupted poll is harmless: every condition is checked below.
         let _ = poll(&mut polls, None);
         let found = polls[0].revents();
         if !polls[1].revents().is_empty() {
-            let _ = rustix::io::read(&self.help, &mut [0; 8]);
+            let _ = rustix::io::read(&self.wake_writer, &mut [0; 8]);
         }
         if !(found - PollFlags::OUT).is_empty() {
-            self.read_for_others();
+            self.drain_input();
         }
         let mut inner = self.lock();
-        inner.helped = false;
+        inner.writer_is_polling = false;
         if found.contains(PollFlags::OUT) {
             inner.blocked = false;
         }
         self.pump(&mut inner);
-        self.room.notify_all();
+        self.space_available.notify_all();
         inner
     }
 
     /// Lets a bulk writer read pending acknowledgements, unless another thread is reading. Retaining sent
     /// data for longer costs memory and CPU cache locality.
-    fn hear_in_passing(&self) {
-        if self.lock().core.kept_bytes() >= KEPT_BYTES_MANY
-            && let Ok(turn) = self.turn.try_lock()
+    fn poll_acknowledgements(&self) {
+        if self.lock().core.unacknowledged_bytes() >= UNACKNOWLEDGED_BYTES_HIGH
+            && let Ok(turn) = self.read_buffer.try_lock()
         {
-            self.read_in(turn);
+            self.drain_input_locked(turn);
         }
     }
 
     /// Reads all available input and wakes the frame readers.
-    fn read_for_others(&self) {
-        self.read_in(self.turn());
+    fn drain_input(&self) {
+        self.drain_input_locked(self.lock_read_buffer());
     }
 
-    fn read_in(&self, mut turn: MutexGuard<'_, Box<[u8]>>) {
+    fn drain_input_locked(&self, mut turn: MutexGuard<'_, Box<[u8]>>) {
         // The receive window bounds how much the peer can make this loop buffer.
         while self.pull(&mut turn) {}
         let mut inner = self.lock();
@@ -700,13 +705,15 @@ impl Shared {
             return true;
         }
         match got {
-            Ok(0) => self.lose(&mut inner, "the connection was closed".to_owned()),
+            Ok(0) => self.drop_connection(&mut inner, "the connection was closed".to_owned()),
             Ok(count) => {
                 let now = self.now();
                 let until = inner.core.next_timeout();
                 match inner.core.receive(now, &buffer[..count]) {
                     Err(error) => self.end(&mut inner, error.into()),
-                    Ok(()) if inner.core.phase() == Phase::Closed => self.end(&mut inner, Over::Closed),
+                    Ok(()) if inner.core.phase() == Phase::Closed => {
+                        self.end(&mut inner, CloseReason::Closed)
+                    }
                     Ok(()) => self.pump(&mut inner),
                 }
                 // The maintenance thread is still sleeping until the previous, later deadline.
@@ -714,14 +721,14 @@ impl Shared {
                     self.wake();
                 }
             }
-            Err(error) => self.lose(&mut inner, error.to_string()),
+            Err(error) => self.drop_connection(&mut inner, error.to_string()),
         }
         true
     }
 
     /// Clears the `arrived` eventfd once no frames are pending, unless the session has ended.
-    fn settle(&self, inner: &mut Inner) {
-        if inner.signalled && !inner.core.has_frame() && inner.over.is_none() {
+    fn clear_arrived(&self, inner: &mut Inner) {
+        if inner.signalled && !inner.core.has_frame() && inner.close_reason.is_none() {
             let _ = rustix::io::read(&self.arrived, &mut [0; 8]);
             inner.signalled = false;
         }
@@ -734,7 +741,7 @@ impl Shared {
     }
 
     /// Drops the current connection and records the reason.
-    fn lose(&self, inner: &mut Inner, why: String) {
+    fn drop_connection(&self, inner: &mut Inner, why: String) {
         let Some(stream) = inner.stream.take() else {
             return;
         };
@@ -742,29 +749,29 @@ impl Shared {
         let _ = epoll::delete(&self.ready, stream.socket());
         inner.generation += 1;
         inner.blocked = false;
-        inner.lost = why;
+        inner.disconnect_reason = why;
         inner.core.down(self.now());
-        inner.note(LinkEvent::Down);
-        self.tell_writers(inner);
+        inner.queue_event(LinkEvent::Down);
+        self.wake_writers(inner);
         self.wake();
     }
 
     /// Marks the session as ended. Only the first reason is recorded.
-    fn end(&self, inner: &mut Inner, why: Over) {
-        if inner.over.is_some() {
+    fn end(&self, inner: &mut Inner, why: CloseReason) {
+        if inner.close_reason.is_some() {
             return;
         }
-        inner.over = Some(why);
-        inner.note(LinkEvent::Dead);
+        inner.close_reason = Some(why);
+        inner.queue_event(LinkEvent::Dead);
         self.signal(inner);
-        self.tell_writers(inner);
+        self.wake_writers(inner);
         self.wake();
     }
 
     /// Switches the session to a new connection. Returns false if the connection is rejected.
-    fn adopt(&self, stream: Arc<dyn ByteStream>, agreed: &Agreed) -> io::Result<bool> {
+    fn adopt(&self, stream: Arc<dyn ByteStream>, agreed: &ConnectionParameters) -> io::Result<bool> {
         let mut inner = self.lock();
-        if inner.over.is_some() {
+        if inner.close_reason.is_some() {
             return Ok(false);
         }
         match inner.core.up(self.now(), agreed) {
@@ -779,7 +786,7 @@ impl Shared {
             // Home reconnected before this end noticed that the old connection was lost.
             old.shutdown();
             let _ = epoll::delete(&self.ready, old.socket());
-            inner.note(LinkEvent::Down);
+            inner.queue_event(LinkEvent::Down);
         }
         let number = epoll::EventData::new_u64(1);
         epoll::add(&self.ready, stream.socket(), number, epoll::EventFlags::IN)?;
@@ -787,24 +794,24 @@ impl Shared {
         inner.stream = Some(stream);
         inner.generation += 1;
         inner.blocked = false;
-        inner.note(LinkEvent::Up);
+        inner.queue_event(LinkEvent::Up);
         if buffered {
             self.signal(&mut inner);
         }
         self.pump(&mut inner);
-        self.tell_writers(&inner);
+        self.wake_writers(&inner);
         self.wake();
         Ok(true)
     }
 
     fn try_candidate(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>>) {
-        let deadline = Instant::now() + GREETING_TIME_MAX;
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         let Ok((stream, nonce)) = secure(deadline).and_then(|stream| Ok((stream, nonce()?))) else {
             return;
         };
         let limits = self.lock().core.limits().clone();
-        let greeting = Greeting::node_resumes(limits, self.secret, nonce);
-        let greeted = greet(&*stream, greeting, deadline, || self.lock().core.received());
+        let greeting = Handshake::node_resumes(limits, self.secret, nonce);
+        let greeted = run_handshake(&*stream, greeting, deadline, || self.lock().core.received());
         let adopted = greeted
             .is_ok_and(|Outcome { agreed, .. }| self.adopt(Arc::clone(&stream), &agreed).unwrap_or(false));
         if !adopted {

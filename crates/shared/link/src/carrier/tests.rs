@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
 
 use super::*;
-use crate::byte_stream::{Plain, plain};
+use crate::byte_stream::{PlainStream, plain};
 
 /// A TCP proxy that can cut or stall its connections.
 struct Relay {
@@ -89,10 +89,10 @@ fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
     let (found, session) = mpsc::channel();
     let on_node = limits.clone();
     std::thread::spawn(move || {
-        let soon = || Instant::now() + GREETING_TIME_MAX;
-        let first = Arc::new(Plain::new(listener.accept().unwrap().0).unwrap());
+        let soon = || Instant::now() + HANDSHAKE_TIMEOUT;
+        let first = Arc::new(PlainStream::new(listener.accept().unwrap().0).unwrap());
         let node = Carrier::begin_on_node(first, on_node, SessionId([5; 16]), soon()).unwrap();
-        node.keep().unwrap();
+        node.start_maintenance().unwrap();
         found.send(node.clone()).unwrap();
         for socket in listener.incoming() {
             let socket = socket.unwrap();
@@ -102,14 +102,14 @@ fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
     let address = relay.address;
     let dial: Dial = Box::new(move |session, _| {
         assert_eq!(session, SessionId([5; 16]));
-        let later = |error: io::Error| Redial::Later(error.to_string());
+        let later = |error: io::Error| RedialError::Temporary(error.to_string());
         let socket = TcpStream::connect(address).map_err(later)?;
-        Ok(Arc::new(Plain::new(socket).map_err(later)?))
+        Ok(Arc::new(PlainStream::new(socket).map_err(later)?))
     });
-    let first = Arc::new(Plain::new(TcpStream::connect(address).unwrap()).unwrap());
+    let first = Arc::new(PlainStream::new(TcpStream::connect(address).unwrap()).unwrap());
     let home =
-        Carrier::begin_at_home(first, limits.clone(), dial, Instant::now() + GREETING_TIME_MAX).unwrap();
-    home.keep().unwrap();
+        Carrier::begin_at_home(first, limits.clone(), dial, Instant::now() + HANDSHAKE_TIMEOUT).unwrap();
+    home.start_maintenance().unwrap();
     (home, session.recv().unwrap(), relay)
 }
 
@@ -181,7 +181,10 @@ fn both_ends_agree_that_it_is_over_when_the_grace_time_is() {
     relay.cut();
     for end in [&home, &node] {
         let error = end.read_frame(WAIT).unwrap_err();
-        assert!(matches!(error, CarrierError::Over(Over::Dead(_))), "{error}");
+        assert!(
+            matches!(error, CarrierError::Ended(CloseReason::Dead(_))),
+            "{error}"
+        );
         assert!(
             error.to_string().starts_with("no connection for 0.7 s"),
             "{error}"
@@ -220,7 +223,7 @@ fn a_half_open_connection_is_noticed_and_replaced() {
     home.shutdown();
     assert!(matches!(
         node.read_frame(WAIT),
-        Err(CarrierError::Over(Over::Closed))
+        Err(CarrierError::Ended(CloseReason::Closed))
     ));
 }
 
@@ -238,7 +241,7 @@ fn an_orderly_end_comes_after_everything_that_was_sent() {
     }
     assert!(matches!(
         node.read_frame(WAIT),
-        Err(CarrierError::Over(Over::Closed))
+        Err(CarrierError::Ended(CloseReason::Closed))
     ));
     home.finish();
     node.finish();
@@ -275,11 +278,11 @@ fn a_writer_that_waits_gets_on_when_the_other_reads() {
 
 #[test]
 fn news_go_around_frames() {
-    use crate::stream::{Socket, split, tests::news_go_around};
+    use crate::stream::{Socket, split, tests::check_piggyback_order};
     let (home, node, _relay) = pair(&quick(20_000));
     let (_, writer) = split(Socket::Carried(home.clone())).unwrap();
     let (mut reader, _keep) = split(Socket::Carried(node.clone())).unwrap();
-    news_go_around(&writer, &mut reader);
+    check_piggyback_order(&writer, &mut reader);
     home.shutdown();
     node.shutdown();
 }
@@ -291,11 +294,11 @@ fn who_does_not_know_the_secret_is_sent_away() {
     let thief = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let socket = listener.accept().unwrap().0;
     node.offer(move |deadline| plain()(socket, deadline));
-    let greeting = Greeting::home_resumes(quick(1), Secret([1; 32]), 99, 0, [2; 32]);
-    let thief = Plain::new(thief).unwrap();
-    let error = greet(&thief, greeting, Instant::now() + GREETING_TIME_MAX, || 0).unwrap_err();
+    let greeting = Handshake::home_resumes(quick(1), Secret([1; 32]), 99, 0, [2; 32]);
+    let thief = PlainStream::new(thief).unwrap();
+    let error = run_handshake(&thief, greeting, Instant::now() + HANDSHAKE_TIMEOUT, || 0).unwrap_err();
     assert!(
-        matches!(error, GreetingError::Protocol(ProtocolError::Secret)),
+        matches!(error, HandshakeError::Protocol(ProtocolError::Secret)),
         "{error}"
     );
     exchange_once(&home, &node);

@@ -1,18 +1,18 @@
-//! The state machine for one side of the session handshake. Send the output of [`Greeting::begin`], then feed
-//! in messages of [`Greeting::wanted`] bytes until there is an outcome. No byte after the last message is
+//! The state machine for one side of the session handshake. Send the output of [`Handshake::begin`], then feed
+//! in messages of [`Handshake::next_message_bytes`] bytes until there is an outcome. No byte after the last message is
 //! consumed.
 
 use std::time::Duration;
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::proof::{Agreed, Begin, Begun, Challenge, Nonce, Proof, Resume, Secret};
+use super::proof::{Begin, Begun, Challenge, ConnectionParameters, Nonce, Proof, Resume, Secret};
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
 
 /// One side's state in the session handshake.
 #[derive(Debug)]
-pub struct Greeting {
+pub struct Handshake {
     limits: Limits,
     side: Side,
 }
@@ -31,7 +31,7 @@ enum Side {
     NodeResumes {
         nonce: Nonce,
         secret: Secret,
-        said: Option<(Resume, Challenge)>,
+        transcript: Option<(Resume, Challenge)>,
     },
 }
 
@@ -39,7 +39,7 @@ enum Side {
 #[derive(Debug, Default)]
 pub struct Step {
     /// The bytes to send to the peer.
-    pub say: Vec<u8>,
+    pub output: Vec<u8>,
     /// The handshake's outcome, if this was the last step.
     pub outcome: Option<Outcome>,
 }
@@ -48,14 +48,14 @@ pub struct Step {
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
     /// The connection parameters to pass to [`Core::up`](super::Core::up).
-    pub agreed: Agreed,
+    pub agreed: ConnectionParameters,
     /// The id and secret of a new session. Set only at home.
-    pub made: Option<(SessionId, Secret)>,
+    pub new_session: Option<(SessionId, Secret)>,
     /// The grace period that home requested for a new session. Set only on the node.
     pub grace: Option<Duration>,
 }
 
-impl Greeting {
+impl Handshake {
     /// Starts home's side of the handshake for a new session.
     pub fn home_new(limits: Limits) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Greeting {
     }
 
     /// Starts home's side of resuming a session, after `received` frame fragments. Each attempt must use a
-    /// higher epoch than the last, starting at [`Agreed::EPOCH_FIRST`] + 1.
+    /// higher epoch than the last, starting at [`ConnectionParameters::EPOCH_FIRST`] + 1.
     pub fn home_resumes(limits: Limits, secret: Secret, epoch: u64, received: u64, nonce: Nonce) -> Self {
         let resume = Resume::new(&limits, epoch, received, nonce);
         Self {
@@ -89,7 +89,7 @@ impl Greeting {
             side: Side::NodeResumes {
                 nonce,
                 secret,
-                said: None,
+                transcript: None,
             },
         }
     }
@@ -104,24 +104,26 @@ impl Greeting {
     }
 
     /// Returns the size of the next message expected from the peer.
-    pub fn wanted(&self) -> usize {
+    pub fn next_message_bytes(&self) -> usize {
         match &self.side {
             Side::HomeNew => size_of::<Begun>(),
             Side::HomeResumes { .. } => size_of::<Challenge>(),
             Side::NodeNew { .. } => size_of::<Begin>(),
-            Side::NodeResumes { said: None, .. } => size_of::<Resume>(),
-            Side::NodeResumes { said: Some(_), .. } => size_of::<Proof>(),
+            Side::NodeResumes { transcript: None, .. } => size_of::<Resume>(),
+            Side::NodeResumes {
+                transcript: Some(_), ..
+            } => size_of::<Proof>(),
         }
     }
 
-    /// Processes a message of [`wanted`](Self::wanted) bytes. `received` is the number of frame fragments
+    /// Processes a message of [`next_message_bytes`](Self::next_message_bytes) bytes. `received` is the number of frame fragments
     /// that this end has received so far.
-    pub fn hear(&mut self, message: &[u8], received: u64) -> Result<Step, ProtocolError> {
+    pub fn handle_message(&mut self, message: &[u8], received: u64) -> Result<Step, ProtocolError> {
         let done = |say: &[u8], agreed| Step {
-            say: say.to_vec(),
+            output: say.to_vec(),
             outcome: Some(Outcome {
                 agreed,
-                made: None,
+                new_session: None,
                 grace: None,
             }),
         };
@@ -130,7 +132,7 @@ impl Greeting {
                 let (agreed, session, secret) = read::<Begun>(message)?.accept()?;
                 let mut step = done(&[], agreed);
                 if let Some(outcome) = &mut step.outcome {
-                    outcome.made = Some((session, secret));
+                    outcome.new_session = Some((session, secret));
                 }
                 Ok(step)
             }
@@ -147,13 +149,17 @@ impl Greeting {
                 }
                 Ok(step)
             }
-            Side::NodeResumes { nonce, secret, said } => match said {
+            Side::NodeResumes {
+                nonce,
+                secret,
+                transcript: said,
+            } => match said {
                 None => {
                     let resume: Resume = read(message)?;
                     let challenge = resume.challenge(&self.limits, received, *nonce, secret)?;
                     *said = Some((resume, challenge));
                     Ok(Step {
-                        say: challenge.as_bytes().to_vec(),
+                        output: challenge.as_bytes().to_vec(),
                         outcome: None,
                     })
                 }
@@ -167,5 +173,5 @@ impl Greeting {
 }
 
 fn read<T: FromBytes>(message: &[u8]) -> Result<T, ProtocolError> {
-    T::read_from_bytes(message).map_err(|_| ProtocolError::FirstWords)
+    T::read_from_bytes(message).map_err(|_| ProtocolError::Handshake)
 }

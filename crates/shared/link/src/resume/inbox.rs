@@ -10,7 +10,7 @@ use super::{Limits, ProtocolError};
 use crate::frame::{self, Frame, HEADER_BYTES};
 
 /// Maximum buffer size preallocated for an incoming frame: the largest read or write plus its headers.
-const AHEAD_BYTES: usize = (1 << 20) + (4 << 10);
+const PREALLOCATED_BYTES_MAX: usize = (1 << 20) + (4 << 10);
 
 /// A partially reassembled frame.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Inbox {
     /// Number of fragments received.
     received: u64,
     /// Number of fragments acknowledged to the peer.
-    told_received: u64,
+    acknowledged: u64,
     /// Frames being reassembled, by slot. Slot 0 is for ordered frames.
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
@@ -36,15 +36,15 @@ pub struct Inbox {
     /// Cumulative sizes of the frames started, consumed, and credited back to the peer.
     begun_bytes: u64,
     taken_bytes: u64,
-    told_bytes: u64,
+    credited_bytes: u64,
     /// Fragment bytes received since the last acknowledgement.
-    untold_bytes: u64,
+    unacknowledged_bytes: u64,
     window: u64,
 }
 
 /// A decoded control record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum ControlRecord {
     /// The total number of frame bytes that the peer has consumed.
     Credit(u64),
     /// The peer requests a pong with this number.
@@ -60,13 +60,13 @@ impl Inbox {
         Self {
             part: Vec::new(),
             received: 0,
-            told_received: 0,
+            acknowledged: 0,
             partial: HashMap::new(),
             ready: VecDeque::new(),
             begun_bytes: 0,
             taken_bytes: 0,
-            told_bytes: 0,
-            untold_bytes: 0,
+            credited_bytes: 0,
+            unacknowledged_bytes: 0,
             window: limits.window_bytes as u64,
         }
     }
@@ -93,7 +93,7 @@ impl Inbox {
     }
 
     /// Discards the incomplete record from a lost connection.
-    pub fn forget_part(&mut self) {
+    pub fn discard_partial_record(&mut self) {
         self.part.clear();
     }
 
@@ -111,32 +111,32 @@ impl Inbox {
 
     /// Returns true if an acknowledgement and credit update is due: after a sixteenth of the window or, if
     /// `idle`, after any progress.
-    pub fn wants_telling(&self, idle: bool) -> bool {
-        let taken = self.taken_bytes - self.told_bytes;
+    pub fn is_update_due(&self, idle: bool) -> bool {
+        let taken = self.taken_bytes - self.credited_bytes;
         if idle {
-            return taken > 0 || self.received > self.told_received;
+            return taken > 0 || self.received > self.acknowledged;
         }
-        taken * 16 >= self.window || self.untold_bytes * 16 >= self.window
+        taken * 16 >= self.window || self.unacknowledged_bytes * 16 >= self.window
     }
 
     /// Records that all received fragments have been acknowledged.
-    pub fn told_received(&mut self) {
-        self.told_received = self.received;
-        self.untold_bytes = 0;
+    pub fn mark_acknowledged(&mut self) {
+        self.acknowledged = self.received;
+        self.unacknowledged_bytes = 0;
     }
 
     /// Records that the peer has been sent credit for all consumed frames.
-    pub fn told_taken(&mut self) {
-        self.told_received();
-        self.told_bytes = self.taken_bytes;
+    pub fn mark_credited(&mut self) {
+        self.mark_acknowledged();
+        self.credited_bytes = self.taken_bytes;
     }
 
     /// Parses received bytes and calls `hear` with each record's acknowledgement and control message, if any.
-    /// Stops at the first error; `hear` is responsible for rejecting records after [`Heard::Close`].
+    /// Stops at the first error; `hear` is responsible for rejecting records after [`ControlRecord::Close`].
     pub fn receive(
         &mut self,
         mut bytes: &[u8],
-        mut hear: impl FnMut(u64, Option<Heard>) -> Result<(), ProtocolError>,
+        mut hear: impl FnMut(u64, Option<ControlRecord>) -> Result<(), ProtocolError>,
     ) -> Result<(), ProtocolError> {
         while !bytes.is_empty() {
             if self.part.is_empty() {
@@ -174,24 +174,24 @@ impl Inbox {
     fn take_record(
         &mut self,
         record: &[u8],
-        hear: &mut impl FnMut(u64, Option<Heard>) -> Result<(), ProtocolError>,
+        hear: &mut impl FnMut(u64, Option<ControlRecord>) -> Result<(), ProtocolError>,
     ) -> Result<(), ProtocolError> {
         let (head, payload) =
             Head::ref_from_prefix(record).map_err(|_| ProtocolError::Record("that is too short"))?;
         let heard = match head.check()? {
-            RecordKind::Piece => {
-                self.take_piece(head, payload)?;
+            RecordKind::Fragment => {
+                self.handle_fragment(head, payload)?;
                 None
             }
-            RecordKind::Credit => Some(Heard::Credit(head.number())),
-            RecordKind::Ping => Some(Heard::Ping(head.number())),
-            RecordKind::Pong => Some(Heard::Pong(head.number())),
-            RecordKind::Close => Some(Heard::Close),
+            RecordKind::Credit => Some(ControlRecord::Credit(head.number())),
+            RecordKind::Ping => Some(ControlRecord::Ping(head.number())),
+            RecordKind::Pong => Some(ControlRecord::Pong(head.number())),
+            RecordKind::Close => Some(ControlRecord::Close),
         };
         hear(head.received(), heard)
     }
 
-    fn take_piece(&mut self, head: &Head, bytes: &[u8]) -> Result<(), ProtocolError> {
+    fn handle_fragment(&mut self, head: &Head, bytes: &[u8]) -> Result<(), ProtocolError> {
         if head.number() < self.received {
             // A duplicate, retransmitted after a reconnection.
             return Ok(());
@@ -223,7 +223,7 @@ impl Inbox {
             self.partial.insert(head.slot(), partial);
         }
         self.received += 1;
-        self.untold_bytes += bytes.len() as u64;
+        self.unacknowledged_bytes += bytes.len() as u64;
         Ok(())
     }
 
@@ -241,7 +241,7 @@ impl Inbox {
             return Err(ProtocolError::Window);
         }
         self.begun_bytes += length;
-        let mut data = Vec::with_capacity(head.length.min(payload.len().max(AHEAD_BYTES)));
+        let mut data = Vec::with_capacity(head.length.min(payload.len().max(PREALLOCATED_BYTES_MAX)));
         data.extend_from_slice(payload);
         Ok(Partial {
             frame: Frame {

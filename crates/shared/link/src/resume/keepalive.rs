@@ -14,15 +14,15 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 /// Keepalive state of a connection. Any received byte counts as a sign of life; prolonged silence ends the
 /// connection.
 #[derive(Debug)]
-pub struct Pulse {
+pub struct Keepalive {
     interval: Duration,
     silence: Duration,
     /// When data last arrived from the peer.
-    heard: Time,
+    last_received: Time,
     /// When the next ping is due.
     ping_next: Time,
     /// Number and send time of the outstanding ping.
-    waiting: Option<(u64, Time)>,
+    outstanding_ping: Option<(u64, Time)>,
     number_last: u64,
     /// Round-trip time, smoothed as in TCP (gain 1/8), and its minimum on this connection. The previous
     /// connection's values remain until the first new sample.
@@ -43,14 +43,14 @@ pub enum Due {
     Lost,
 }
 
-impl Pulse {
+impl Keepalive {
     pub fn new(limits: &Limits) -> Self {
         Self {
             interval: limits.ping_interval,
             silence: limits.silence_max,
-            heard: Time::ZERO,
+            last_received: Time::ZERO,
             ping_next: Time::ZERO,
-            waiting: None,
+            outstanding_ping: None,
             number_last: 0,
             smoothed: None,
             least: None,
@@ -60,26 +60,26 @@ impl Pulse {
 
     /// Resets the timers for a new connection.
     pub fn start(&mut self, now: Time) {
-        self.heard = now;
+        self.last_received = now;
         self.ping_next = now;
-        self.waiting = None;
+        self.outstanding_ping = None;
         // The new connection may take a different route.
         self.count = 0;
     }
 
     /// Records that data arrived from the peer.
-    pub fn heard(&mut self, now: Time) {
-        self.heard = now;
+    pub fn record_input(&mut self, now: Time) {
+        self.last_received = now;
     }
 
     /// Returns the time since data last arrived.
     pub fn silent(&self, now: Time) -> Duration {
-        now.saturating_sub(self.heard)
+        now.saturating_sub(self.last_received)
     }
 
     /// Processes a pong. Unsolicited pongs and those for lost connections are ignored.
-    pub fn answered(&mut self, number: u64, now: Time) {
-        let Some((_, sent)) = self.waiting.take_if(|(waiting, _)| *waiting == number) else {
+    pub fn handle_pong(&mut self, number: u64, now: Time) {
+        let Some((_, sent)) = self.outstanding_ping.take_if(|(waiting, _)| *waiting == number) else {
             return;
         };
         let trip = now.saturating_sub(sent);
@@ -96,7 +96,7 @@ impl Pulse {
 
     /// Returns the keepalive action that is due at `now`.
     pub fn due(&mut self, now: Time) -> Due {
-        if now >= self.heard + self.silence {
+        if now >= self.last_received + self.silence {
             return Due::Lost;
         }
         if now < self.ping_next {
@@ -105,13 +105,13 @@ impl Pulse {
         self.ping_next = now + self.interval;
         self.number_last += 1;
         // This abandons any unanswered ping, which only loses a sample.
-        self.waiting = Some((self.number_last, now));
+        self.outstanding_ping = Some((self.number_last, now));
         Due::Ping(self.number_last)
     }
 
     /// Returns the time of the next ping or timeout.
     pub fn next(&self) -> Time {
-        self.ping_next.min(self.heard + self.silence)
+        self.ping_next.min(self.last_received + self.silence)
     }
 
     /// Returns the smoothed and minimum round-trip time.
@@ -132,16 +132,16 @@ mod tests {
     #[test]
     fn round_trips_are_smoothed_and_silence_ends_it() {
         let limits = Limits::default();
-        let mut pulse = Pulse::new(&limits);
+        let mut pulse = Keepalive::new(&limits);
         let mut now = Duration::from_secs(9);
         pulse.start(now);
         for (number, trip) in [(1, 80), (2, 160)] {
             assert_eq!(pulse.due(now), Due::Ping(number));
             assert_eq!(pulse.due(now), Due::Nothing);
             let answer = now + Duration::from_millis(trip);
-            pulse.answered(number + 7, answer);
-            pulse.answered(number, answer);
-            pulse.heard(answer);
+            pulse.handle_pong(number + 7, answer);
+            pulse.handle_pong(number, answer);
+            pulse.record_input(answer);
             now = pulse.next();
         }
         let millis = Duration::from_millis;
@@ -150,11 +150,11 @@ mod tests {
         pulse.start(now);
         assert_eq!(pulse.round_trip(), Some((millis(90), millis(80))));
         assert_eq!(pulse.due(now), Due::Ping(3));
-        pulse.answered(3, now + millis(300));
+        pulse.handle_pong(3, now + millis(300));
         assert_eq!(pulse.round_trip(), Some((millis(300), millis(300))));
         assert_eq!(pulse.count(), 1);
         now += millis(300);
-        pulse.heard(now);
+        pulse.record_input(now);
         now += limits.silence_max;
         assert_eq!(pulse.due(now), Due::Lost);
     }

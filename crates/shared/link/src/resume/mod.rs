@@ -8,7 +8,7 @@
 //! * Connections: [`Core::up`] after connecting and completing the handshake ([`proof`]), [`Core::down`] when
 //!   the connection is lost.
 //! * Input: [`Core::receive`] for bytes, [`Core::handle_timeout`] at [`Core::next_timeout`], [`Core::send`]
-//!   for a frame if [`Core::has_room`], [`Core::close`] to end the session.
+//!   for a frame if [`Core::has_capacity`], [`Core::close`] to end the session.
 //! * Output: [`Core::transmit`] and [`Core::transmitted`] for bytes, [`Core::next_frame`] for frames,
 //!   [`Core::phase`].
 //!
@@ -35,10 +35,10 @@ use thiserror::Error;
 use zerocopy::IntoBytes;
 
 use crate::frame::{self, Frame, FrameError, Kind};
-use inbox::{Heard, Inbox};
-use keepalive::{Due, Pulse};
+use inbox::{ControlRecord, Inbox};
+use keepalive::{Due, Keepalive};
 use outbox::Outbox;
-use proof::Agreed;
+use proof::ConnectionParameters;
 use record::{Head, RecordKind};
 
 /// A timestamp, relative to an origin that each end chooses for itself.
@@ -48,7 +48,7 @@ pub type Time = Duration;
 pub const SLICES: usize = 8;
 
 /// Maximum size of the queue of unsent control records.
-const URGENT_BYTES_MAX: usize = 4 << 10;
+const CONTROL_BYTES_MAX: usize = 4 << 10;
 
 /// How a frame may be reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,9 +80,9 @@ pub struct Limits {
     /// Queue space beyond `ordered_bytes_max` that only small frames may use.
     pub small_reserve_bytes: usize,
     /// Limit on the bytes that are fragmented but not yet written to the connection.
-    pub ahead_bytes_max: usize,
+    pub unsent_bytes_max: usize,
     /// Maximum fragment size, at most 60 KiB.
-    pub piece_bytes_max: usize,
+    pub fragment_bytes_max: usize,
     /// Round-robin quantum: the bytes that the ordered queue or a stream may send per turn.
     pub quantum_bytes: usize,
     /// Time between pings.
@@ -101,9 +101,9 @@ impl Default for Limits {
             data_bytes_max: 16 << 20,
             small_bytes_max: 4 << 10,
             small_reserve_bytes: 256 << 10,
-            ahead_bytes_max: 128 << 10,
-            piece_bytes_max: record::PIECE_BYTES_MAX,
-            quantum_bytes: record::PIECE_BYTES_MAX,
+            unsent_bytes_max: 128 << 10,
+            fragment_bytes_max: record::FRAGMENT_BYTES_MAX,
+            quantum_bytes: record::FRAGMENT_BYTES_MAX,
             ping_interval: Duration::from_secs(2),
             silence_max: Duration::from_secs(7),
             grace: Duration::from_secs(60),
@@ -136,7 +136,7 @@ pub enum ProtocolError {
     Window,
     /// A handshake message is invalid.
     #[error("the other side's handshake is malformed")]
-    FirstWords,
+    Handshake,
     /// The peer does not know the session secret.
     #[error("the other side does not know the session's secret")]
     Secret,
@@ -194,10 +194,10 @@ pub struct Core {
     epoch: u64,
     outbox: Outbox,
     inbox: Inbox,
-    pulse: Pulse,
+    keepalive: Keepalive,
     /// Queued control records, which have no sequence numbers, and how many of their bytes have been sent.
-    urgent: Vec<u8>,
-    urgent_sent: usize,
+    control: Vec<u8>,
+    control_sent: usize,
     /// Progress of a local close. 0: open; 1: requested; 2: close record queued.
     closing: u8,
     traffic: Traffic,
@@ -211,9 +211,9 @@ impl Core {
             epoch: 0,
             outbox: Outbox::new(limits.clone()),
             inbox: Inbox::new(&limits),
-            pulse: Pulse::new(&limits),
-            urgent: Vec::new(),
-            urgent_sent: 0,
+            keepalive: Keepalive::new(&limits),
+            control: Vec::new(),
+            control_sent: 0,
             closing: 0,
             traffic: Traffic::default(),
             limits,
@@ -238,7 +238,7 @@ impl Core {
     /// Returns the traffic counters.
     pub fn traffic(&self) -> Traffic {
         Traffic {
-            unacknowledged_bytes: self.outbox.kept_bytes(),
+            unacknowledged_bytes: self.outbox.unacknowledged_bytes(),
             waiting_bytes: self.outbox.waiting_bytes(),
             ..self.traffic
         }
@@ -250,45 +250,48 @@ impl Core {
     }
 
     /// Returns the size of all unacknowledged fragments, whether sent yet or not.
-    pub fn kept_bytes(&self) -> usize {
-        self.outbox.kept_bytes()
+    pub fn unacknowledged_bytes(&self) -> usize {
+        self.outbox.unacknowledged_bytes()
     }
 
     /// Returns the smoothed and minimum round-trip time.
     pub fn round_trip(&self) -> Option<(Duration, Duration)> {
-        self.pulse.round_trip()
+        self.keepalive.round_trip()
     }
 
     /// Returns the number of round-trip samples.
     pub fn round_trip_count(&self) -> u64 {
-        self.pulse.count()
+        self.keepalive.count()
     }
 
     /// Returns the time since data last arrived from the peer, on any connection.
     pub fn silent(&self, now: Time) -> Duration {
-        self.pulse.silent(now)
+        self.keepalive.silent(now)
     }
 
     /// Returns the number of bytes buffered at this end, in both directions.
-    pub fn held_bytes(&self) -> usize {
-        self.outbox.kept_bytes() + self.outbox.waiting_bytes() + self.inbox.held_bytes() + self.urgent.len()
+    pub fn buffered_bytes(&self) -> usize {
+        self.outbox.unacknowledged_bytes()
+            + self.outbox.waiting_bytes()
+            + self.inbox.held_bytes()
+            + self.control.len()
     }
 
     /// Switches to a connection whose handshake is complete, replacing any current connection. Returns false
     /// if its epoch is stale or the session has ended; the caller must then drop it.
-    pub fn up(&mut self, now: Time, agreed: &Agreed) -> Result<bool, ProtocolError> {
+    pub fn up(&mut self, now: Time, agreed: &ConnectionParameters) -> Result<bool, ProtocolError> {
         if self.is_over() || agreed.epoch <= self.epoch {
             return Ok(false);
         }
         self.stop(now);
         self.outbox.restart(agreed.received, agreed.window)?;
-        self.pulse.start(now);
+        self.keepalive.start(now);
         self.phase = Phase::Up;
         self.epoch = agreed.epoch;
-        if agreed.epoch > Agreed::EPOCH_FIRST {
+        if agreed.epoch > ConnectionParameters::EPOCH_FIRST {
             self.traffic.resumes += 1;
             // The last credit update may have been lost.
-            self.tell_taken();
+            self.queue_credit();
         }
         Ok(true)
     }
@@ -302,9 +305,9 @@ impl Core {
 
     fn stop(&mut self, now: Time) {
         self.phase = Phase::Down(now);
-        self.inbox.forget_part();
-        self.urgent.clear();
-        self.urgent_sent = 0;
+        self.inbox.discard_partial_record();
+        self.control.clear();
+        self.control_sent = 0;
         self.closing = self.closing.min(1);
     }
 
@@ -314,12 +317,12 @@ impl Core {
 
     /// Returns true if a frame with `length` payload bytes can be queued now. Space is freed as the peer
     /// consumes earlier frames.
-    pub fn has_room(&self, class: Class, length: usize) -> bool {
-        self.outbox.has_room(class, length)
+    pub fn has_capacity(&self, class: Class, length: usize) -> bool {
+        self.outbox.has_capacity(class, length)
     }
 
     /// Queues a frame whose payload is the concatenation of `parts`. The caller must first check for [queue
-    /// space](Self::has_room).
+    /// space](Self::has_capacity).
     pub fn send(&mut self, class: Class, kind: Kind, id: u64, parts: &[&[u8]]) -> Result<(), FrameError> {
         let length = parts.iter().map(|part| part.len()).sum();
         let head = frame::encode_head(kind, id, length)?;
@@ -337,7 +340,7 @@ impl Core {
 
     /// Returns true once all output, including the close record, has been written to the connection.
     pub fn is_closed(&self) -> bool {
-        self.closing == 2 && self.urgent.is_empty()
+        self.closing == 2 && self.control.is_empty()
     }
 
     /// Processes bytes read from the connection.
@@ -346,9 +349,12 @@ impl Core {
             return Ok(());
         }
         self.traffic.bytes_in += bytes.len() as u64;
-        self.pulse.heard(now);
+        self.keepalive.record_input(now);
         let Self {
-            outbox, pulse, inbox, ..
+            outbox,
+            keepalive: pulse,
+            inbox,
+            ..
         } = self;
         let mut closed = false;
         let mut ping = None;
@@ -359,21 +365,21 @@ impl Core {
             outbox.acknowledged(received)?;
             match heard {
                 None => {}
-                Some(Heard::Credit(taken)) => outbox.credited(taken)?,
-                Some(Heard::Pong(number)) => pulse.answered(number, now),
-                Some(Heard::Close) => closed = true,
+                Some(ControlRecord::Credit(taken)) => outbox.credited(taken)?,
+                Some(ControlRecord::Pong(number)) => pulse.handle_pong(number, now),
+                Some(ControlRecord::Close) => closed = true,
                 // Answer only the latest ping; the peer no longer waits for earlier ones.
-                Some(Heard::Ping(number)) => ping = Some(number),
+                Some(ControlRecord::Ping(number)) => ping = Some(number),
             }
             Ok(())
         })?;
         if let Some(number) = ping {
-            self.tell(RecordKind::Pong, number);
+            self.queue_control(RecordKind::Pong, number);
         }
         if closed {
             self.phase = Phase::Closed;
-        } else if self.inbox.wants_telling(false) {
-            self.tell_taken();
+        } else if self.inbox.is_update_due(false) {
+            self.queue_credit();
         }
         Ok(())
     }
@@ -382,8 +388,8 @@ impl Core {
     pub fn next_frame(&mut self) -> Option<Frame> {
         let frame = self.inbox.next_frame()?;
         self.traffic.frames_in += 1;
-        if self.phase == Phase::Up && self.inbox.wants_telling(false) {
-            self.tell_taken();
+        if self.phase == Phase::Up && self.inbox.is_update_due(false) {
+            self.queue_credit();
         }
         Some(frame)
     }
@@ -396,7 +402,7 @@ impl Core {
     /// Returns when [`handle_timeout`](Self::handle_timeout) is next due, if ever.
     pub fn next_timeout(&self) -> Option<Time> {
         match self.phase {
-            Phase::Up => Some(self.pulse.next()),
+            Phase::Up => Some(self.keepalive.next()),
             Phase::Down(since) => Some(since + self.limits.grace),
             Phase::Closed | Phase::Dead => None,
         }
@@ -405,14 +411,14 @@ impl Core {
     /// Handles expired timers: ping, connection timeout and grace period.
     pub fn handle_timeout(&mut self, now: Time) -> Timeout {
         match self.phase {
-            Phase::Up => match self.pulse.due(now) {
+            Phase::Up => match self.keepalive.due(now) {
                 Due::Nothing => {}
                 Due::Lost => return Timeout::Lost,
                 Due::Ping(number) => {
                     self.outbox.trim();
-                    self.tell(RecordKind::Ping, number);
-                    if self.inbox.wants_telling(true) {
-                        self.tell_taken();
+                    self.queue_control(RecordKind::Ping, number);
+                    if self.inbox.is_update_due(true) {
+                        self.queue_credit();
                     }
                 }
             },
@@ -432,18 +438,18 @@ impl Core {
         if self.phase != Phase::Up {
             return slices;
         }
-        self.outbox.cut(self.inbox.received());
+        self.outbox.fragment(self.inbox.received());
         if self.closing == 1 && self.outbox.is_flushed() {
-            self.tell(RecordKind::Close, 0);
+            self.queue_control(RecordKind::Close, 0);
             self.closing = 2;
         }
         let mut count = 0;
         let boundary = self.outbox.at_boundary();
-        if !self.urgent.is_empty() && boundary {
-            slices[0] = IoSlice::new(&self.urgent[self.urgent_sent..]);
+        if !self.control.is_empty() && boundary {
+            slices[0] = IoSlice::new(&self.control[self.control_sent..]);
             count = 1;
         }
-        let only_this = !self.urgent.is_empty() && !boundary;
+        let only_this = !self.control.is_empty() && !boundary;
         self.outbox.unsent(only_this, &mut slices[count..]);
         slices
     }
@@ -451,35 +457,35 @@ impl Core {
     /// Records that `count` of the bytes from [`transmit`](Self::transmit) were written.
     pub fn transmitted(&mut self, mut count: usize) {
         self.traffic.bytes_out += count as u64;
-        if !self.urgent.is_empty() && self.outbox.at_boundary() {
-            let urgent = count.min(self.urgent.len() - self.urgent_sent);
-            self.urgent_sent += urgent;
+        if !self.control.is_empty() && self.outbox.at_boundary() {
+            let urgent = count.min(self.control.len() - self.control_sent);
+            self.control_sent += urgent;
             count -= urgent;
-            if self.urgent_sent == self.urgent.len() {
-                self.urgent.clear();
-                self.urgent_sent = 0;
+            if self.control_sent == self.control.len() {
+                self.control.clear();
+                self.control_sent = 0;
             }
         }
         self.outbox.mark_sent(count);
     }
 
-    fn tell(&mut self, kind: RecordKind, number: u64) {
-        let full = self.urgent.len() >= URGENT_BYTES_MAX && kind != RecordKind::Close;
+    fn queue_control(&mut self, kind: RecordKind, number: u64) {
+        let full = self.control.len() >= CONTROL_BYTES_MAX && kind != RecordKind::Close;
         if full || self.closing == 2 {
             // Either the peer is not reading and gets an update once it does, or the close record is already
             // queued.
             return;
         }
-        self.inbox.told_received();
-        let head = Head::other(kind, number, self.inbox.received());
-        self.urgent.extend_from_slice(head.as_bytes());
+        self.inbox.mark_acknowledged();
+        let head = Head::control(kind, number, self.inbox.received());
+        self.control.extend_from_slice(head.as_bytes());
     }
 
-    fn tell_taken(&mut self) {
+    fn queue_credit(&mut self) {
         let taken = self.inbox.taken_bytes();
-        if self.urgent.len() < URGENT_BYTES_MAX {
-            self.tell(RecordKind::Credit, taken);
-            self.inbox.told_taken();
+        if self.control.len() < CONTROL_BYTES_MAX {
+            self.queue_control(RecordKind::Credit, taken);
+            self.inbox.mark_credited();
         }
     }
 }

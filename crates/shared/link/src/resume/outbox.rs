@@ -3,7 +3,7 @@
 //!
 //! *Ordered* frames share one queue. *Data* frames have one queue per stream (the receiving process). Frames
 //! are fragmented only as fast as the connection accepts data, so a small frame never waits behind more than
-//! [`Limits::ahead_bytes_max`] of bulk data. Deficit round robin schedules between the ordered queue and the
+//! [`Limits::unsent_bytes_max`] of bulk data. Deficit round robin schedules between the ordered queue and the
 //! streams, and among the streams: each gets its quantum of bytes in turn.
 //!
 //! * A data frame starts only after all earlier ordered frames have been sent, so it never overtakes them.
@@ -18,17 +18,17 @@ use std::io::IoSlice;
 use zerocopy::IntoBytes;
 
 use super::record::{FIRST, HEAD_BYTES, Head, LAST};
-use super::send_buffer::Kept;
+use super::send_buffer::SendBuffer;
 use super::{Class, Limits, ProtocolError};
 use crate::frame::HEADER_BYTES;
 
 /// A queued frame that is not yet fully fragmented.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedFrame {
     /// The encoded frame, including its header.
     bytes: Vec<u8>,
     /// Number of bytes already fragmented.
-    cut: usize,
+    fragmented_bytes: usize,
     /// The peer's reassembly slot for this frame; 0 for ordered frames.
     slot: u32,
     /// For a data frame: the number of ordered frames, counted from session start, that must finish before it
@@ -38,9 +38,9 @@ struct Waiting {
     ordered: bool,
 }
 
-impl Waiting {
+impl QueuedFrame {
     fn rest(&self) -> usize {
-        self.bytes.len() - self.cut
+        self.bytes.len() - self.fragmented_bytes
     }
 }
 
@@ -48,7 +48,7 @@ impl Waiting {
 #[derive(Debug)]
 struct Stream {
     key: u32,
-    frames: VecDeque<Waiting>,
+    frames: VecDeque<QueuedFrame>,
     /// Bytes that the stream may still send in this round.
     deficit: usize,
 }
@@ -66,7 +66,7 @@ enum Next {
 #[derive(Debug)]
 pub struct Outbox {
     limits: Limits,
-    ordered: VecDeque<Waiting>,
+    ordered: VecDeque<QueuedFrame>,
     ordered_bytes: usize,
     /// Bytes that the ordered queue may still send before a stream gets a turn.
     ordered_deficit: usize,
@@ -78,7 +78,7 @@ pub struct Outbox {
     ordered_out: u64,
     slot_last: u32,
     /// Fragment records: first those sent but unacknowledged, then the unsent ones.
-    kept: Kept,
+    send_buffer: SendBuffer,
     /// The length of each record in `kept`.
     lengths: VecDeque<u32>,
     /// The sequence number of the first record in `kept`.
@@ -89,7 +89,7 @@ pub struct Outbox {
     /// Bytes already sent of the current, partially sent record.
     sent_part: usize,
     /// One past the highest sequence number fully sent on any connection.
-    reached: u64,
+    sent_end: u64,
     /// Cumulative sizes of the frames started, and of those the peer reports as consumed.
     begun_bytes: u64,
     taken_bytes: u64,
@@ -108,13 +108,13 @@ impl Outbox {
             ordered_in: 0,
             ordered_out: 0,
             slot_last: 0,
-            kept: Kept::default(),
+            send_buffer: SendBuffer::default(),
             lengths: VecDeque::new(),
             base: 0,
             sent: 0,
             sent_bytes: 0,
             sent_part: 0,
-            reached: 0,
+            sent_end: 0,
             begun_bytes: 0,
             taken_bytes: 0,
             window: 0,
@@ -123,7 +123,7 @@ impl Outbox {
     }
 
     /// Returns true if a frame with `length` payload bytes can be queued now.
-    pub fn has_room(&self, class: Class, length: usize) -> bool {
+    pub fn has_capacity(&self, class: Class, length: usize) -> bool {
         let length = length + HEADER_BYTES;
         let (held, max) = match class {
             Class::Data { .. } => (self.data_bytes, self.limits.data_bytes_max),
@@ -142,7 +142,7 @@ impl Outbox {
         held == 0 || held + length <= max
     }
 
-    /// Queues a frame. The caller must first check for [queue space](Self::has_room).
+    /// Queues a frame. The caller must first check for [queue space](Self::has_capacity).
     pub fn push(
         &mut self,
         class: Class,
@@ -163,7 +163,7 @@ impl Outbox {
             self.ordered_in += 1;
             self.ordered_out += 1;
             self.begun_bytes += length as u64;
-            self.keep_whole(length, head, parts, received);
+            self.fragment_whole_frame(length, head, parts, received);
             return;
         }
         let mut bytes = Vec::with_capacity(length);
@@ -171,16 +171,16 @@ impl Outbox {
         for part in parts {
             bytes.extend_from_slice(part);
         }
-        let mut frame = Waiting {
+        let mut frame = QueuedFrame {
             bytes,
-            cut: 0,
+            fragmented_bytes: 0,
             slot: 0,
             after: self.ordered_in,
             ordered: true,
         };
         let Class::Data { stream } = class else {
             if class == Class::Fence {
-                self.put_in_order();
+                self.promote_data_frames();
             }
             self.ordered_in += 1;
             self.ordered_bytes += length;
@@ -202,11 +202,11 @@ impl Outbox {
     }
 
     /// Moves all data frames to the ordered queue.
-    fn put_in_order(&mut self) {
+    fn promote_data_frames(&mut self) {
         self.ordered_bytes += self.data_bytes;
         self.data_bytes = 0;
         for frame in self.streams.drain(..).flat_map(|stream| stream.frames) {
-            match frame.cut {
+            match frame.fragmented_bytes {
                 0 => self.ordered.push_back(frame),
                 // Started frames go first: they occupy window space that other frames may be waiting for.
                 _ => self.ordered.push_front(frame),
@@ -225,8 +225,8 @@ impl Outbox {
     }
 
     /// Returns the number of bytes retained until the peer acknowledges them.
-    pub fn kept_bytes(&self) -> usize {
-        self.kept.len()
+    pub fn unacknowledged_bytes(&self) -> usize {
+        self.send_buffer.len()
     }
 
     /// Returns the number of bytes waiting to be fragmented.
@@ -235,7 +235,7 @@ impl Outbox {
     }
 
     fn unsent_bytes(&self) -> usize {
-        self.kept.len() - self.sent_bytes - self.sent_part
+        self.send_buffer.len() - self.sent_bytes - self.sent_part
     }
 
     fn fits_window(&self, length: usize) -> bool {
@@ -244,16 +244,16 @@ impl Outbox {
         outstanding == 0 || outstanding + length as u64 <= self.window
     }
 
-    /// Fragments eligible frames until `ahead_bytes_max` bytes are ready to send.
-    pub fn cut(&mut self, received: u64) {
-        while self.unsent_bytes() < self.limits.ahead_bytes_max {
+    /// Fragments eligible frames until `unsent_bytes_max` bytes are ready to send.
+    pub fn fragment(&mut self, received: u64) {
+        while self.unsent_bytes() < self.limits.unsent_bytes_max {
             match self.next() {
                 Next::Nothing => break,
                 Next::Ordered => {
                     let Some(mut frame) = self.ordered.pop_front() else {
                         break;
                     };
-                    let length = self.cut_piece(&mut frame, received);
+                    let length = self.next_fragment(&mut frame, received);
                     self.ordered_bytes -= length;
                     self.ordered_deficit = self.ordered_deficit.saturating_sub(length);
                     if frame.rest() > 0 {
@@ -270,7 +270,7 @@ impl Outbox {
                     let Some(mut frame) = stream.frames.pop_front() else {
                         continue;
                     };
-                    let length = self.cut_piece(&mut frame, received);
+                    let length = self.next_fragment(&mut frame, received);
                     self.data_bytes -= length;
                     if frame.rest() > 0 {
                         stream.frames.push_front(frame);
@@ -294,7 +294,7 @@ impl Outbox {
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,
-            Some(frame) if frame.cut > 0 || self.fits_window(frame.bytes.len()) => Next::Ordered,
+            Some(frame) if frame.fragmented_bytes > 0 || self.fits_window(frame.bytes.len()) => Next::Ordered,
             // The window is too full. Start no other frame meanwhile, or this one could starve.
             Some(_) => {
                 return match self.find_stream(false) {
@@ -321,7 +321,7 @@ impl Outbox {
                 .front()
                 .and_then(|stream| stream.frames.front())
                 .is_some_and(|frame| {
-                    frame.cut > 0
+                    frame.fragmented_bytes > 0
                         || may_begin && frame.after <= self.ordered_out && self.fits_window(frame.bytes.len())
                 });
             if ready {
@@ -333,39 +333,46 @@ impl Outbox {
     }
 
     /// Produces the next fragment of a frame and returns its length.
-    fn cut_piece(&mut self, frame: &mut Waiting, received: u64) -> usize {
-        let length = frame.rest().min(self.limits.piece_bytes_max);
+    fn next_fragment(&mut self, frame: &mut QueuedFrame, received: u64) -> usize {
+        let length = frame.rest().min(self.limits.fragment_bytes_max);
         let mut flags = 0;
-        if frame.cut == 0 {
+        if frame.fragmented_bytes == 0 {
             flags |= FIRST;
             self.begun_bytes += frame.bytes.len() as u64;
         }
         if length == frame.rest() {
             flags |= LAST;
         }
-        self.keep_head(flags, length, frame.slot, received);
-        self.kept.extend(&frame.bytes[frame.cut..frame.cut + length]);
-        frame.cut += length;
+        self.push_header(flags, length, frame.slot, received);
+        self.send_buffer
+            .extend(&frame.bytes[frame.fragmented_bytes..frame.fragmented_bytes + length]);
+        frame.fragmented_bytes += length;
         length
     }
 
     /// Fragments a whole frame directly from its parts.
-    fn keep_whole(&mut self, length: usize, head: &[u8; HEADER_BYTES], parts: &[&[u8]], received: u64) {
+    fn fragment_whole_frame(
+        &mut self,
+        length: usize,
+        head: &[u8; HEADER_BYTES],
+        parts: &[&[u8]],
+        received: u64,
+    ) {
         let all = std::iter::once(&head[..]).chain(parts.iter().copied());
         let (mut left, mut room, mut flags) = (length, 0, FIRST);
         for mut part in all {
             while !part.is_empty() {
                 if room == 0 {
-                    room = left.min(self.limits.piece_bytes_max);
+                    room = left.min(self.limits.fragment_bytes_max);
                     left -= room;
                     if left == 0 {
                         flags |= LAST;
                     }
-                    self.keep_head(flags, room, 0, received);
+                    self.push_header(flags, room, 0, received);
                     flags = 0;
                 }
                 let (now, later) = part.split_at(part.len().min(room));
-                self.kept.extend(now);
+                self.send_buffer.extend(now);
                 room -= now.len();
                 part = later;
             }
@@ -374,14 +381,14 @@ impl Outbox {
 
     /// Frees spare buffers. Intended for quiet periods.
     pub fn trim(&mut self) {
-        self.kept.trim();
+        self.send_buffer.trim();
     }
 
-    fn keep_head(&mut self, flags: u8, length: usize, slot: u32, received: u64) {
+    fn push_header(&mut self, flags: u8, length: usize, slot: u32, received: u64) {
         let number = self.base + self.lengths.len() as u64;
         self.lengths.push_back((HEAD_BYTES + length) as u32);
-        self.kept
-            .extend(Head::piece(flags, length, slot, number, received).as_bytes());
+        self.send_buffer
+            .extend(Head::fragment(flags, length, slot, number, received).as_bytes());
     }
 
     /// Returns true if no record is partially sent.
@@ -395,9 +402,9 @@ impl Outbox {
         let start = self.sent_bytes + self.sent_part;
         let end = match (only_this, self.lengths.get(self.sent)) {
             (true, Some(length)) => self.sent_bytes + *length as usize,
-            _ => self.kept.len(),
+            _ => self.send_buffer.len(),
         };
-        self.kept.slices(start..end, slices);
+        self.send_buffer.slices(start..end, slices);
     }
 
     /// Records that `count` more bytes were written to the connection.
@@ -412,28 +419,28 @@ impl Outbox {
             self.sent_part = 0;
             self.sent_bytes += *length as usize;
             self.sent += 1;
-            self.reached = self.reached.max(self.base + self.sent as u64);
+            self.sent_end = self.sent_end.max(self.base + self.sent as u64);
         }
         debug_assert_eq!(count, 0);
     }
 
     /// Processes a cumulative acknowledgement of `received` fragments.
     pub fn acknowledged(&mut self, received: u64) -> Result<(), ProtocolError> {
-        if received > self.reached {
+        if received > self.sent_end {
             return Err(ProtocolError::Acknowledgement);
         }
         // The acknowledgement may be outdated, or cover fragments that are being retransmitted.
         let count = received.saturating_sub(self.base).min(self.sent as u64);
-        self.forget(count as usize);
+        self.discard_acknowledged(count as usize);
         Ok(())
     }
 
-    fn forget(&mut self, count: usize) {
+    fn discard_acknowledged(&mut self, count: usize) {
         if count == 0 {
             return;
         }
         let bytes: usize = self.lengths.drain(..count).map(|length| length as usize).sum();
-        self.kept.forget(bytes);
+        self.send_buffer.discard_front(bytes);
         self.base += count as u64;
         self.sent -= count;
         self.sent_bytes -= bytes;
@@ -452,11 +459,11 @@ impl Outbox {
     pub fn restart(&mut self, received: u64, window: u64) -> Result<(), ProtocolError> {
         let count = received
             .checked_sub(self.base)
-            .filter(|_| received <= self.reached)
+            .filter(|_| received <= self.sent_end)
             .ok_or(ProtocolError::Acknowledgement)?;
         self.sent = self.lengths.len();
-        self.sent_bytes = self.kept.len();
-        self.forget(count as usize);
+        self.sent_bytes = self.send_buffer.len();
+        self.discard_acknowledged(count as usize);
         self.sent = 0;
         self.sent_bytes = 0;
         self.sent_part = 0;

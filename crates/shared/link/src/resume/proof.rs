@@ -34,7 +34,7 @@ pub type Nonce = [u8; 32];
 
 /// The connection parameters established by the session handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Agreed {
+pub struct ConnectionParameters {
     /// The attempt number of this connection.
     pub epoch: u64,
     /// Number of frame fragments that the peer has received.
@@ -43,7 +43,7 @@ pub struct Agreed {
     pub window: u64,
 }
 
-impl Agreed {
+impl ConnectionParameters {
     /// The epoch of a session's first connection.
     pub const EPOCH_FIRST: u64 = 1;
 }
@@ -107,7 +107,7 @@ const PROOF: u64 = 5;
 fn expect(kind: U64, wanted: u64) -> Result<(), ProtocolError> {
     match kind.get() == wanted {
         true => Ok(()),
-        false => Err(ProtocolError::FirstWords),
+        false => Err(ProtocolError::Handshake),
     }
 }
 
@@ -123,10 +123,10 @@ impl Begin {
 
     /// Validates the request on the node. Returns the connection parameters and the grace period that home
     /// wants.
-    pub fn accept(&self) -> Result<(Agreed, Duration), ProtocolError> {
+    pub fn accept(&self) -> Result<(ConnectionParameters, Duration), ProtocolError> {
         expect(self.kind, BEGIN)?;
-        let agreed = Agreed {
-            epoch: Agreed::EPOCH_FIRST,
+        let agreed = ConnectionParameters {
+            epoch: ConnectionParameters::EPOCH_FIRST,
             received: 0,
             window: self.window.get(),
         };
@@ -146,10 +146,10 @@ impl Begun {
     }
 
     /// Validates the reply at home. Returns the connection parameters, session id and secret.
-    pub fn accept(&self) -> Result<(Agreed, SessionId, Secret), ProtocolError> {
+    pub fn accept(&self) -> Result<(ConnectionParameters, SessionId, Secret), ProtocolError> {
         expect(self.kind, BEGUN)?;
-        let agreed = Agreed {
-            epoch: Agreed::EPOCH_FIRST,
+        let agreed = ConnectionParameters {
+            epoch: ConnectionParameters::EPOCH_FIRST,
             received: 0,
             window: self.window.get(),
         };
@@ -185,23 +185,31 @@ impl Resume {
             nonce,
             proof: [0; 32],
         };
-        let tag = hmac::sign(&key(secret), &said(self, &challenge, b"node"));
+        let tag = hmac::sign(&key(secret), &transcript(self, &challenge, b"node"));
         challenge.proof.copy_from_slice(tag.as_ref());
         Ok(challenge)
     }
 
     /// Verifies the node's challenge and creates home's proof.
-    pub fn prove(&self, challenge: &Challenge, secret: &Secret) -> Result<(Proof, Agreed), ProtocolError> {
+    pub fn prove(
+        &self,
+        challenge: &Challenge,
+        secret: &Secret,
+    ) -> Result<(Proof, ConnectionParameters), ProtocolError> {
         expect(challenge.kind, CHALLENGE)?;
-        hmac::verify(&key(secret), &said(self, challenge, b"node"), &challenge.proof)
-            .map_err(|_| ProtocolError::Secret)?;
+        hmac::verify(
+            &key(secret),
+            &transcript(self, challenge, b"node"),
+            &challenge.proof,
+        )
+        .map_err(|_| ProtocolError::Secret)?;
         let mut proof = Proof {
             kind: U64::new(PROOF),
             proof: [0; 32],
         };
-        let tag = hmac::sign(&key(secret), &said(self, challenge, b"home"));
+        let tag = hmac::sign(&key(secret), &transcript(self, challenge, b"home"));
         proof.proof.copy_from_slice(tag.as_ref());
-        let agreed = Agreed {
+        let agreed = ConnectionParameters {
             epoch: self.epoch.get(),
             received: challenge.received.get(),
             window: challenge.window.get(),
@@ -215,11 +223,11 @@ impl Resume {
         challenge: &Challenge,
         proof: &Proof,
         secret: &Secret,
-    ) -> Result<Agreed, ProtocolError> {
+    ) -> Result<ConnectionParameters, ProtocolError> {
         expect(proof.kind, PROOF)?;
-        hmac::verify(&key(secret), &said(self, challenge, b"home"), &proof.proof)
+        hmac::verify(&key(secret), &transcript(self, challenge, b"home"), &proof.proof)
             .map_err(|_| ProtocolError::Secret)?;
-        Ok(Agreed {
+        Ok(ConnectionParameters {
             epoch: self.epoch.get(),
             received: self.received.get(),
             window: self.window.get(),
@@ -232,7 +240,7 @@ fn key(secret: &Secret) -> hmac::Key {
 }
 
 /// Builds the HMAC input: the handshake transcript without proofs, followed by the prover's role.
-fn said(resume: &Resume, challenge: &Challenge, who: &[u8; 4]) -> Vec<u8> {
+fn transcript(resume: &Resume, challenge: &Challenge, who: &[u8; 4]) -> Vec<u8> {
     let challenge = Challenge {
         proof: [0; 32],
         ..*challenge

@@ -19,7 +19,7 @@ use super::ProtocolError;
 pub const HEAD_BYTES: usize = size_of::<Head>();
 
 /// Maximum number of frame bytes in one fragment.
-pub const PIECE_BYTES_MAX: usize = 60 << 10;
+pub const FRAGMENT_BYTES_MAX: usize = 60 << 10;
 
 /// Marks the first fragment of a frame, which starts with the frame header.
 pub const FIRST: u8 = 1;
@@ -31,7 +31,7 @@ pub const LAST: u8 = 2;
 #[repr(u8)]
 pub enum RecordKind {
     /// A fragment of a frame. The only kind that is sequenced and retained until acknowledged.
-    Piece = 1,
+    Fragment = 1,
     /// Flow-control credit: the receiver has consumed `number` frame bytes in total.
     Credit = 2,
     /// Requests a [`RecordKind::Pong`] with the same number.
@@ -55,10 +55,10 @@ pub struct Head {
 }
 
 impl Head {
-    /// Creates the header of a fragment of `length` bytes, at most [`PIECE_BYTES_MAX`].
-    pub fn piece(flags: u8, length: usize, slot: u32, number: u64, received: u64) -> Self {
+    /// Creates the header of a fragment of `length` bytes, at most [`FRAGMENT_BYTES_MAX`].
+    pub fn fragment(flags: u8, length: usize, slot: u32, number: u64, received: u64) -> Self {
         Self {
-            kind: RecordKind::Piece as u8,
+            kind: RecordKind::Fragment as u8,
             flags,
             length: U16::new(length as u16),
             slot: U32::new(slot),
@@ -68,17 +68,17 @@ impl Head {
     }
 
     /// Creates the header of a control record, which has no payload.
-    pub fn other(kind: RecordKind, number: u64, received: u64) -> Self {
+    pub fn control(kind: RecordKind, number: u64, received: u64) -> Self {
         Self {
             kind: kind as u8,
-            ..Self::piece(0, 0, 0, number, received)
+            ..Self::fragment(0, 0, 0, number, received)
         }
     }
 
     /// Checks that the header is self-consistent and returns the record kind.
     pub fn check(&self) -> Result<RecordKind, ProtocolError> {
         let kind = match self.kind {
-            1 => RecordKind::Piece,
+            1 => RecordKind::Fragment,
             2 => RecordKind::Credit,
             3 => RecordKind::Ping,
             4 => RecordKind::Pong,
@@ -86,8 +86,8 @@ impl Head {
             _ => return Err(ProtocolError::Record("of unknown kind")),
         };
         let sound = match kind {
-            RecordKind::Piece => {
-                self.flags & !(FIRST | LAST) == 0 && (1..=PIECE_BYTES_MAX).contains(&self.length())
+            RecordKind::Fragment => {
+                self.flags & !(FIRST | LAST) == 0 && (1..=FRAGMENT_BYTES_MAX).contains(&self.length())
             }
             _ => self.flags == 0 && self.length() == 0 && self.slot.get() == 0,
         };

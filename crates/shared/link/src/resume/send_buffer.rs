@@ -14,7 +14,7 @@ const SPARE_IDLE: usize = 1;
 
 /// A byte queue stored in reusable chunks.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct SendBuffer {
     /// The queued chunks; all but the last are full.
     chunks: VecDeque<Vec<u8>>,
     /// Number of bytes already removed from the first chunk.
@@ -24,7 +24,7 @@ pub struct Kept {
     spare: Vec<Vec<u8>>,
 }
 
-impl Kept {
+impl SendBuffer {
     /// Returns the number of bytes in the queue.
     pub fn len(&self) -> usize {
         self.length
@@ -50,7 +50,7 @@ impl Kept {
     }
 
     /// Removes `count` bytes from the front. `count` must not exceed the queue's length.
-    pub fn forget(&mut self, count: usize) {
+    pub fn discard_front(&mut self, count: usize) {
         self.length -= count;
         self.start += count;
         while self.start >= CHUNK_BYTES || self.length == 0 {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     /// Copies the queue's contents from offset `from`, using at most `slices` slices.
-    fn bytes(kept: &Kept, from: usize, slices: usize) -> Vec<u8> {
+    fn bytes(kept: &SendBuffer, from: usize, slices: usize) -> Vec<u8> {
         let mut found = vec![IoSlice::new(&[]); slices];
         let count = kept.slices(from..kept.len(), &mut found);
         found[..count].iter().flat_map(|slice| slice.to_vec()).collect()
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn it_is_a_queue() {
-        let mut kept = Kept::default();
+        let mut kept = SendBuffer::default();
         let mut model = VecDeque::new();
         let mut seed = 1_u32;
         for round in 0..500_u32 {
@@ -115,7 +115,7 @@ mod tests {
                 49 => model.len(),
                 _ => (seed >> 4) as usize % (model.len() + 1),
             };
-            kept.forget(gone);
+            kept.discard_front(gone);
             model.drain(..gone);
             assert_eq!(kept.len(), model.len());
             let from = (seed >> 6) as usize % (model.len() + 1);

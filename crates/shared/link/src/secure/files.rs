@@ -53,7 +53,7 @@ impl FileError {
 
 /// The access that users other than the owner may have to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Others {
+pub enum OthersAccess {
     /// No access.
     Nothing,
     /// Read-only access.
@@ -68,18 +68,18 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
 }
 
 /// Rejects a file whose type, owner or permissions are unsafe.
-fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
+fn check(path: &Path, file: &File, others: OthersAccess) -> Result<(), FileError> {
     let found = file.metadata().map_err(failed(path))?;
     let uid = rustix::process::geteuid().as_raw();
     let shown = path.display();
     let (why, remedy) = if !found.is_file() {
         ("not a regular file".to_owned(), "replace it with one".to_owned())
-    } else if found.uid() != uid && (others == Others::Nothing || found.uid() != 0) {
+    } else if found.uid() != uid && (others == OthersAccess::Nothing || found.uid() != 0) {
         (
             format!("belongs to user {}, not to you ({uid})", found.uid()),
             format!("chown {uid} {shown}"),
         )
-    } else if others == Others::Nothing && found.mode() & 0o077 != 0 {
+    } else if others == OthersAccess::Nothing && found.mode() & 0o077 != 0 {
         (
             format!("accessible to other users (mode {:04o})", found.mode() & 0o7777),
             format!("chmod 600 {shown}, and if another user may have read it, remove it and make a new key"),
@@ -100,7 +100,7 @@ fn check(path: &Path, file: &File, others: Others) -> Result<(), FileError> {
 }
 
 /// Reads a file after checking its owner and permissions.
-pub fn read(path: &Path, others: Others) -> Result<String, FileError> {
+pub fn read(path: &Path, others: OthersAccess) -> Result<String, FileError> {
     let mut options = OpenOptions::new();
     // Do not block if the path is a FIFO.
     options.read(true).custom_flags(libc::O_NONBLOCK);
@@ -132,7 +132,7 @@ fn make_folder(path: &Path) -> Result<(), FileError> {
 }
 
 /// Writes a temporary file next to `path`, with mode 0600, and returns its path.
-fn write_beside(path: &Path, text: &str) -> Result<PathBuf, FileError> {
+fn write_temporary(path: &Path, text: &str) -> Result<PathBuf, FileError> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     make_folder(path)?;
     let mut name = path.as_os_str().to_owned();
@@ -157,7 +157,7 @@ fn write_beside(path: &Path, text: &str) -> Result<PathBuf, FileError> {
 
 /// Atomically creates a file unless it exists. Returns true if this call created it.
 pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
-    let beside = write_beside(path, text)?;
+    let beside = write_temporary(path, text)?;
     let linked = fs::hard_link(&beside, path);
     let _ = fs::remove_file(&beside);
     match linked {
@@ -169,7 +169,7 @@ pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
 
 /// Atomically replaces a file's contents.
 pub fn replace(path: &Path, text: &str) -> Result<(), FileError> {
-    let beside = write_beside(path, text)?;
+    let beside = write_temporary(path, text)?;
     fs::rename(&beside, path).map_err(|error| {
         let _ = fs::remove_file(&beside);
         failed(path)(error)
@@ -191,7 +191,7 @@ pub fn change<T>(
     let lock = options.open(&lock_path).map_err(failed(&lock_path))?;
     rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive))
         .map_err(|errno| failed(&lock_path)(errno.into()))?;
-    let old = match read(path, Others::Read) {
+    let old = match read(path, OthersAccess::Read) {
         Err(error) if error.is_missing() => String::new(),
         other => other?,
     };
@@ -211,26 +211,26 @@ mod tests {
     fn files_of_others_are_refused() {
         let folder = std::env::temp_dir().join(format!("afield-files-{}", std::process::id()));
         let path = folder.join("deep/secret");
-        assert!(read(&path, Others::Read).unwrap_err().is_missing());
+        assert!(read(&path, OthersAccess::Read).unwrap_err().is_missing());
         assert!(create(&path, "one").unwrap());
         assert!(!create(&path, "two").unwrap());
-        assert_eq!(read(&path, Others::Nothing).unwrap(), "one");
+        assert_eq!(read(&path, OthersAccess::Nothing).unwrap(), "one");
         let set = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         set(0o640);
-        let message = read(&path, Others::Nothing).unwrap_err().to_string();
+        let message = read(&path, OthersAccess::Nothing).unwrap_err().to_string();
         assert!(
             message.contains("mode 0640") && message.contains("chmod 600"),
             "{message}"
         );
-        assert_eq!(read(&path, Others::Read).unwrap(), "one");
+        assert_eq!(read(&path, OthersAccess::Read).unwrap(), "one");
         set(0o620);
-        let message = read(&path, Others::Read).unwrap_err().to_string();
+        let message = read(&path, OthersAccess::Read).unwrap_err().to_string();
         assert!(message.contains("chmod go-w"), "{message}");
         set(0o600);
         assert_eq!(change(&path, |old| Ok((format!("{old}+"), 7))).unwrap(), 7);
-        assert_eq!(read(&path, Others::Nothing).unwrap(), "one+");
+        assert_eq!(read(&path, OthersAccess::Nothing).unwrap(), "one+");
         assert!(
-            read(&folder, Others::Read)
+            read(&folder, OthersAccess::Read)
                 .unwrap_err()
                 .to_string()
                 .contains("regular")

@@ -55,7 +55,7 @@ struct KeyVerifier {
 }
 
 impl KeyVerifier {
-    fn look(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
+    fn check_key(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
         let found =
             Fingerprint::of_peer(shown).ok_or(Error::General("a key that is not Ed25519".to_owned()))?;
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
@@ -85,7 +85,8 @@ impl ServerCertVerifier for KeyVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.look(end_entity).map(|()| ServerCertVerified::assertion())
+        self.check_key(end_entity)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -126,7 +127,8 @@ impl ClientCertVerifier for KeyVerifier {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.look(end_entity).map(|()| ClientCertVerified::assertion())
+        self.check_key(end_entity)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::files::{self, FileError, Others};
+use super::files::{self, FileError, OthersAccess};
 
 /// The DER prefix that precedes the 32 bytes of an Ed25519 public key (RFC 8410).
 const ED25519_PREFIX: [u8; 12] = [
@@ -172,7 +172,7 @@ impl Identity {
     /// # Errors
     /// The file is missing, unsafe, or not an Ed25519 key in PEM form.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        let text = files::read(path, Others::Nothing)?;
+        let text = files::read(path, OthersAccess::Nothing)?;
         Self::from_pem(&text).ok_or_else(|| FileError::Content {
             path: path.to_owned(),
             why: "not an Ed25519 key in PEM form: remove it, and `afield key` makes a new one".to_owned(),

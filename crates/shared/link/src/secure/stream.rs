@@ -9,7 +9,7 @@ use rustls::Connection;
 
 use super::SecureError;
 use super::handshake::Secured;
-use crate::byte_stream::{ByteStream, Plain};
+use crate::byte_stream::{ByteStream, PlainStream};
 
 /// Maximum number of bytes that one write encrypts.
 const SEND_BYTES_MAX: usize = 256 << 10;
@@ -25,7 +25,7 @@ const RECEIVE_BYTES: usize = 128 << 10;
 /// reader does not delay writers.
 #[derive(Debug)]
 pub struct SecureStream {
-    socket: Arc<Plain>,
+    socket: Arc<PlainStream>,
     input: Mutex<BufReader<Source>>,
     tls: Mutex<Connection>,
 }
@@ -33,7 +33,7 @@ pub struct SecureStream {
 /// Adapts the socket to [`Read`].
 #[derive(Debug)]
 struct Source {
-    socket: Arc<Plain>,
+    socket: Arc<PlainStream>,
     blocking: bool,
 }
 
@@ -46,7 +46,7 @@ impl Read for Source {
 }
 
 /// Adapts the socket to a non-blocking [`Write`].
-struct Sink<'a>(&'a Plain);
+struct Sink<'a>(&'a PlainStream);
 
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -70,7 +70,7 @@ impl SecureStream {
     /// Wraps a connection whose TLS handshake is complete.
     pub fn new(mut secured: Secured) -> io::Result<Self> {
         secured.tls.set_buffer_limit(Some(SEND_BYTES_MAX));
-        let socket = Arc::new(Plain::new(secured.socket)?);
+        let socket = Arc::new(PlainStream::new(secured.socket)?);
         let source = Source {
             socket: Arc::clone(&socket),
             blocking: false,

@@ -46,7 +46,7 @@ const REMEMBERED_BYTES_MAX: usize = 2000;
 fn settings() -> Settings {
     Settings {
         calls_max: CALLS_MAX,
-        remembered_bytes_max: REMEMBERED_BYTES_MAX,
+        reply_cache_bytes_max: REMEMBERED_BYTES_MAX,
         bindings_max: 8,
         lease: Some(Duration::from_secs(8)),
         ..Settings::datagram()
@@ -102,7 +102,7 @@ impl Clock {
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Happening {
+enum SimulatedEvent {
     Arrives {
         from: usize,
         to: usize,
@@ -113,7 +113,7 @@ enum Happening {
     },
     Completes {
         node: usize,
-        life: u32,
+        incarnation: u32,
         execution: ExecutionId,
         argument: u64,
     },
@@ -135,7 +135,7 @@ struct Node {
     core: Core,
     clock: Clock,
     /// The incarnation number, incremented by each crash.
-    life: u32,
+    incarnation: u32,
     /// The time of the scheduled wakeup.
     wake_us: Option<u64>,
     /// A client's outstanding calls, with their arguments.
@@ -144,7 +144,7 @@ struct Node {
 
 /// The recorded history of a call, used to check its semantics.
 #[derive(Default)]
-struct Truth {
+struct CallRecord {
     operation: u16,
     executed: u32,
     /// The call's outcome; `None` if its client crashed.
@@ -152,18 +152,18 @@ struct Truth {
     cancelled: bool,
 }
 
-struct World {
+struct Simulator {
     random: Random,
     faults: Faults,
     nodes: Vec<Node>,
     clients: usize,
     now_us: u64,
-    queue: BinaryHeap<Reverse<(u64, u64, Happening)>>,
+    queue: BinaryHeap<Reverse<(u64, u64, SimulatedEvent)>>,
     sequence: u64,
-    truths: Vec<Truth>,
+    records: Vec<CallRecord>,
     /// The (sender, receiver) pairs whose messages are dropped.
     cut: Vec<(usize, usize)>,
-    calm: bool,
+    faults_disabled: bool,
     events: u64,
 }
 
@@ -171,7 +171,7 @@ fn result_of(argument: u64) -> u64 {
     argument.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 77
 }
 
-impl World {
+impl Simulator {
     fn new(seed: u64) -> Self {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         random.next();
@@ -191,9 +191,9 @@ impl World {
             now_us: 0,
             queue: BinaryHeap::new(),
             sequence: 0,
-            truths: Vec::new(),
+            records: Vec::new(),
             cut: Vec::new(),
-            calm: false,
+            faults_disabled: false,
             events: 0,
         };
         for index in 0..clients + servers {
@@ -201,28 +201,28 @@ impl World {
                 offset_us: world.random.below(1_000_000_000),
                 rate: 850 + world.random.below(300),
             };
-            let core = world.birth(index, 1, servers);
+            let core = world.new_core(index, 1, servers);
             world.nodes.push(Node {
                 core,
                 clock,
-                life: 1,
+                incarnation: 1,
                 wake_us: None,
                 calls: HashMap::new(),
             });
         }
         for node in 0..clients {
-            world.later(1, Happening::Calls { node });
+            world.schedule(1, SimulatedEvent::Calls { node });
         }
         if world.faults.crashes {
-            world.later(3_000_000, Happening::Crash { node: 0 });
+            world.schedule(3_000_000, SimulatedEvent::Crash { node: 0 });
         }
         if world.faults.partitions {
-            world.later(2_000_000, Happening::Partition);
+            world.schedule(2_000_000, SimulatedEvent::Partition);
         }
         world
     }
 
-    fn birth(&self, index: usize, life: u32, servers: usize) -> Core {
+    fn new_core(&self, index: usize, life: u32, servers: usize) -> Core {
         if index < self.clients {
             let servers: Vec<u64> = (self.clients..self.clients + servers)
                 .map(|at| at as u64)
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    fn later(&mut self, after_us: u64, what: Happening) {
+    fn schedule(&mut self, after_us: u64, what: SimulatedEvent) {
         self.sequence += 1;
         self.queue
             .push(Reverse((self.now_us + after_us, self.sequence, what)));
@@ -247,17 +247,17 @@ impl World {
             self.now_us = time;
             self.events += 1;
             if self.events == events {
-                self.calm = true;
+                self.faults_disabled = true;
                 self.cut.clear();
             }
-            self.happen(what);
+            self.handle_event(what);
         }
         self.check_end();
     }
 
-    fn happen(&mut self, what: Happening) {
+    fn handle_event(&mut self, what: SimulatedEvent) {
         match what {
-            Happening::Arrives { from, to, bytes } => {
+            SimulatedEvent::Arrives { from, to, bytes } => {
                 let Ok(message) = Envelope::decode(&bytes) else {
                     panic!("a core sent what cannot be read");
                 };
@@ -266,9 +266,9 @@ impl World {
                     Core::Client(client) => client.handle(now, from as u64, &message),
                     Core::Server(server) => server.handle(now, from as u64, &message),
                 }
-                self.settle(to);
+                self.drain_output(to);
             }
-            Happening::Wake { node } => {
+            SimulatedEvent::Wake { node } => {
                 if self.nodes[node].wake_us != Some(self.now_us) {
                     return;
                 }
@@ -278,40 +278,40 @@ impl World {
                     Core::Client(client) => client.handle_time(now),
                     Core::Server(server) => server.handle_time(now),
                 }
-                self.settle(node);
+                self.drain_output(node);
             }
-            Happening::Completes {
+            SimulatedEvent::Completes {
                 node,
-                life,
+                incarnation: life,
                 execution,
                 argument,
             } => {
-                if self.nodes[node].life != life {
+                if self.nodes[node].incarnation != life {
                     return;
                 }
                 let result = result_of(argument).to_le_bytes();
                 if let Core::Server(server) = &mut self.nodes[node].core {
                     server.complete(execution, Ok(&result));
                 }
-                self.settle(node);
+                self.drain_output(node);
             }
-            Happening::Calls { node } => self.make_calls(node),
-            Happening::Crash { .. } => {
-                if self.calm {
+            SimulatedEvent::Calls { node } => self.make_calls(node),
+            SimulatedEvent::Crash { .. } => {
+                if self.faults_disabled {
                     return;
                 }
                 let node = self.random.below(self.nodes.len() as u64) as usize;
                 let servers = self.nodes.len() - self.clients;
-                let life = self.nodes[node].life + 1;
-                self.nodes[node].core = self.birth(node, life, servers);
-                self.nodes[node].life = life;
+                let life = self.nodes[node].incarnation + 1;
+                self.nodes[node].core = self.new_core(node, life, servers);
+                self.nodes[node].incarnation = life;
                 self.nodes[node].calls.clear();
                 self.nodes[node].wake_us = None;
                 let next = 500_000 + self.random.below(10_000_000);
-                self.later(next, Happening::Crash { node: 0 });
+                self.schedule(next, SimulatedEvent::Crash { node: 0 });
             }
-            Happening::Partition => {
-                if self.calm {
+            SimulatedEvent::Partition => {
+                if self.faults_disabled {
                     return;
                 }
                 self.cut.clear();
@@ -327,22 +327,22 @@ impl World {
                     }
                 }
                 let next = 100_000 + self.random.below(6_000_000);
-                self.later(next, Happening::Partition);
+                self.schedule(next, SimulatedEvent::Partition);
             }
         }
     }
 
     fn make_calls(&mut self, node: usize) {
-        if self.calm {
+        if self.faults_disabled {
             return;
         }
         let now = self.nodes[node].clock.local(self.now_us);
         for _ in 0..self.random.below(4) {
             let operation = self.random.below(5) as u16;
-            let argument = self.truths.len() as u64;
-            self.truths.push(Truth {
+            let argument = self.records.len() as u64;
+            self.records.push(CallRecord {
                 operation,
-                ..Truth::default()
+                ..CallRecord::default()
             });
             let bytes = argument.to_le_bytes().to_vec();
             let Core::Client(client) = &mut self.nodes[node].core else {
@@ -350,7 +350,7 @@ impl World {
             };
             if operation == 4 {
                 let sent = client.notify(operation, &bytes);
-                self.truths[argument as usize].result = Some(sent);
+                self.records[argument as usize].result = Some(sent);
                 continue;
             }
             match client.call(now, operation, bytes) {
@@ -359,7 +359,7 @@ impl World {
                 }
                 Err(error) => {
                     assert_eq!(error, CallError::TooMany);
-                    self.truths[argument as usize].result = Some(Err(error));
+                    self.records[argument as usize].result = Some(Err(error));
                 }
             }
         }
@@ -367,16 +367,16 @@ impl World {
             && let Some((&call, &argument)) = self.nodes[node].calls.iter().min()
             && let Core::Client(client) = &mut self.nodes[node].core
         {
-            self.truths[argument as usize].cancelled = true;
+            self.records[argument as usize].cancelled = true;
             client.cancel(now, call);
         }
-        self.settle(node);
+        self.drain_output(node);
         let next = 1 + self.random.below(60_000);
-        self.later(next, Happening::Calls { node });
+        self.schedule(next, SimulatedEvent::Calls { node });
     }
 
     /// Drains a state machine's output and schedules its next wakeup.
-    fn settle(&mut self, node: usize) {
+    fn drain_output(&mut self, node: usize) {
         let mut messages = Vec::new();
         let mut executions = Vec::new();
         let Node { core, calls, .. } = &mut self.nodes[node];
@@ -388,7 +388,7 @@ impl World {
                 }
                 while let Some(event) = client.next_event() {
                     let argument = calls.remove(&event.call).expect("a call ends once");
-                    let truth = &mut self.truths[argument as usize];
+                    let truth = &mut self.records[argument as usize];
                     truth.result = Some(event.result.map(|bytes| {
                         assert_eq!(
                             bytes,
@@ -404,9 +404,9 @@ impl World {
                 // Each request admitted below the limit may add one reply beyond it.
                 let bound = 8 * (REMEMBERED_BYTES_MAX + CALLS_MAX * 64);
                 assert!(
-                    server.remembered_bytes() <= bound,
+                    server.reply_cache_bytes() <= bound,
                     "{} bytes",
-                    server.remembered_bytes()
+                    server.reply_cache_bytes()
                 );
                 while let Some(message) = server.next_transmit() {
                     messages.push(message);
@@ -425,10 +425,10 @@ impl World {
         for message in messages {
             self.send(node, message.to as usize, message.bytes);
         }
-        let life = self.nodes[node].life;
+        let life = self.nodes[node].incarnation;
         for (execution, arguments) in executions {
             let argument = u64::from_le_bytes(arguments.try_into().expect("eight bytes"));
-            let truth = &mut self.truths[argument as usize];
+            let truth = &mut self.records[argument as usize];
             truth.executed += 1;
             let semantics = OPERATIONS[usize::from(truth.operation)].semantics;
             assert!(
@@ -441,13 +441,13 @@ impl World {
                     true => self.random.below(4_000_000),
                     false => self.random.below(30_000),
                 };
-                let what = Happening::Completes {
+                let what = SimulatedEvent::Completes {
                     node,
-                    life,
+                    incarnation: life,
                     execution,
                     argument,
                 };
-                self.later(takes, what);
+                self.schedule(takes, what);
             }
         }
         if let Some(next) = next {
@@ -457,13 +457,13 @@ impl World {
                 .is_none_or(|wake| at < wake || wake <= self.now_us)
             {
                 self.nodes[node].wake_us = Some(at);
-                self.later(at - self.now_us, Happening::Wake { node });
+                self.schedule(at - self.now_us, SimulatedEvent::Wake { node });
             }
         }
     }
 
     fn send(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
-        let copies = if self.calm {
+        let copies = if self.faults_disabled {
             1
         } else if self.cut.contains(&(from, to)) || self.random.below(1000) < self.faults.lost {
             0
@@ -473,12 +473,12 @@ impl World {
             1
         };
         for _ in 0..copies {
-            let delay = match !self.calm && self.random.one_in(50) {
+            let delay = match !self.faults_disabled && self.random.one_in(50) {
                 true => self.random.below(3_000_000),
                 false => 50 + self.random.below(5_000),
             };
             let bytes = bytes.clone();
-            self.later(delay, Happening::Arrives { from, to, bytes });
+            self.schedule(delay, SimulatedEvent::Arrives { from, to, bytes });
         }
     }
 
@@ -489,12 +489,12 @@ impl World {
                 Core::Server(server) => {
                     // All leases have expired after the long silence.
                     assert_eq!((server.executing(), server.bindings()), (0, 0));
-                    assert_eq!(server.remembered_bytes(), 0);
+                    assert_eq!(server.reply_cache_bytes(), 0);
                 }
             }
         }
         let gentle = !self.faults.crashes && !self.faults.partitions && self.faults.lost < 100;
-        for truth in &self.truths {
+        for truth in &self.records {
             let row = &OPERATIONS[usize::from(truth.operation)];
             let ended_well = truth.result == Some(Ok(()));
             match row.semantics {
@@ -529,14 +529,14 @@ fn semantics_hold_whatever_happens() {
     let (mut events, mut calls, mut well) = (0, 0, 0);
     for seed in seeds {
         let outcome = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
+            let mut world = Simulator::new(seed);
             world.run(10_000);
             let well = world
-                .truths
+                .records
                 .iter()
                 .filter(|truth| truth.result == Some(Ok(())))
                 .count();
-            (world.events, world.truths.len(), well)
+            (world.events, world.records.len(), well)
         });
         match outcome {
             Ok((some, made, ended_well)) => {

@@ -170,7 +170,7 @@ fn answers_may_come_later_or_never() {
     assert_eq!(dropped.wait(), Err(CallError::Rejected));
     let kept = kept.wait_for(Duration::from_millis(5)).unwrap_err();
     let mut answers = pair.memory.kept.lock().unwrap();
-    assert!(answers[1].is_unwanted() && !answers[0].is_unwanted());
+    assert!(answers[1].is_cancelled() && !answers[0].is_cancelled());
     for answer in answers.drain(..) {
         answer.send(&9).unwrap();
     }

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use super::{CPU_PART_MIN, Followed, Machine, NodeId, Planner, Site, Ticket, computing};
+use super::{FREE_CPU_MIN, Machine, NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
 
 /// A proposal to migrate a running program.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -22,20 +22,20 @@ pub struct Relocation {
 }
 
 /// Minimum time that a CPU-bound program stays on a machine before migrating. Doubles with each migration.
-const REST: Duration = Duration::from_secs(3);
+const COOLDOWN: Duration = Duration::from_secs(3);
 
 /// Minimum time before the first migration of a program that has a profile.
-const REST_KNOWN: Duration = Duration::from_millis(500);
+const COOLDOWN_PROFILED: Duration = Duration::from_millis(500);
 
 /// How long a machine must be free before it becomes a migration target. A build tool starts its next program
 /// soon after one exits.
 const FREE_TIME_MIN: Duration = Duration::from_millis(200);
 
 /// Back-off for all migrations after one fails. Doubles with each consecutive failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF: Duration = Duration::from_secs(1);
 
 /// Maximum back-off after failed migrations.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum ratio of a program's remaining time on its current machine to that on the target.
 const GAIN_FACTOR: f64 = 1.2;
@@ -47,7 +47,7 @@ const GAIN_SECONDS_MIN: f64 = 0.5;
 const MOVE_SECONDS: f64 = 0.5;
 
 /// Minimum CPU demand of a migration candidate, in thousandths of a CPU.
-const WANTS_MIN: u32 = 500;
+const DEMAND_MIN: u32 = 500;
 
 /// The planner's migration state.
 #[derive(Debug, Default)]
@@ -66,9 +66,9 @@ impl Planner {
     /// [`relocated`](Self::relocated).
     pub fn relocate(&mut self, now: Duration) -> Option<Relocation> {
         let usual = self.usual_busy();
-        let mut is_any_free = self.home.look_if_free(now, 0.0);
+        let mut is_any_free = self.home.update_free_since(now, 0.0);
         for machine in &mut self.nodes {
-            is_any_free |= machine.look_if_free(now, usual);
+            is_any_free |= machine.update_free_since(now, usual);
         }
         if !is_any_free || self.moves.current.is_some() || now < self.moves.next_at {
             return None;
@@ -76,18 +76,18 @@ impl Planner {
         let candidates = self.tickets.iter().filter_map(|(&ticket, followed)| {
             // A migrated program's future children would also run on the node, so move such a parent only if
             // the user prefers nodes.
-            let is_needed = followed.executes && self.reluctance <= 1.0;
-            let rests = followed.wants < WANTS_MIN || now < followed.rests_until || is_needed;
+            let is_needed = followed.executes && self.home_penalty <= 1.0;
+            let rests = followed.demand < DEMAND_MIN || now < followed.cooldown_until || is_needed;
             let name = followed.program.name();
             if rests || self.pins.stay.iter().any(|stays| stays == name) {
                 return None;
             }
             let reluctance = match followed.site {
-                Site::Home => self.reluctance,
+                Site::Home => self.home_penalty,
                 Site::Node(_) => 1.0,
             };
             let slowdown = self.slowdown(followed.site, now).max(reluctance);
-            let left = self.left(followed, now).as_secs_f64() * slowdown;
+            let left = self.remaining_cpu(followed, now).as_secs_f64() * slowdown;
             (slowdown > 1.0).then_some((left, ticket))
         });
         let (here, ticket) = candidates.max_by(|(one, first), (other, second)| {
@@ -95,11 +95,11 @@ impl Planner {
             one.total_cmp(other).then(first.cmp(second))
         })?;
         let followed = self.tickets.get(&ticket)?;
-        let left = self.left(followed, now);
+        let left = self.remaining_cpu(followed, now);
         let home_speed = self.home.speed();
         let cost = self.moves.cost.unwrap_or(MOVE_SECONDS);
         let name = followed.program.name();
-        let is_sent = self.reluctance > 1.0 || self.pins.go.iter().any(|goes| goes == name);
+        let is_sent = self.home_penalty > 1.0 || self.pins.go.iter().any(|goes| goes == name);
         let nodes = self.nodes.iter().enumerate();
         let nodes = nodes.map(|(number, machine)| (Site::Node(NodeId(number as u32)), machine));
         let home = (!is_sent).then_some((Site::Home, &self.home));
@@ -111,8 +111,8 @@ impl Planner {
                 && machine.is_free_for_long(now)
                 && machine.cpu >= self.profiles.required_cpu(&followed.program)
                 && memory >= followed.memory;
-            let room = machine.room(now, usual).min(1.0);
-            is_possible.then(|| (cost + computing(left, home_speed, load) / room, site))
+            let room = machine.idle_cpus(now, usual).min(1.0);
+            is_possible.then(|| (cost + compute_seconds(left, home_speed, load) / room, site))
         });
         let (there, to) = times.min_by(|(one, _), (other, _)| one.total_cmp(other))?;
         if here < there * GAIN_FACTOR || here < there + GAIN_SECONDS_MIN {
@@ -133,7 +133,7 @@ impl Planner {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;
         };
-        self.machine(to).leave(1000, 0);
+        self.machine(to).release(1000, 0);
         let moves = &mut self.moves;
         match cost {
             Some(cost) => {
@@ -142,7 +142,10 @@ impl Planner {
                 moves.failures = 0;
             }
             None => {
-                moves.next_at = now + PAUSE.saturating_mul(1 << moves.failures.min(6)).min(PAUSE_MAX);
+                moves.next_at = now
+                    + BACKOFF
+                        .saturating_mul(1 << moves.failures.min(6))
+                        .min(BACKOFF_MAX);
                 moves.failures += 1;
             }
         }
@@ -156,17 +159,17 @@ impl Planner {
         };
         if cost.is_none() {
             // The cause of a failure is usually permanent.
-            followed.rests_until = Duration::MAX;
+            followed.cooldown_until = Duration::MAX;
             return;
         }
         followed.moves += 1;
         followed.carried = carried;
-        followed.looked = (carried, now);
-        followed.rests_until = now + REST * (1 << followed.moves.min(16));
+        followed.last_sample = (carried, now);
+        followed.cooldown_until = now + COOLDOWN * (1 << followed.moves.min(16));
         let before = std::mem::replace(&mut followed.site, to);
         followed.came_from = Some(before);
         let (share, memory) = (std::mem::replace(&mut followed.share, 1000), followed.memory);
-        self.machine(before).leave(share, memory);
+        self.machine(before).release(share, memory);
         let machine = self.machine(to);
         machine.taken += 1000;
         machine.taken_max = machine.taken_max.max(machine.taken);
@@ -179,17 +182,17 @@ impl Planner {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;
         };
-        self.machine(to).leave(1000, 0);
+        self.machine(to).release(1000, 0);
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
-            followed.wants = 0;
+            followed.demand = 0;
         }
     }
 
     /// Estimates a program's CPU time so far at home's speed, extrapolating from the last sample if it is
     /// CPU-bound.
-    fn computed(&self, followed: &Followed, now: Duration) -> Duration {
-        let (used, at) = followed.looked;
-        match followed.wants < WANTS_MIN {
+    fn computed(&self, followed: &TrackedProgram, now: Duration) -> Duration {
+        let (used, at) = followed.last_sample;
+        match followed.demand < DEMAND_MIN {
             true => used,
             false => {
                 used + now
@@ -201,7 +204,7 @@ impl Planner {
 
     /// Estimates a program's remaining CPU time at home's speed. A program that has outrun its profile is
     /// expected to run as long again.
-    fn left(&self, followed: &Followed, now: Duration) -> Duration {
+    fn remaining_cpu(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let used = self.computed(followed, now);
         let whole = self.profiles.estimate(&followed.program).cpu;
         match whole.checked_sub(used) {
@@ -213,7 +216,7 @@ impl Planner {
     /// Returns the slowdown on `site` relative to an uncontended CPU at home.
     fn slowdown(&self, site: Site, now: Duration) -> f64 {
         match site {
-            Site::Home => self.home.sharing(now) / self.home.part(),
+            Site::Home => self.home.contention(now) / self.home.part(),
             Site::Node(node) => {
                 let machine = &self.nodes[node.index()];
                 let speed = machine.speed().max(self.home.speed() / 100.0) * machine.part();
@@ -225,8 +228,8 @@ impl Planner {
 
 impl Machine {
     /// Returns whether the machine can accept a program now, and updates `free_since`.
-    fn look_if_free(&mut self, now: Duration, usual: f64) -> bool {
-        let is_free = self.room(now, usual) >= CPU_PART_MIN && !self.is_closed();
+    fn update_free_since(&mut self, now: Duration, usual: f64) -> bool {
+        let is_free = self.idle_cpus(now, usual) >= FREE_CPU_MIN && !self.is_closed();
         self.free_since = is_free.then(|| self.free_since.unwrap_or(now));
         is_free
     }
@@ -238,6 +241,6 @@ impl Machine {
 }
 
 /// Returns the earliest time for a program's first migration, given the number of `runs` in its profile.
-pub(super) fn rests_first(runs: u32, now: Duration) -> Duration {
-    now + if runs == 0 { REST } else { REST_KNOWN }
+pub(super) fn first_cooldown_end(runs: u32, now: Duration) -> Duration {
+    now + if runs == 0 { COOLDOWN } else { COOLDOWN_PROFILED }
 }

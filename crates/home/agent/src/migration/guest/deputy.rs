@@ -12,7 +12,7 @@ use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
 /// Maximum time that a migrating guest stays paused while its peers read its buffered writes.
-const CLEAR_TIME_MAX: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A deputy's messages to its guest, buffered during a migration.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ impl News {
     /// Buffers a message addressed to the guest. Returns any other message.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
-            FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Released => {
+            FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Continued => {
                 self.0.push(message);
                 None
             }
@@ -40,14 +40,14 @@ impl News {
 }
 
 /// A deputy and the session that its guest leaves.
-pub(super) struct Passage<'a> {
+pub(super) struct Migration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
 }
 
-impl Passage<'_> {
+impl Migration<'_> {
     /// Starts buffering the deputy's messages to its guest.
-    pub(super) fn keep_news(&self) -> Result<(), Refusal> {
+    pub(super) fn start_buffering(&self) -> Result<(), Refusal> {
         // The channel's reader holds this lock, so all earlier messages have been forwarded to the source.
         let _heard = lock(&self.deputy.incoming);
         let mut status = lock(&self.deputy.status);
@@ -57,18 +57,18 @@ impl Passage<'_> {
         if !status.started || status.hidden {
             return Err(Refusal::temporary("it has not started yet"));
         }
-        if status.news.is_some() {
+        if status.buffered_messages.is_some() {
             return Err(Refusal::temporary("it is being moved already"));
         }
-        status.news = Some(News::default());
+        status.buffered_messages = Some(News::default());
         Ok(())
     }
 
     /// Waits for the guest's buffered stream writes to drain, since the target's writes go through the deputy
     /// and must not overtake them.
-    pub(super) fn await_clear_streams(&self) -> Result<(), Refusal> {
-        let until = Instant::now() + CLEAR_TIME_MAX;
-        while !self.source.streams.are_clear(self.deputy.pid) {
+    pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
+        let until = Instant::now() + DRAIN_TIMEOUT;
+        while !self.source.streams.are_drained(self.deputy.pid) {
             if Instant::now() >= until {
                 let why = "a connection's peer is not reading the data written to it";
                 return Err(Refusal::temporary(why));
@@ -87,7 +87,7 @@ impl Passage<'_> {
         {
             // Until the commit, files that the new process closes must not release these locks.
             let mut status = lock(&self.deputy.status);
-            status.left_lock_files = std::mem::take(&mut status.lock_files);
+            status.source_lock_files = std::mem::take(&mut status.lock_files);
         }
         target.deputies.add_arriving(&self.deputy);
         Ok(target.poller.add(&self.deputy)?)
@@ -109,7 +109,7 @@ impl Passage<'_> {
         for handle in self.source.streams.leaves(pid) {
             target.streams.inherited(pid, handle);
         }
-        self.source.let_go(deputy);
+        self.source.remove_migrated(deputy);
         self.renumber_locks(target);
         let way = target.files.end_start(pid);
         let (news, is_stopped) = {
@@ -119,7 +119,7 @@ impl Passage<'_> {
             // The target has not been told yet.
             status.nice = 0;
             (
-                status.news.take().unwrap_or_default(),
+                status.buffered_messages.take().unwrap_or_default(),
                 status.held || status.stopping,
             )
         };
@@ -142,11 +142,11 @@ impl Passage<'_> {
         self.source.exiting.parent_is_gone(self.deputy.pid);
         self.source.streams.leaves(self.deputy.pid);
         self.source.unregister_this(&self.deputy);
-        self.tell_parent();
+        self.notify_parent();
     }
 
     /// Notifies the parent's deputy that this child is now an ordinary process to wait for.
-    fn tell_parent(&self) {
+    fn notify_parent(&self) {
         let agent = self.source.agent.get().and_then(Weak::upgrade);
         let (Some(parent), Some(agent)) = (self.deputy.parent, agent) else {
             return;
@@ -154,7 +154,7 @@ impl Passage<'_> {
         if let Some((parent, session)) = agent.find_guest(parent) {
             let pid = self.deputy.pid;
             // An error means that the parent's deputy is exiting.
-            let _ = session.tell(&parent, 0, &ToDeputy::ChildIsHome { pid }, None);
+            let _ = session.send_message(&parent, 0, &ToDeputy::ChildIsHome { pid }, None);
         }
     }
 
@@ -168,22 +168,22 @@ impl Passage<'_> {
                 target.deputies.remove_arriving(deputy.pid);
                 target.pending.remove_all_of(deputy);
                 let mut status = lock(&deputy.status);
-                status.lock_files = std::mem::take(&mut status.left_lock_files);
+                status.lock_files = std::mem::take(&mut status.source_lock_files);
             } else {
-                let _ = self.source.tell(deputy, 0, &ToDeputy::Remain, None);
+                let _ = self.source.send_message(deputy, 0, &ToDeputy::AbortRestore, None);
             }
             deputy.set_listener(self.source.number);
             // If the deputy has exited meanwhile, the event loop notices immediately.
             let _ = self.source.poller.add(deputy);
         }
-        let news = lock(&deputy.status).news.take().unwrap_or_default();
+        let news = lock(&deputy.status).buffered_messages.take().unwrap_or_default();
         self.deliver(self.source, news);
     }
 
     /// Delivers the deputy's buffered messages, in order, to the session that has the guest.
     fn deliver(&self, session: &Arc<Session>, news: News) {
         for message in news.0 {
-            if let Err(error) = session.hear_message(&self.deputy, 0, message, None) {
+            if let Err(error) = session.handle_message(&self.deputy, 0, message, None) {
                 session.end(&error);
             }
         }

@@ -10,10 +10,10 @@ use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Inherited;
 use afield_proto::messages::ToDeputy;
 
-use super::deputy::Passage;
+use super::deputy::Migration;
 use crate::session::Session;
 
-impl Passage<'_> {
+impl Migration<'_> {
     /// Fails if the guest has a `flock` or OFD lock that could not be handed to the deputy, such as a lock on
     /// a directory.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
@@ -42,7 +42,7 @@ impl Passage<'_> {
 
     /// Translates the deputy's record-locked files to the target session's FUSE inode numbers.
     pub(super) fn renumber_locks(&self, target: &Session) {
-        let former = std::mem::take(&mut lock(&self.deputy.status).left_lock_files);
+        let former = std::mem::take(&mut lock(&self.deputy.status).source_lock_files);
         if former.is_empty() {
             return;
         }
@@ -50,9 +50,9 @@ impl Passage<'_> {
         nodes.sort_unstable();
         nodes.dedup();
         for (node, now) in &mut nodes {
-            let way = self.source.files.way_at_hand(*node);
+            let way = self.source.files.cached_path_descriptor(*node);
             *now = way
-                .and_then(|way| target.files.number_of(way))
+                .and_then(|way| target.files.inode_id_of(way))
                 .unwrap_or_default();
         }
         nodes.retain(|(_, now)| *now != 0);
@@ -62,7 +62,7 @@ impl Passage<'_> {
         });
         lock(&self.deputy.status).lock_files = renumbered.collect();
         // The session notices a failed channel by itself.
-        let _ = target.tell(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
+        let _ = target.send_message(&self.deputy, 0, &ToDeputy::LocksMoved(nodes), None);
     }
 }
 

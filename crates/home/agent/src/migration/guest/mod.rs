@@ -12,12 +12,12 @@ use afield_image::Image;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited};
 
-use self::deputy::Passage;
+use self::deputy::Migration;
 use super::driver::{Failure, Sink, Snapshot, Source};
-use super::memory::Pieces;
+use super::memory::MemoryReader;
 use super::removed::{Aliases, has_name};
 use super::stopped::{Awake, check_awake};
-use super::{told, told_of_guest};
+use super::{flatten_refusal, told};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -27,7 +27,7 @@ pub(super) struct Guests<'a> {
     target: Option<&'a Arc<Session>>,
     aliases: Option<Aliases>,
     tracked: Option<u32>,
-    stopped: HashMap<u32, Passage<'a>>,
+    stopped: HashMap<u32, Migration<'a>>,
     /// What the node has said about the stopped guests, until they are described.
     departed: HashMap<u32, MovedGuest>,
     /// Deputies of stopped processes, which have to work during the move.
@@ -97,7 +97,7 @@ impl<'a> Guests<'a> {
         Ok(())
     }
 
-    fn member(&self, pid: u32) -> Result<&Passage<'a>, &'static str> {
+    fn member(&self, pid: u32) -> Result<&Migration<'a>, &'static str> {
         self.stopped.get(&pid).ok_or("it is not stopped")
     }
 }
@@ -120,12 +120,12 @@ impl Source for Guests<'_> {
 
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal> {
         let (source, deputy) = (self.source, self.source.deputy(pid).ok_or("it has ended")?);
-        if self.target.is_some() && source.files.unusual().of(pid).is_some() {
+        if self.target.is_some() && source.files.capability_overrides().of(pid).is_some() {
             // Another process would open its files at the target.
             return Err("it has capabilities that its user lacks".into());
         }
         self.tracked = Some(pid);
-        let (guest, pause_ns) = told_of_guest(&source.name, source.node.precopy(pid))?;
+        let (guest, pause_ns) = flatten_refusal(&source.name, source.node.precopy(pid))?;
         told(&source.name, source.node.round(pid))?;
         Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
     }
@@ -136,9 +136,9 @@ impl Source for Guests<'_> {
             .deputy(pid)
             .ok_or_else(|| Refusal::temporary("it is starting or ending"))?;
         self.awake.extend(Awake::new(source, &deputy)?);
-        let member = Passage { source, deputy };
-        member.keep_news()?;
-        let departed = told_of_guest(&source.name, source.node.depart(pid, self.tracked == Some(pid)));
+        let member = Migration { source, deputy };
+        member.start_buffering()?;
+        let departed = flatten_refusal(&source.name, source.node.depart(pid, self.tracked == Some(pid)));
         let guest = departed.map_err(|refusal| {
             member.take_back(self.target);
             match refusal.is_temporary {
@@ -154,15 +154,15 @@ impl Source for Guests<'_> {
 
     fn describe(&mut self, pid: u32, order: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
         let mut guest = self.departed.remove(&pid).ok_or("it is not stopped")?;
-        let member @ Passage { source, deputy } = self.member(pid)?;
+        let member @ Migration { source, deputy } = self.member(pid)?;
         check_awake(deputy)?;
         source.end_spares(deputy).map_err(|error| error.to_string())?;
         source.stand_ins.check(pid)?;
         if !guest.sharers.is_empty() {
-            told_of_guest(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
+            flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
         }
         let snapshot = self.snapshot(deputy, guest)?;
-        member.await_clear_streams()?;
+        member.drain_streams()?;
         member.refuse_locks(&snapshot.guest)?;
         Ok((Arc::clone(deputy), snapshot))
     }
@@ -174,7 +174,7 @@ impl Source for Guests<'_> {
     }
 
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
-        let mut pieces = Pieces::new(self.source, pid);
+        let mut pieces = MemoryReader::new(self.source, pid);
         while let Some(mut piece) = pieces.next()? {
             sink(&mut piece)?;
         }

@@ -14,17 +14,17 @@ use afield_link::frame::Kind;
 use afield_link::migration::Refusal;
 use afield_link::wire::{self, Inherited};
 use afield_proto::channel::{ChannelError, Received};
-use afield_proto::messages::{FromDeputy, Luggage, ToDeputy};
+use afield_proto::messages::{FromDeputy, RestoreSpec, ToDeputy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::restore::{OPTIONS, Parts, Trial, await_program, remake};
+use super::restore::{DryRun, OPTIONS, RestoreDescriptors, restore_image, run_until_exec};
 use super::sharing::SharedFiles;
 use super::walks;
 use crate::Agent;
 use crate::migration::driver::Snapshot;
 use crate::migration::guest::locks::record_locks;
 use crate::migration::stopped;
-use crate::placement::return_supervisor::Guardian;
+use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -35,7 +35,7 @@ const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
 const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
 
 /// A deputy whose channel the mover reads, and its session.
-pub(super) struct Homecoming<'a> {
+pub(super) struct InboundMigration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
 }
@@ -44,7 +44,7 @@ pub(super) struct Homecoming<'a> {
 pub(super) struct Guest {
     /// Memory copied before the guest was stopped.
     precopy: VecDeque<Vec<u8>>,
-    luggage: Luggage,
+    luggage: RestoreSpec,
     image: Image,
     /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
     files: Vec<i32>,
@@ -55,8 +55,8 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    fn parts(&self) -> Parts<'_> {
-        Parts {
+    fn parts(&self) -> RestoreDescriptors<'_> {
+        RestoreDescriptors {
             files: &self.files,
             closed_on_execve: &self.closed_on_execve,
             kept: &self.kept,
@@ -64,7 +64,7 @@ impl Guest {
     }
 }
 
-impl Homecoming<'_> {
+impl InboundMigration<'_> {
     /// Decodes the guest's image and sends the deputy descriptors for its open and mapped files.
     pub(super) fn unpack(
         &self,
@@ -73,7 +73,7 @@ impl Homecoming<'_> {
         shared: &mut SharedFiles,
     ) -> Result<Guest, String> {
         walks::refuse_walk(&guest.spawn, &image, precopy.iter().chain(&pieces))?;
-        let mut luggage = Luggage {
+        let mut luggage = RestoreSpec {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,
             program: 0,
@@ -141,7 +141,7 @@ impl Homecoming<'_> {
             };
             let told = self
                 .source
-                .tell(&self.deputy, 0, &ToDeputy::ReturnFile, Some(file));
+                .send_message(&self.deputy, 0, &ToDeputy::RestoreFile, Some(file));
             told.map_err(|error| error.to_string())?;
             count += 1;
         }
@@ -159,7 +159,7 @@ impl Homecoming<'_> {
     /// Has the deputy open everything, and a child of it try the restore.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         let keeps_ids = self.check_ids(guest)?;
-        let trial = self.ask(ToDeputy::Return(Box::new(guest.luggage.clone())))?;
+        let trial = self.ask(ToDeputy::PrepareRestore(Box::new(guest.luggage.clone())))?;
         guest.image.credentials = Some(trial.credentials.clone());
         trial.run(&guest.image, &guest.parts())?;
         if !keeps_ids {
@@ -181,7 +181,7 @@ impl Homecoming<'_> {
         if chooses && others.iter().all(|thread| is_free(thread.id)) {
             return Ok(true);
         }
-        match afield_image::notes_ids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
+        match afield_image::has_patchable_tids(&guest.image, guest.precopy.iter().chain(&guest.pieces)) {
             true => Ok(false),
             false => Err(afield_image::Refusal::ThreadIds.to_string().into()),
         }
@@ -189,23 +189,23 @@ impl Homecoming<'_> {
 
     /// Sends the deputy a request and waits for [`FromDeputy::Prepared`]. Messages for the guest are buffered
     /// meanwhile.
-    fn ask(&self, request: ToDeputy) -> Result<Trial, String> {
-        let told = self.source.tell(&self.deputy, 0, &request, None);
+    fn ask(&self, request: ToDeputy) -> Result<DryRun, String> {
+        let told = self.source.send_message(&self.deputy, 0, &request, None);
         told.map_err(|error| error.to_string())?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             let _ = self.deputy.flush();
-            match self.hear()? {
-                Heard::Answer(answer) => return answer,
-                Heard::End => return Err("it has ended meanwhile".to_owned()),
-                Heard::Nothing => self.await_words(),
+            match self.read_messages()? {
+                ChannelEvent::Answer(answer) => return answer,
+                ChannelEvent::End => return Err("it has ended meanwhile".to_owned()),
+                ChannelEvent::Nothing => self.wait_readable(),
             }
         }
         Err("its deputy does not answer".to_owned())
     }
 
     /// Waits up to 5 ms for the deputy's channel to become readable.
-    fn await_words(&self) {
+    fn wait_readable(&self) {
         let time = Timespec {
             tv_sec: 0,
             tv_nsec: 5_000_000,
@@ -215,7 +215,7 @@ impl Homecoming<'_> {
     }
 
     /// Reads and handles pending messages from the deputy.
-    fn hear(&self) -> Result<Heard, String> {
+    fn read_messages(&self) -> Result<ChannelEvent, String> {
         let mut incoming = lock(&self.deputy.incoming);
         let received = match incoming.receive(self.deputy.channel(), false) {
             Ok(received) => received,
@@ -233,23 +233,23 @@ impl Homecoming<'_> {
             };
             match message {
                 FromDeputy::Prepared(answer) => {
-                    let trial = |credentials: Box<_>| Some(Trial::new(*credentials, descriptor?));
+                    let trial = |credentials: Box<_>| Some(DryRun::new(*credentials, descriptor?));
                     let answer = answer.map(trial).transpose();
-                    return Ok(answer.map_or(Heard::Nothing, Heard::Answer));
+                    return Ok(answer.map_or(ChannelEvent::Nothing, ChannelEvent::Answer));
                 }
-                FromDeputy::Told => self.deputy.has_told(),
-                FromDeputy::Watches => self.deputy.set_watching(descriptor),
-                FromDeputy::Done => self.source.streams.is_done(&self.deputy),
+                FromDeputy::EventsFlushed => self.deputy.events_forwarded(),
+                FromDeputy::EpollCreated => self.deputy.set_watching(descriptor),
+                FromDeputy::Done => self.source.streams.confirm(&self.deputy),
                 message => {
-                    if let Some(news) = &mut lock(&self.deputy.status).news {
+                    if let Some(news) = &mut lock(&self.deputy.status).buffered_messages {
                         let _ = news.keep(message);
                     }
                 }
             }
         }
         Ok(match received {
-            Received::End => Heard::End,
-            _ => Heard::Nothing,
+            Received::End => ChannelEvent::End,
+            _ => ChannelEvent::Nothing,
         })
     }
 
@@ -258,21 +258,26 @@ impl Homecoming<'_> {
     pub(super) fn restore(
         &self,
         mut guest: Guest,
-        guardian: Option<(&Agent, &Guardian)>,
+        guardian: Option<(&Agent, &ReturnSupervisor)>,
     ) -> Result<Vec<ThreadId>, String> {
         let pid = self.deputy.pid as i32;
         stopped::detach(&self.deputy);
         ptrace::seize(pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
-        let told = self.source.tell(&self.deputy, 0, &ToDeputy::Become, None);
+        let told = self
+            .source
+            .send_message(&self.deputy, 0, &ToDeputy::CommitRestore, None);
         told.map_err(|error| error.to_string())?;
-        if !await_program(pid)? {
+        if !run_until_exec(pid)? {
             return Err("its deputy has ended".to_owned());
         }
         // What the deputy has said to its guest until its end is pending now, before what has come for the process since.
         // The channel must end there even if another process has a copy of its other end.
         let _ = rustix::net::shutdown(self.deputy.channel(), rustix::net::Shutdown::Read);
-        while let Heard::Nothing | Heard::Answer(_) = self.hear()? {}
-        let news = lock(&self.deputy.status).news.take().unwrap_or_default();
+        while let ChannelEvent::Nothing | ChannelEvent::Answer(_) = self.read_messages()? {}
+        let news = lock(&self.deputy.status)
+            .buffered_messages
+            .take()
+            .unwrap_or_default();
         guest.image.pending.extend(news.signals().map(Signal));
 
         let id = ThreadId {
@@ -283,7 +288,7 @@ impl Homecoming<'_> {
         let fill = |restore: &mut Restore| {
             if let Some((agent, guardian)) = guardian {
                 let command = lock(&self.deputy.status).command.clone();
-                guardian.take(agent, self.deputy.pid, &command, restore);
+                guardian.supervise(agent, self.deputy.pid, &command, restore);
             }
             let filler = restore.filler();
             let failed = |error: std::io::Error| format!("writing its memory: {error}");
@@ -295,13 +300,13 @@ impl Homecoming<'_> {
             }
             Ok(())
         };
-        let parts = Parts {
+        let parts = RestoreDescriptors {
             files: &guest.files,
             closed_on_execve: &guest.closed_on_execve,
             kept: &guest.kept,
         };
         let before: Vec<u32> = guest.image.threads.iter().map(|thread| thread.id).collect();
-        let mut threads = remake(id, guest.image, &parts, fill)?;
+        let mut threads = restore_image(id, guest.image, &parts, fill)?;
         for (thread, before) in threads.iter_mut().zip(before) {
             thread.inner = before;
         }
@@ -310,9 +315,9 @@ impl Homecoming<'_> {
 }
 
 /// The result of reading a deputy's channel.
-enum Heard {
+enum ChannelEvent {
     Nothing,
-    Answer(Result<Trial, String>),
+    Answer(Result<DryRun, String>),
     /// The deputy has closed its channel.
     End,
 }

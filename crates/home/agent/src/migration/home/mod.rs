@@ -23,7 +23,7 @@ use afield_proto::reports::{Explained, Moved, Progress};
 use tracing::debug;
 
 use self::clocks::Pause;
-use self::deputy::{Guest, Homecoming};
+use self::deputy::{Guest, InboundMigration};
 use self::sharing::SharedFiles;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::{HOME, Watcher, Why};
@@ -33,7 +33,7 @@ use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
 /// Called with the threads of a guest's group when they are at home and do not run yet.
-pub(crate) type BeforeItRuns<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
+pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
 /// A system call that must fail even though the guest has migrated home.
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +49,7 @@ pub(super) struct Home<'a, 'b> {
     /// The deputy of the process whose move was requested.
     named: &'a DeputyEntry,
     why: Why<'a>,
-    before_it_runs: Option<&'a mut BeforeItRuns<'b>>,
+    before_it_runs: Option<&'a mut BeforeResume<'b>>,
     group: Group<'a>,
 }
 
@@ -57,8 +57,8 @@ pub(super) struct Home<'a, 'b> {
 #[derive(Default)]
 struct Group<'a> {
     precopy: VecDeque<Vec<u8>>,
-    created: HashMap<u32, (Homecoming<'a>, Snapshot, VecDeque<Vec<u8>>)>,
-    completed: HashMap<u32, (Homecoming<'a>, Guest)>,
+    created: HashMap<u32, (InboundMigration<'a>, Snapshot, VecDeque<Vec<u8>>)>,
+    completed: HashMap<u32, (InboundMigration<'a>, Guest)>,
     /// Those of the named process come first. `outer` is a thread's id at home, `inner` that on the node.
     threads: Vec<ThreadId>,
     shared: SharedFiles,
@@ -71,7 +71,7 @@ impl<'a, 'b> Home<'a, 'b> {
         agent: &'a Agent,
         (session, named): (&'a Arc<Session>, &'a DeputyEntry),
         why: Why<'a>,
-        before_it_runs: Option<&'a mut BeforeItRuns<'b>>,
+        before_it_runs: Option<&'a mut BeforeResume<'b>>,
     ) -> Self {
         Self {
             agent,
@@ -110,7 +110,7 @@ impl Target for Home<'_, '_> {
         let expected = self.agent.returned.expect(std::slice::from_ref(&explained));
         self.group.explained.insert(pid, (explained, expected));
         self.group.shared.announce(&snapshot.guest);
-        let member = Homecoming {
+        let member = InboundMigration {
             source: self.session,
             deputy: Arc::clone(deputy),
         };

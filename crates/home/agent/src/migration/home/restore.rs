@@ -2,7 +2,7 @@
 //!
 //! The deputy executes the guest's program, and the agent, as its tracer, replaces the new memory and threads
 //! with the guest's. This is irreversible, and can fail on the executable, on address space for the mappings
-//! or on the process limit. A child of the deputy therefore does a dry run first ([`Trial`]), with the
+//! or on the process limit. A child of the deputy therefore does a dry run first ([`DryRun`]), with the
 //! deputy's credentials and limits but without the memory contents.
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -27,7 +27,7 @@ pub(super) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_EXITKILL;
 
 /// Runs a tracee until its next `execve`. Returns `false` if it exits instead.
-pub(super) fn await_program(pid: i32) -> Result<bool, String> {
+pub(super) fn run_until_exec(pid: i32) -> Result<bool, String> {
     let failed = |error: std::io::Error| error.to_string();
     loop {
         let status = ptrace::wait(pid).map_err(failed)?;
@@ -46,7 +46,7 @@ pub(super) fn await_program(pid: i32) -> Result<bool, String> {
 }
 
 /// The file descriptor numbers needed to restore a guest.
-pub(super) struct Parts<'a> {
+pub(super) struct RestoreDescriptors<'a> {
     /// Descriptor for each file in the process image; -1 for memory that is recreated.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
@@ -55,10 +55,10 @@ pub(super) struct Parts<'a> {
 }
 
 /// Restores the guest's image into a process that has just executed the program. `fill` writes the memory.
-pub(super) fn remake(
+pub(super) fn restore_image(
     id: ThreadId,
     image: Image,
-    parts: &Parts<'_>,
+    parts: &RestoreDescriptors<'_>,
     fill: impl FnOnce(&mut Restore) -> Result<(), String>,
 ) -> Result<Vec<ThreadId>, String> {
     let failed = |error: afield_image::Error| error.to_string();
@@ -78,7 +78,7 @@ pub(super) fn remake(
 
 /// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
-pub(super) struct Trial {
+pub(super) struct DryRun {
     /// Zero until it has reported.
     pid: i32,
     /// The deputy's, which the program is to have.
@@ -87,7 +87,7 @@ pub(super) struct Trial {
     channel: OwnedFd,
 }
 
-impl Trial {
+impl DryRun {
     pub(super) fn new(credentials: Credentials, channel: OwnedFd) -> Self {
         Self {
             pid: 0,
@@ -97,10 +97,10 @@ impl Trial {
     }
 
     /// Performs the dry run. An error describes a failure that the deputy would also hit.
-    pub(super) fn run(mut self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
+    pub(super) fn run(mut self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
         let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
         let mut pid = [0; 4];
-        if !self.has_words() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
+        if !self.wait_readable() || rustix::io::read(&self.channel, &mut pid) != Ok(4) {
             return Err(failed(&"it did not start"));
         }
         self.pid = i32::from_ne_bytes(pid);
@@ -110,7 +110,7 @@ impl Trial {
         outcome
     }
 
-    fn has_words(&self) -> bool {
+    fn wait_readable(&self) -> bool {
         let time = Timespec {
             tv_sec: TRIAL_TIME_MAX.as_secs() as i64,
             tv_nsec: 0,
@@ -119,9 +119,9 @@ impl Trial {
         poll(&mut polls, Some(&time)).is_ok_and(|count| count > 0)
     }
 
-    fn become_program(&self, image: &Image, parts: &Parts<'_>) -> Result<(), String> {
+    fn become_program(&self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
         rustix::io::write(&self.channel, &[0]).map_err(|errno| errno.to_string())?;
-        if !await_program(self.pid)? {
+        if !run_until_exec(self.pid)? {
             let mut errno = [0; 4];
             let why = match rustix::io::read(&self.channel, &mut errno) {
                 Ok(4) => std::io::Error::from_raw_os_error(i32::from_ne_bytes(errno)).to_string(),
@@ -166,7 +166,7 @@ impl Trial {
             }
             Ok(())
         };
-        remake(id, image, parts, fill).map(drop)
+        restore_image(id, image, parts, fill).map(drop)
     }
 
     /// Kills the child and reaps all its threads.

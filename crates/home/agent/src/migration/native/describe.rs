@@ -113,7 +113,7 @@ impl Captured {
             sharers: Vec::new(),
             // The deputy retains these files and their locks.
             locked: Vec::new(),
-            of_children: of_children.map_or((false, 0), |disposition| {
+            sigchld_disposition: of_children.map_or((false, 0), |disposition| {
                 (
                     disposition.handler == libc::SIG_IGN as u64,
                     disposition.flags as u32,

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_deputy::run::descriptors::Inventory;
-use afield_deputy::run::stand_in::Order;
+use afield_deputy::run::stand_in::DeputyHandoff;
 use afield_home_sys::thread::lock;
 use afield_image::{Image, Pages, Tracking};
 use afield_link::frame::Kind;
-use afield_link::migration::{PIECE_BYTES_MAX, Refusal};
+use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::wire::{DESCRIPTORS_MAX, HandleHeader, HandleOp, HandleReply};
 use afield_proto::channel::Incoming;
 use afield_proto::messages::FromDeputy;
@@ -37,9 +37,9 @@ use super::group::all_pids;
 use super::removed::Aliases;
 use super::{HOME, stopped};
 use crate::Agent;
-use crate::placement::returning::Sent;
+use crate::placement::returning::MonitoredJob;
 use crate::process::deputies::DeputyEntry;
-use crate::session::requests::words_of;
+use crate::session::requests::join_arguments;
 use crate::session::{Session, SessionError};
 use crate::stats::explain::Job;
 
@@ -63,7 +63,7 @@ struct Member {
     deputy: Arc<DeputyEntry>,
     image: Image,
     closed_on_execve: Vec<u32>,
-    order: Order,
+    order: DeputyHandoff,
 }
 
 impl<'a> Natives<'a> {
@@ -139,14 +139,14 @@ impl<'a> Natives<'a> {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);
         if deputy.job_record.supervisor.is_some() {
-            let sent = Sent {
+            let sent = MonitoredJob {
                 job: Arc::clone(&deputy.job_record),
                 place: place.clone(),
                 name: name.to_owned(),
                 program: None,
                 environment: environment.to_vec(),
                 returns: count / 2,
-                guardian: None,
+                return_supervisor: None,
             };
             self.agent.follow(self.target, sent);
         }
@@ -196,7 +196,7 @@ impl Source for Natives<'_> {
         let leader = *process.held.threads.first().ok_or("it has ended")?;
         let tracking = Tracking::begin(leader, &captured.image).map_err(|error| error.to_string())?;
         self.pages
-            .insert(pid, self.tracking.insert(tracking).round().map_err(unread)?);
+            .insert(pid, self.tracking.insert(tracking).round().map_err(read_error)?);
         Ok((
             Snapshot {
                 guest,
@@ -226,7 +226,7 @@ impl Source for Natives<'_> {
             Some(tracking) => tracking.finish(&mut captured.image),
             None => Pages::new(pid as i32, &captured.image),
         };
-        let mut pages = pages.map_err(unread)?;
+        let mut pages = pages.map_err(read_error)?;
         shared.assign_pages(pid, &captured.image, &mut pages);
         let handle_first = self.target.new_handles(DESCRIPTORS_MAX as u64);
         let guest = captured.describe(handle_first)?;
@@ -249,8 +249,8 @@ impl Source for Natives<'_> {
             fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
         );
         deputy.hold();
-        lock(&deputy.status).command = words_of(&arguments);
-        let order = Order {
+        lock(&deputy.status).command = join_arguments(&arguments);
+        let order = DeputyHandoff {
             inventory,
             handle_first,
             name: image
@@ -281,7 +281,7 @@ impl Source for Natives<'_> {
 
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
         let (mut pages, mut piece) = (self.pages.remove(&pid).ok_or("it is not stopped")?, Vec::new());
-        while pages.next(PIECE_BYTES_MAX, &mut piece).map_err(unread)? {
+        while pages.next(CHUNK_BYTES_MAX, &mut piece).map_err(read_error)? {
             sink(&mut piece)?;
         }
         Ok(())
@@ -319,7 +319,7 @@ impl Source for Natives<'_> {
         target.deputies.remove_arriving(deputy.pid);
         // If the link is gone, the session ends and reports that.
         for signal in news {
-            let _ = target.hear_message(deputy, 0, FromDeputy::Signal(signal), None);
+            let _ = target.handle_message(deputy, 0, FromDeputy::Signal(signal), None);
         }
         if process.held.is_group_stopped {
             stopped::start_deputy(target, deputy, &name);
@@ -336,7 +336,7 @@ impl Source for Natives<'_> {
     }
 }
 
-fn unread(error: std::io::Error) -> String {
+fn read_error(error: std::io::Error) -> String {
     format!("reading its memory: {error}")
 }
 
@@ -355,7 +355,7 @@ impl Session {
                     result: (header.argument.get() as i64).into(),
                     ready: 0.into(),
                     notes: 0.into(),
-                    look: 0.into(),
+                    poll_sequence: 0.into(),
                 };
                 Ok(self
                     .writer

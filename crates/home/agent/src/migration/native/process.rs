@@ -5,9 +5,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::{fs, io};
 
 use afield_abi::state::process as rows;
-use afield_deputy::run::stand_in::{self, Order};
+use afield_deputy::run::stand_in::{self, DeputyHandoff};
 use afield_image::sys::{memory, ptrace};
-use afield_image::{Call, Caller, Held, Image, Injector, Program, check_confinement, replace};
+use afield_image::{Call, Caller, Image, Injector, Program, StoppedProcess, check_confinement, replace};
 use afield_link::migration::Refusal;
 use afield_link::wire::plain_error;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
@@ -51,7 +51,7 @@ fn deputy_program() -> Result<Vec<u8>, String> {
 /// A process with all its threads stopped. It resumes when this is dropped.
 pub(super) struct Process {
     pub(super) pid: u32,
-    pub(super) held: Held,
+    pub(super) held: StoppedProcess,
     /// The process's descriptor number for its channel to the agent, once created.
     channel: Option<RawFd>,
 }
@@ -73,7 +73,7 @@ impl Drop for Process {
 impl Process {
     pub(super) fn stop(pid: u32) -> Result<Self, String> {
         open_files::refuse_rings(pid)?;
-        let held = Held::stop(pid as i32).map_err(|refusal| refusal.to_string())?;
+        let held = StoppedProcess::stop(pid as i32).map_err(|refusal| refusal.to_string())?;
         Ok(Self {
             pid,
             held,
@@ -106,7 +106,7 @@ impl Process {
             let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
             let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
             let map = Call::new(libc::SYS_mmap, [0, length, access, kind, u64::MAX, 0]);
-            let place = injector.must(caller, "memory for a path", map)?;
+            let place = injector.call_checked(caller, "memory for a path", map)?;
             // If this fails, so does the check.
             let _ = memory::write(caller.tid, place, path.as_bytes());
             let arguments = [
@@ -137,10 +137,10 @@ impl Process {
                 let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
                 let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
                 let map = Call::new(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
-                let place = injector.must(caller, "memory for a channel", map)?;
+                let place = injector.call_checked(caller, "memory for a channel", map)?;
                 let kind = (libc::SOCK_STREAM | libc::SOCK_CLOEXEC) as u64;
                 let pair = Call::new(libc::SYS_socketpair, [libc::AF_UNIX as u64, kind, 0, place]);
-                let made = injector.must(caller, "a channel to the agent", pair);
+                let made = injector.call_checked(caller, "a channel to the agent", pair);
                 let mut numbers = [0; 8];
                 let read = memory::read(caller.tid, place, &mut numbers);
                 injector.call(caller, Call::new(libc::SYS_munmap, [place, PAGE_BYTES]))?;
@@ -162,7 +162,7 @@ impl Process {
         &mut self,
         image: &Image,
         closed_on_execve: &[u32],
-        order: Order,
+        order: DeputyHandoff,
         deputy: &DeputyEntry,
     ) -> Result<Vec<Vec<u8>>, String> {
         let channel = self.channel.ok_or("it has no channel")?;
@@ -177,7 +177,7 @@ impl Process {
             path,
             arguments: vec![
                 b"afield".to_vec(),
-                stand_in::WORD.into(),
+                stand_in::SUBCOMMAND.into(),
                 channel.to_string().into_bytes(),
             ],
             environment: environment.map(<[u8]>::to_vec).collect(),
@@ -189,7 +189,7 @@ impl Process {
         let _ = ptrace::set_blocked(self.pid as i32, u64::MAX);
         let news = news.into_iter().map(|signal| signal.0).collect();
         // If this fails, the deputy exits, and its guest with it.
-        let _ = deputy.tell_first(&order);
+        let _ = deputy.send_first_message(&order);
         self.held.release();
         self.held.threads.clear();
         Ok(news)

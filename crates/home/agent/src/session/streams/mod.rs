@@ -32,7 +32,7 @@
 //!
 //! **Signal ordering.** If a process at home sends a signal and then writes a byte, the signal reaches the
 //! guest first, although it takes another path. Before pushing data, the agent checks whether the deputy has
-//! pending signals (`DeputyEntry::has_news`, which inspects where the deputy's main thread sleeps). If so, it
+//! pending signals (`DeputyEntry::has_pending_events`, which inspects where the deputy's main thread sleeps). If so, it
 //! invalidates the node's state, and the deputy's reply to the resulting request follows the signals.
 //! Similarly, a guest that reads a byte sees all earlier readiness events on other descriptors that it polls.
 //!
@@ -56,16 +56,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use afield_home_sys::stream::{Course, course_of};
+use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::thread::lock;
 use afield_link::fd_channel::FdChannel;
-use afield_link::piggyback::{News as Going, Piggyback};
+use afield_link::piggyback::{Piggyback, PiggybackFrames as Going};
 use afield_link::streams;
 use afield_proto::messages::ToDeputy;
-use afield_streams::flow::{Flow, Guests, Notes, TooMuch, unknown};
+use afield_streams::flow::{CreditExceeded, Flow, Guests, UpdateBuffer, unknown};
 use afield_streams::input::{self, Input};
 use afield_streams::output::{self, Output};
-use afield_streams::readers::{self, Others};
+use afield_streams::readers::{self, OtherReaders};
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tracing::{debug, warn};
 
@@ -76,7 +76,7 @@ use crate::process::facts::Facts;
 
 /// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
 /// a cost.
-const MOVES_MIN: u32 = 3;
+const TRANSFERS_MIN: u32 = 3;
 
 /// Limits on streams with read-ahead or write-behind per node: an absolute maximum, and a divisor of the
 /// agent's open file limit.
@@ -115,7 +115,7 @@ struct Entry {
     inherited: bool,
     /// A guest holding the stream has migrated away.
     taken_along: bool,
-    moves: u32,
+    transfers: u32,
     /// Number of outstanding requests on the stream.
     asked: u32,
     /// Id of the latest request on the stream.
@@ -127,16 +127,16 @@ struct Entry {
 
 impl Entry {
     /// Permanently disables read-ahead and write-behind for the stream.
-    fn give_up(&mut self) {
+    fn disable(&mut self) {
         self.own = false;
         if let Some(flow) = &mut self.flow {
-            flow.give_up();
+            flow.disable();
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct StreamTable {
     entries: HashMap<u64, Entry>,
     /// Maps the id of each outstanding request to its stream's handle.
     asked: HashMap<u64, u64>,
@@ -147,7 +147,7 @@ struct Known {
     /// The guests' deputies, by pid.
     deputies: HashMap<u32, Weak<DeputyEntry>>,
     /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
-    news: HashMap<u64, bool>,
+    dirty: HashMap<u64, bool>,
     /// Closed streams that a migrating guest may bring back, each with its last request id. They count toward
     /// `flows` until the node has been sent an invalidation.
     withdrawn: Vec<(u64, u64)>,
@@ -163,7 +163,7 @@ struct Known {
 /// Read-ahead and write-behind state for the streams of a session's guests.
 #[derive(Debug)]
 pub(crate) struct Streams {
-    known: Mutex<Known>,
+    table: Mutex<StreamTable>,
     entries: AtomicUsize,
     flows: AtomicUsize,
     /// The epoll instance that watches all streams whose state is pushed to the node.
@@ -171,7 +171,7 @@ pub(crate) struct Streams {
     wake: OwnedFd,
     unfinished: AtomicBool,
     /// Number of threads currently sending updates in a loop.
-    telling: AtomicUsize,
+    active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
     /// Channel that passes sockets to an embedded node.
@@ -186,13 +186,13 @@ impl Streams {
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         Ok(Self {
-            known: Mutex::default(),
+            table: Mutex::default(),
             entries: AtomicUsize::new(0),
             flows: AtomicUsize::new(0),
             epoll,
             wake,
             unfinished: AtomicBool::new(false),
-            telling: AtomicUsize::new(0),
+            active_senders: AtomicUsize::new(0),
             budget: match fd_channel {
                 Some(_) => AHEAD_BYTES_NEAR,
                 None => AHEAD_BYTES,
@@ -207,7 +207,7 @@ impl Streams {
     /// Returns the descriptors for the event loop to watch: stream events, and wakeups from other threads.
     /// Wakeups need their own descriptor, because any thread that writes to the link consumes the stream
     /// events.
-    pub fn calls(&self) -> [BorrowedFd<'_>; 2] {
+    pub fn event_fds(&self) -> [BorrowedFd<'_>; 2] {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
 
@@ -224,7 +224,7 @@ impl Streams {
     /// Records a guest's connection. `local` is its local TCP address, if any; `own` means that the guest
     /// connected or accepted it.
     pub fn connected(&self, pid: u32, handle: u64, local: Option<SocketAddr>, own: bool) {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         let entry = known.entries.entry(handle).or_default();
         entry.holders.insert(Holder::Guest(pid));
@@ -241,7 +241,7 @@ impl Streams {
         for other in others.into_iter().flatten() {
             if let Some(flow) = known.entries.get_mut(other).and_then(|entry| entry.flow.as_mut()) {
                 flow.writes = false;
-                known.news.entry(*other).or_default();
+                known.dirty.entry(*other).or_default();
             }
         }
         self.entries.store(known.entries.len(), Ordering::Release);
@@ -252,24 +252,24 @@ impl Streams {
         if self.fd_channel.is_some() {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let entry = known.entries.entry(handle).or_default();
         entry.holders.insert(Holder::Guest(pid));
         // Start on first use, since programs rarely print or read just once.
-        (entry.inherited, entry.own, entry.moves) = (true, true, MOVES_MIN - 1);
+        (entry.inherited, entry.own, entry.transfers) = (true, true, TRANSFERS_MIN - 1);
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
     /// Rechecks the write credit of a guest's outputs, because its file size limit may have changed.
-    pub fn look_at_outputs(&self, pid: u32) {
+    pub fn recheck_outputs(&self, pid: u32) {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         for (&handle, entry) in &known.entries {
             if entry.inherited && entry.holders.contains(&Holder::Guest(pid)) {
-                known.news.entry(handle).or_default();
+                known.dirty.entry(handle).or_default();
             }
         }
     }
@@ -279,17 +279,17 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        if let Some(entry) = lock(&self.known).entries.get_mut(&handle) {
+        if let Some(entry) = lock(&self.table).entries.get_mut(&handle) {
             entry.holders.insert(holder);
         }
     }
 
     /// Removes a holder that has closed a stream.
-    pub fn let_go(&self, handle: u64, holder: Holder) {
+    pub fn remove_holder(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         if let Some(entry) = known.entries.get_mut(&handle) {
             entry.holders.remove(&holder);
         }
@@ -298,28 +298,28 @@ impl Streams {
 
     /// Registers a guest's deputy.
     pub fn joined(&self, deputy: &Arc<DeputyEntry>) {
-        let deputies = &mut lock(&self.known).deputies;
+        let deputies = &mut lock(&self.table).deputies;
         deputies.insert(deputy.pid, Arc::downgrade(deputy));
     }
 
     /// Removes a guest that has exited or migrated away from all its streams.
     pub fn left(&self, pid: u32) {
-        lock(&self.known).deputies.remove(&pid);
+        lock(&self.table).deputies.remove(&pid);
         if self.is_empty() {
             return;
         }
-        self.await_not(pid);
+        self.stop_awaiting(pid);
         self.replace(Holder::Guest(pid), None);
     }
 
     /// Stops delaying output for a deputy that has exited or been stopped.
-    pub fn await_not(&self, pid: u32) {
-        self.await_no_longer(|(other, _)| *other != pid);
+    pub fn stop_awaiting(&self, pid: u32) {
+        self.retain_awaited(|(other, _)| *other != pid);
     }
 
     /// Retains only the (deputy, command) pairs that match `is_left` among those that delay output.
-    fn await_no_longer(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
-        let mut known = lock(&self.known);
+    fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
+        let mut known = lock(&self.table);
         let known = &mut *known;
         for (&handle, entry) in &mut known.entries {
             let Some(flow) = &mut entry.flow else { continue };
@@ -328,12 +328,12 @@ impl Streams {
             if flow.awaited.len() == before {
                 continue;
             }
-            if flow.is_clear() {
+            if flow.is_drained() {
                 known.free.push_back(handle);
             }
-            known.news.entry(handle).or_default();
+            known.dirty.entry(handle).or_default();
             self.unfinished.store(true, Ordering::Release);
-            self.call_listener();
+            self.wake_event_loop();
         }
     }
 
@@ -342,7 +342,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        for entry in lock(&self.known).entries.values_mut() {
+        for entry in lock(&self.table).entries.values_mut() {
             if entry.holders.contains(&Holder::Guest(pid)) {
                 entry.holders.insert(Holder::Fork(id));
             }
@@ -354,7 +354,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        for entry in lock(&self.known).entries.values_mut() {
+        for entry in lock(&self.table).entries.values_mut() {
             if entry.holders.contains(&Holder::Guest(pid)) {
                 entry.holders.insert(Holder::Guest(child));
             }
@@ -369,7 +369,7 @@ impl Streams {
     }
 
     fn replace(&self, holder: Holder, by: Option<Holder>) {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let mut had = Vec::new();
         for (&handle, entry) in &mut known.entries {
             if entry.holders.remove(&holder) {
@@ -383,7 +383,7 @@ impl Streams {
     }
 
     /// Removes a stream if it has no holders and nothing pending.
-    fn clear(&self, known: &mut Known, handle: u64) {
+    fn clear(&self, known: &mut StreamTable, handle: u64) {
         let stays = |entry: &Entry| {
             !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
         };
@@ -396,7 +396,7 @@ impl Streams {
         if let Some(local) = entry.local {
             release(&mut known.locals, local);
         }
-        known.news.remove(&handle);
+        known.dirty.remove(&handle);
         if let Some(flow) = entry.flow {
             if let Some(list) = flow.peer.and_then(|peer| known.peers.get_mut(&peer)) {
                 list.retain(|other| *other != handle);
@@ -425,23 +425,23 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         if let Some(entry) = known.entries.get_mut(&handle) {
-            entry.give_up();
-            known.news.entry(handle).or_default();
+            entry.disable();
+            known.dirty.entry(handle).or_default();
         }
     }
 
     /// Starts pushing the state of a stream that a deputy has handed over. `course` is its state when the
     /// deputy stopped watching it.
-    fn begin(&self, handle: u64, file: OwnedFd, course: Course) {
+    fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
             .flatten()
             .and_then(|address| SocketAddr::try_from(address).ok())
             .map(canonical);
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         if !known.entries.contains_key(&handle) {
             return;
@@ -459,8 +459,8 @@ impl Streams {
             return debug!("cannot read ahead on a connection: {errno}");
         }
         // Consume epoll's initial readiness report, which is not a new event.
-        self.look(known);
-        let happened = course_of(file.as_fd()) != course;
+        self.poll_events(known);
+        let happened = snapshot_of(file.as_fd()) != course;
         let Some(entry) = known.entries.get_mut(&handle) else {
             return;
         };
@@ -470,16 +470,22 @@ impl Streams {
         }
         let mut flow = Flow::new(file, peer, !guests, self.fd_channel.is_some());
         if !entry.own {
-            flow.give_up();
+            flow.disable();
         }
         entry.flow = Some(Box::new(flow));
-        known.news.insert(handle, happened);
+        known.dirty.insert(handle, happened);
         self.unfinished.store(true, Ordering::Release);
         self.flows.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Starts pushing the state of an inherited pipe, terminal or file.
-    fn begin_inherited(&self, known: &mut Known, handle: u64, file: OwnedFd, course: Course) {
+    fn begin_inherited(
+        &self,
+        known: &mut StreamTable,
+        handle: u64,
+        file: OwnedFd,
+        course: ConnectionSnapshot,
+    ) {
         let flow = match input::is_input(file.as_fd()) {
             true => {
                 let input = file.try_clone().ok().and_then(Input::new);
@@ -494,7 +500,7 @@ impl Streams {
         let Some(flow) = flow else { return };
         let flags = match &flow.output {
             None => Some(epoll::EventFlags::IN),
-            Some(output) => output.tells().then_some(epoll::EventFlags::OUT),
+            Some(output) => output.is_pollable().then_some(epoll::EventFlags::OUT),
         };
         if let Some(flags) = flags
             && let data = epoll::EventData::new_u64(handle)
@@ -502,32 +508,32 @@ impl Streams {
         {
             return debug!("cannot stream an inherited descriptor: {errno}");
         }
-        self.look(known);
-        let happened = flow.output.is_none() && course_of(flow.file.as_fd()) != course;
+        self.poll_events(known);
+        let happened = flow.output.is_none() && snapshot_of(flow.file.as_fd()) != course;
         if let Some(entry) = known.entries.get_mut(&handle) {
             let is_input = flow.output.is_none();
             let flow = entry.flow.insert(Box::new(flow));
             // Assume that a pipe has other readers until its holders are known.
             if !entry.own || is_input {
-                flow.give_up();
+                flow.disable();
             }
-            known.news.insert(handle, happened);
+            known.dirty.insert(handle, happened);
             self.unfinished.store(true, Ordering::Release);
             self.flows.fetch_add(1, Ordering::AcqRel);
         }
     }
 
     /// Records the other holders of a pipe that guests read, which enables read-ahead.
-    fn know_others(&self, handle: u64, others: Others) {
-        let mut known = lock(&self.known);
+    fn set_other_readers(&self, handle: u64, others: OtherReaders) {
+        let mut known = lock(&self.table);
         let known = &mut *known;
         if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
             && let Some(flow) = &mut entry.flow
         {
-            flow.know_others(others);
-            known.news.entry(handle).or_default();
+            flow.set_other_readers(others);
+            known.dirty.entry(handle).or_default();
             self.unfinished.store(true, Ordering::Release);
-            self.call_listener();
+            self.wake_event_loop();
         }
     }
 
@@ -537,7 +543,7 @@ impl Streams {
         if self.is_empty() {
             return Vec::new();
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         let mut inherited = Vec::new();
         for (&handle, entry) in &mut known.entries {
@@ -551,8 +557,8 @@ impl Streams {
             // The other holders of an unused pipe are determined on its first read.
             let is_untouched = entry.inherited && entry.flow.is_none();
             if entry.holders.len() > 1 && !is_untouched {
-                entry.give_up();
-                known.news.entry(handle).or_default();
+                entry.disable();
+                known.dirty.entry(handle).or_default();
             }
         }
         inherited
@@ -561,7 +567,7 @@ impl Streams {
     /// Discards read-ahead data that the guest has read. Returns whether the node may need an update.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
-            if count == streams::NOT_HERE {
+            if count == streams::NOT_DIRECT {
                 return flow.leave();
             }
             let result = usize::try_from(count).map_err(|_| libc::EINVAL);
@@ -570,7 +576,7 @@ impl Streams {
                 .unwrap_or_else(|errno| {
                     // Either the node is wrong, or a process at home has read the guest's data.
                     debug!(handle, errno, "data that a guest has read is missing at home");
-                    flow.give_up();
+                    flow.disable();
                     true
                 })
         })
@@ -580,27 +586,30 @@ impl Streams {
     /// Returns `true` if the caller must request a confirmation from the deputy. Writes to regular files are
     /// not delayed, since other guests may read them by name.
     pub fn awaits(&self, handle: u64, writer: &DeputyEntry) -> bool {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let flow = known
             .entries
             .get_mut(&handle)
             .and_then(|entry| entry.flow.as_mut());
-        let has_reader = |flow: &Flow| flow.output.as_ref().is_some_and(Output::tells);
-        let Some((flow, order)) = flow.filter(|flow| has_reader(flow)).zip(writer.last_owed()) else {
+        let has_reader = |flow: &Flow| flow.output.as_ref().is_some_and(Output::is_pollable);
+        let Some((flow, order)) = flow
+            .filter(|flow| has_reader(flow))
+            .zip(writer.last_unconfirmed())
+        else {
             return false;
         };
         let awaited = (writer.pid, order);
         if !flow.awaited.contains(&awaited) {
             flow.awaited.push(awaited);
         }
-        writer.asks_about(order)
+        writer.request_confirmation(order)
     }
 
     /// Handles a deputy's confirmation of earlier commands, releasing the output that waited for it.
-    pub fn is_done(&self, deputy: &DeputyEntry) {
-        if let Some(last) = deputy.has_carried_out() {
+    pub fn confirm(&self, deputy: &DeputyEntry) {
+        if let Some(last) = deputy.confirm() {
             let is_left = |(pid, order): &(u32, u64)| *pid != deputy.pid || *order > last;
-            self.await_no_longer(is_left);
+            self.retain_awaited(is_left);
         }
     }
 
@@ -608,7 +617,7 @@ impl Streams {
     ///
     /// # Errors
     /// Fails if the node has far exceeded its write credit.
-    pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, TooMuch> {
+    pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, CreditExceeded> {
         let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(handle, |flow| {
             is_taken = true;
@@ -616,7 +625,7 @@ impl Streams {
                 result = Err(error);
                 false
             });
-            if !flow.is_clear() {
+            if !flow.is_drained() {
                 flow.writers.extend(writer);
             }
             tells
@@ -634,21 +643,21 @@ impl Streams {
     }
 
     /// Returns whether all write-behind data on a guest's streams has reached home's kernel.
-    pub fn are_clear(&self, pid: u32) -> bool {
+    pub fn are_drained(&self, pid: u32) -> bool {
         if self.is_empty() {
             return true;
         }
-        let known = lock(&self.known);
+        let known = lock(&self.table);
         let mut its = known
             .entries
             .values()
             .filter(|entry| entry.holders.contains(&Holder::Guest(pid)));
-        its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_clear()))
+        its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_drained()))
     }
 
     /// Returns the pids of the guests that hold a stream.
     pub fn guests_of(&self, handle: u64) -> Vec<u32> {
-        let known = lock(&self.known);
+        let known = lock(&self.table);
         let holders = known.entries.get(&handle).map(|entry| &entry.holders);
         let guest = |holder: &Holder| match holder {
             Holder::Guest(pid) => Some(*pid),
@@ -658,7 +667,7 @@ impl Streams {
     }
 
     fn with_flow(&self, handle: u64, work: impl FnOnce(&mut Flow) -> bool) -> bool {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         let flow = known
             .entries
@@ -666,42 +675,42 @@ impl Streams {
             .and_then(|entry| entry.flow.as_mut());
         let tells = flow.is_some_and(|flow| work(flow));
         if tells {
-            known.news.entry(handle).or_default();
+            known.dirty.entry(handle).or_default();
             self.unfinished.store(true, Ordering::Release);
         }
         tells
     }
 
     /// Appends pending stream updates for the node to `payload`.
-    fn tell(&self, payload: &mut Vec<u8>) {
+    fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         for (handle, after) in known.withdrawn.drain(..) {
             streams::encode(payload, unknown(handle, after), &[]);
             self.flows.fetch_sub(1, Ordering::AcqRel);
         }
-        self.look(known);
-        let mut notes = Notes {
+        self.poll_events(known);
+        let mut notes = UpdateBuffer {
             payload,
             budget: self.budget,
             scratch: &mut known.scratch,
             fd_channel: self.fd_channel.as_deref(),
         };
         let mut left = HashMap::new();
-        for (handle, happened) in known.news.drain() {
+        for (handle, happened) in known.dirty.drain() {
             let Some(entry) = known.entries.get_mut(&handle) else {
                 continue;
             };
             let Some(flow) = &mut entry.flow else {
                 continue;
             };
-            if !flow.is_clear() && flow.flush() {
+            if !flow.is_drained() && flow.flush() {
                 known.free.push_back(handle);
                 // The event loop forwards the deferred requests.
-                self.call_listener();
+                self.wake_event_loop();
             }
             if entry.asked > 0 {
                 // A guest that polls the stream meanwhile must ask again.
@@ -715,7 +724,7 @@ impl Streams {
                 holders.iter().any(|holder| {
                     let Holder::Guest(pid) = holder else { return false };
                     let deputy = known.deputies.get(pid).and_then(Weak::upgrade);
-                    deputy.is_some_and(|deputy| deputy.has_news())
+                    deputy.is_some_and(|deputy| deputy.has_pending_events())
                 })
             };
             let is_limited = || {
@@ -724,29 +733,29 @@ impl Streams {
                 holders.iter().any(limits)
             };
             let guests = Guests {
-                has_news: &has_news,
+                has_pending_events: &has_news,
                 is_limited: &is_limited,
             };
-            if !flow.tell(handle, entry.after, happened, &guests, &mut notes) {
+            if !flow.write_update(handle, entry.after, happened, &guests, &mut notes) {
                 left.insert(handle, false);
             }
         }
         self.unfinished.store(!left.is_empty(), Ordering::Release);
-        if !left.is_empty() && self.telling.load(Ordering::Acquire) == 0 {
-            self.call_listener();
+        if !left.is_empty() && self.active_senders.load(Ordering::Acquire) == 0 {
+            self.wake_event_loop();
         }
-        known.news = left;
+        known.dirty = left;
     }
 
     /// Wakes the session's event loop to process streams.
-    fn call_listener(&self) {
+    fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
     /// Calls `tell` until no updates remain, `ROUNDS_MAX` is reached, or it returns `false` because it cannot
     /// send now. Returns whether updates remain for the event loop to send.
-    pub fn tell_on<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
-        self.telling.fetch_add(1, Ordering::AcqRel);
+    pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
+        self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
         for _ in 0..ROUNDS_MAX {
             result = tell();
@@ -754,7 +763,7 @@ impl Streams {
                 break;
             }
         }
-        self.telling.fetch_sub(1, Ordering::AcqRel);
+        self.active_senders.fetch_sub(1, Ordering::AcqRel);
         if !result? {
             // Events are edge-triggered, so remember to retry.
             self.unfinished.store(true, Ordering::Release);
@@ -763,7 +772,7 @@ impl Streams {
     }
 
     /// Collects pending stream events from epoll.
-    fn look(&self, known: &mut Known) {
+    fn poll_events(&self, known: &mut StreamTable) {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
             tv_sec: 0,
@@ -776,7 +785,7 @@ impl Streams {
             for event in events.iter() {
                 let handle = event.data.u64();
                 if known.entries.contains_key(&handle) {
-                    known.news.insert(handle, true);
+                    known.dirty.insert(handle, true);
                 }
             }
             if !rest.is_empty() {
@@ -788,7 +797,7 @@ impl Streams {
 
 impl Drop for Streams {
     fn drop(&mut self) {
-        let entries = std::mem::take(&mut lock(&self.known).entries);
+        let entries = std::mem::take(&mut lock(&self.table).entries);
         entries
             .into_values()
             .filter_map(|entry| entry.flow)
@@ -812,16 +821,16 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// The hook that supplies invalidations and stream updates before each frame on the link.
 #[derive(Debug)]
-pub(crate) struct Teller {
+pub(crate) struct LinkPiggyback {
     pub facts: Arc<Facts>,
     pub files: Option<Arc<dyn Piggyback>>,
     pub streams: Arc<Streams>,
 }
 
-impl Piggyback for Teller {
+impl Piggyback for LinkPiggyback {
     fn piggyback(&self, about: Option<u64>, news: &mut Going) {
         // Stream data may refer to a change, so changes are collected after it and sent before it.
-        self.streams.tell(&mut news.streams);
+        self.streams.write_updates(&mut news.streams);
         self.facts.piggyback(&mut news.changes);
         if let Some(files) = &self.files {
             files.piggyback(about, news);
@@ -835,7 +844,7 @@ impl Session {
         let id = self
             .pending
             .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
-        self.tell(deputy, id, &ToDeputy::ReadAhead { handle }, None)
+        self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
     /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
@@ -843,7 +852,7 @@ impl Session {
         &self,
         deputy: &Arc<DeputyEntry>,
         id: u64,
-        course: Course,
+        course: ConnectionSnapshot,
         file: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
         let handle = self.pending.with(id, |what| match what {
@@ -864,7 +873,7 @@ impl Session {
         if let Some(Err(error)) = looked {
             debug!(handle, "a pipe is not read ahead: {error}");
         }
-        self.tell_streams()
+        self.send_stream_updates()
     }
 
     /// Checks in the background whether any process other than this session's guests may read a pipe.
@@ -877,8 +886,8 @@ impl Session {
             let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
             let is_deputy = |pid: u32| sessions.iter().any(|session| session.deputy(pid).is_some());
             let is_own = |pid: u32| readers::is_afield(pid) && !is_deputy(pid);
-            match Others::of(&pipe, |pid| guests.contains(&pid), is_own) {
-                Some(others) => streams.know_others(handle, others),
+            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
+                Some(others) => streams.set_other_readers(handle, others),
                 None => debug!(handle, "a pipe is not read ahead, since others may read it"),
             }
         };
@@ -887,9 +896,9 @@ impl Session {
     }
 
     /// Sends pending stream updates to the node.
-    pub(crate) fn tell_streams(&self) -> Result<(), SessionError> {
-        if self.streams.tell_on(|| self.writer.write_ahead())? {
-            self.streams.call_listener();
+    pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
+        if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
+            self.streams.wake_event_loop();
         }
         Ok(())
     }

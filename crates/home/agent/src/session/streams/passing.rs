@@ -9,21 +9,21 @@ use std::sync::{Arc, Weak};
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::message::{self, Passed};
+use afield_link::message::{self, PassedDescriptor};
 use afield_link::streams::{order_of, order_of_call};
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, HandleReply, Usage, reply_flags};
-use afield_streams::backlog::{Passing, Request, Waiting};
+use afield_streams::backlog::{Disposition, Request, Waiting};
 use rustix::net::Shutdown;
 use zerocopy::IntoBytes;
 
-use super::{Entry, Holder, Known, MOVES_MIN, Ordering, Streams};
+use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::session::{Session, SessionError};
 
 /// The state of a stream request when its guest cancelled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cancelled {
     /// The request was still deferred and has been removed.
-    Kept(Kind),
+    Deferred(Kind),
     /// The request is being forwarded to the deputy right now.
     Passing,
 }
@@ -36,24 +36,24 @@ pub(crate) struct Exit {
     pub usage: Usage,
 }
 
-impl Known {
+impl StreamTable {
     /// Returns whether output from a guest or its exited children is still buffered in the agent.
     fn owes_output(&self, pid: u32) -> bool {
         let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
-        flows.any(|flow| flow.output.is_some() && !flow.is_clear() && flow.writers.contains(&pid))
+        flows.any(|flow| flow.output.is_some() && !flow.is_drained() && flow.writers.contains(&pid))
     }
 }
 
 impl Streams {
     /// Orders a system call against its stream's backlog before it is forwarded to a deputy.
-    pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Passing {
+    pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Disposition {
         if self.is_empty() {
-            return Passing::On;
+            return Disposition::Forward;
         }
         let number = header.number.get();
         let arguments = header.arguments.map(|argument| argument.get());
         let Some(row) = syscalls::row(number) else {
-            return Passing::On;
+            return Disposition::Forward;
         };
         let shape = row.shape(&arguments);
         let object = shape
@@ -61,7 +61,7 @@ impl Streams {
             .zip(arguments)
             .find(|(argument, _)| **argument == Arg::Fd);
         let Some((_, handle)) = object else {
-            return Passing::On;
+            return Disposition::Forward;
         };
         let request = Request {
             kind: Kind::Call,
@@ -69,7 +69,7 @@ impl Streams {
             payload,
             order: order_of_call(number, &arguments),
             reads: false,
-            is_trial: false,
+            is_nonblocking: false,
             ends: match arguments[1] as i32 {
                 libc::SHUT_WR => Shutdown::Write,
                 _ => Shutdown::Both,
@@ -78,9 +78,9 @@ impl Streams {
         self.pass(handle, &request, |entry| {
             if let Some(flow) = &mut entry.flow {
                 match number {
-                    nr::SETSOCKOPT => flow.doubtful = true,
+                    nr::SETSOCKOPT => flow.options_changed = true,
                     nr::SHUTDOWN => flow.writes = false,
-                    nr::CONNECT => flow.give_up(),
+                    nr::CONNECT => flow.disable(),
                     _ => {}
                 }
             }
@@ -88,9 +88,15 @@ impl Streams {
     }
 
     /// Orders a handle operation that expects a reply against its stream's backlog before it is forwarded.
-    pub fn pass_operation(&self, op: HandleOp, header: &HandleHeader, id: u64, payload: &[u8]) -> Passing {
+    pub fn pass_operation(
+        &self,
+        op: HandleOp,
+        header: &HandleHeader,
+        id: u64,
+        payload: &[u8],
+    ) -> Disposition {
         if self.is_empty() {
-            return Passing::On;
+            return Disposition::Forward;
         }
         let moves = matches!(
             op,
@@ -104,7 +110,7 @@ impl Streams {
             payload,
             order: order_of(op),
             reads: matches!(op, HandleOp::Read | HandleOp::Poll),
-            is_trial: moves && !waits,
+            is_nonblocking: moves && !waits,
             ends: Shutdown::Write,
         };
         let mut failed = None;
@@ -112,26 +118,26 @@ impl Streams {
             if op == HandleOp::Receive && header.argument.get() & libc::MSG_OOB as u64 != 0 {
                 // The kernel's count of readable bytes stops at the urgent mark, which is undetectable once
                 // the urgent byte has been read.
-                entry.give_up();
+                entry.disable();
             }
             if moves {
-                entry.moves = entry.moves.saturating_add(1);
+                entry.transfers = entry.transfers.saturating_add(1);
                 failed = entry.flow.as_mut().and_then(|flow| flow.take_failure());
             }
         });
-        failed.map_or(passing, Passing::Failed)
+        failed.map_or(passing, Disposition::Failed)
     }
 
-    fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Passing {
-        let mut known = lock(&self.known);
+    fn pass(&self, handle: u64, request: &Request<'_>, note: impl FnOnce(&mut Entry)) -> Disposition {
+        let mut known = lock(&self.table);
         let known = &mut *known;
         let Some(entry) = known.entries.get_mut(&handle) else {
-            return Passing::On;
+            return Disposition::Forward;
         };
         if let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(request.id)) {
-            if !flow.is_clear() && flow.flush() {
+            if !flow.is_drained() && flow.flush() {
                 known.free.push_back(handle);
-                self.call_listener();
+                self.wake_event_loop();
             }
             if let Some(passing) = flow.hold_up(request) {
                 return passing;
@@ -143,17 +149,17 @@ impl Streams {
         known.asked.insert(request.id, handle);
         if let Some(flow) = &mut entry.flow {
             flow.asked();
-            return Passing::On;
+            return Disposition::Forward;
         }
         let begins = entry.own
             && !entry.wanted
-            && entry.moves >= MOVES_MIN
+            && entry.transfers >= TRANSFERS_MIN
             && self.flows.load(Ordering::Acquire) < self.most_flows;
         if begins {
             entry.wanted = true;
-            return Passing::Begin;
+            return Disposition::Begin;
         }
-        Passing::On
+        Disposition::Forward
     }
 
     /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close is deferred.
@@ -161,17 +167,17 @@ impl Streams {
         if self.is_empty() {
             return false;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         if let Some(entry) = known.entries.get_mut(&handle)
             && let Some(flow) = entry.flow.as_mut().filter(|flow| flow.keeps(0))
         {
             let is_last = entry.holders.len() <= 1;
             if !is_last || !flow.is_orphaned() {
                 // Closes are too few to matter for the limit.
-                return flow.keep((Kind::Handle, 0, payload)) == Passing::Kept;
+                return flow.keep((Kind::Handle, 0, payload)) == Disposition::Kept;
             }
             known.free.push_back(handle);
-            self.call_listener();
+            self.wake_event_loop();
         }
         if let Some(entry) = known.entries.get_mut(&handle) {
             entry.holders.remove(&Holder::Guest(pid));
@@ -182,19 +188,21 @@ impl Streams {
 
     /// Defers a message that passes a connection's descriptor until that connection's backlog has drained.
     /// Returns `None` if the message may proceed.
-    pub fn pass_gift(
+    pub fn pass_descriptors(
         &self,
         id: u64,
         payload: &[u8],
         data: &[u8],
-    ) -> Result<Option<Passing>, wire::WireError> {
+    ) -> Result<Option<Disposition>, wire::WireError> {
         if self.is_empty() {
             return Ok(None);
         }
         let gifts = message::decode_outgoing(data)?.1;
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         for gift in gifts {
-            let Passed::Handle(handle) = gift else { continue };
+            let PassedDescriptor::Handle(handle) = gift else {
+                continue;
+            };
             let entry = known.entries.get_mut(&handle);
             if let Some(flow) = entry.and_then(|entry| entry.flow.as_mut())
                 && flow.keeps(id)
@@ -210,7 +218,7 @@ impl Streams {
         if self.is_empty() {
             return None;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         if let Some((passing, is_cancelled)) = &mut known.passing
             && *passing == id
         {
@@ -220,7 +228,7 @@ impl Streams {
         let flows = known.entries.values_mut().filter_map(|entry| entry.flow.as_mut());
         let mut busy = flows.filter(|flow| !flow.waiting.is_empty());
         let kept = busy.find_map(|flow| flow.dismiss(|waiting| waiting.id == id).pop())?;
-        Some(Cancelled::Kept(kept.kind))
+        Some(Cancelled::Deferred(kept.kind))
     }
 
     /// Records that a request is about to be answered, so that its stream's update precedes the reply.
@@ -228,7 +236,7 @@ impl Streams {
         if self.is_empty() {
             return;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         let Some(handle) = known.asked.remove(&id) else {
             return;
@@ -238,29 +246,29 @@ impl Streams {
         };
         entry.asked = entry.asked.saturating_sub(1);
         if entry.asked == 0 && entry.flow.is_some() {
-            known.news.entry(handle).or_default();
+            known.dirty.entry(handle).or_default();
         }
     }
 
     /// Defers a job's exit until its guests' output has been written. Returns `false` if the exit may
     /// proceed. If the parent is a guest, the parent's exit is deferred instead.
-    pub fn keep_exit(&self, exit: Exit) -> bool {
+    pub fn defer_exit(&self, exit: Exit) -> bool {
         if self.is_empty() {
             return false;
         }
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let known = &mut *known;
         for (&handle, entry) in &mut known.entries {
             if let Some(flow) = &mut entry.flow
                 && flow.output.is_some()
-                && !flow.is_clear()
+                && !flow.is_drained()
                 && flow.writers.contains(&exit.pid)
             {
                 // Avoid a deadlock: an awaited deputy may itself be waiting for a child's exit.
                 flow.awaited.clear();
                 if flow.flush() {
                     known.free.push_back(handle);
-                    self.call_listener();
+                    self.wake_event_loop();
                 }
             }
         }
@@ -292,7 +300,7 @@ impl Streams {
 
     /// Removes and returns the deferred exits whose output has been written.
     pub(super) fn free_exits(&self) -> Vec<Exit> {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let exits = std::mem::take(&mut known.exits);
         let (waiting, free) = exits.into_iter().partition(|exit| known.owes_output(exit.pid));
         known.exits = waiting;
@@ -301,20 +309,20 @@ impl Streams {
 
     /// Returns the next deferred frame that may proceed. The previous one must have been forwarded.
     pub(super) fn next_free(&self) -> Option<Waiting> {
-        let mut known = lock(&self.known);
+        let mut known = lock(&self.table);
         let next = self.free(&mut known);
         known.passing = next.as_ref().map(|next| (next.id, false));
         next
     }
 
-    fn free(&self, known: &mut Known) -> Option<Waiting> {
+    fn free(&self, known: &mut StreamTable) -> Option<Waiting> {
         loop {
             let handle = *known.free.front()?;
             let flow = known
                 .entries
                 .get_mut(&handle)
                 .and_then(|entry| entry.flow.as_mut());
-            if let Some(flow) = flow.filter(|flow| flow.is_clear()) {
+            if let Some(flow) = flow.filter(|flow| flow.is_drained()) {
                 let next = flow.free();
                 if next.is_some() {
                     return next;
@@ -327,14 +335,14 @@ impl Streams {
 
     /// Returns whether the guest cancelled a deferred request while it was being forwarded.
     fn was_cancelled(&self, id: u64) -> bool {
-        lock(&self.known).passing == Some((id, true))
+        lock(&self.table).passing == Some((id, true))
     }
 }
 
 impl Session {
     /// Handles stream events: sends updates, and releases deferred requests and exits.
-    pub(crate) fn hear_streams(self: &Arc<Self>) -> Result<(), SessionError> {
-        self.streams.tell_on(|| self.writer.write_ahead())?;
+    pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
+        self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {
             let id = waiting.id;
             self.pass_on(waiting.kind, id, waiting.payload)?;
@@ -366,7 +374,7 @@ impl Session {
             result: (-i64::from(libc::EPIPE)).into(),
             ready: 0.into(),
             notes: if is_quiet { 0 } else { signal }.into(),
-            look: 0.into(),
+            poll_sequence: 0.into(),
         };
         self.streams.answered(id);
         Ok(self

@@ -49,28 +49,28 @@ use afield_abi::fuse::{
     AccessRequest, EntryReply, GetExtendedRequest, OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReadRequest,
     ReplyHeader, RequestHeader,
 };
-use afield_link::contents::PIECE_BYTES;
+use afield_link::contents::CHUNK_BYTES;
 use afield_link::invalidation::{self, Change};
-use afield_link::prefetch::PIECE_MAX;
+use afield_link::prefetch::CHUNK_MAX;
 use rustix::fs::OFlags;
 use tracing::{debug, trace};
 use zerocopy::FromBytes;
 
 use super::decode::Request;
 use super::{FileService, proc_path};
-use crate::coherence::Begun;
-use round::{Round, together};
+use crate::coherence::LogPosition;
+use round::{Round, merge_adjacent};
 pub use traces::Program;
-use traces::{Ask, Traces, What};
+use traces::{Operation, TraceEntry, Traces};
 
 /// Payload size at which a prefetch batch is sent.
 const PAYLOAD_BYTES: usize = 12 << 10;
 
 /// Minimum interval between prefetches of the same program or directory to one session.
-const AGAIN: Duration = Duration::from_secs(10);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum size of each per-session table of recently prefetched programs or directories.
-const LATELY_MAX: usize = 1 << 14;
+const RECENT_MAX: usize = 1 << 14;
 
 /// Maximum number of files per session whose opening program is tracked.
 const OPENED_MAX: usize = 4096;
@@ -102,7 +102,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// # Errors
 ///
 /// Fails if the file is unreadable or malformed.
-pub fn recall(path: &Path) -> io::Result<()> {
+pub fn load_traces(path: &Path) -> io::Result<()> {
     *lock(&TRACES) = trace_file::read(path)?;
     Ok(())
 }
@@ -113,7 +113,7 @@ pub fn recall(path: &Path) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the file cannot be written.
-pub fn keep(path: &Path, known: u64) -> io::Result<u64> {
+pub fn save_traces(path: &Path, known: u64) -> io::Result<u64> {
     let traces = lock(&TRACES);
     let additions = traces.additions;
     match additions == known {
@@ -124,14 +124,14 @@ pub fn keep(path: &Path, known: u64) -> io::Result<u64> {
 
 /// A session's prefetch budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Generosity {
+pub struct PrefetchBudget {
     /// Maximum number of prefetched replies per program; 0 disables prefetch.
     pub answers_max: usize,
     /// Maximum total size of the prefetched replies per program.
     pub bytes_max: usize,
 }
 
-impl Generosity {
+impl PrefetchBudget {
     /// Disables prefetch.
     pub const NONE: Self = Self {
         answers_max: 0,
@@ -141,33 +141,33 @@ impl Generosity {
 
 /// Per-session prefetch state.
 #[derive(Debug)]
-pub struct Early {
-    generosity: Generosity,
+pub struct PrefetchState {
+    budget: PrefetchBudget,
     /// Whether a query on some files of a directory is prefetched for all of them, even if other prefetch is
     /// disabled.
     siblings: bool,
     /// Time of the last prefetch for each program.
-    lately: Mutex<HashMap<Program, Instant>>,
+    recent_programs: Mutex<HashMap<Program, Instant>>,
     /// Directories whose listings have been sent, and when.
     listed: Mutex<HashMap<u64, Instant>>,
-    asked: Mutex<siblings::Asked>,
-    beside: Mutex<sequential::Reading>,
+    sibling_queries: Mutex<siblings::QueryHistory>,
+    sequential: Mutex<sequential::SequentialState>,
     walk: Mutex<walk::Walk>,
     /// The program that most recently opened each inode.
     opened: Mutex<HashMap<u64, Program>>,
     changes: Changes,
 }
 
-impl Early {
+impl PrefetchState {
     /// Creates empty prefetch state.
-    pub fn new(generosity: Generosity, siblings: bool) -> Self {
+    pub fn new(generosity: PrefetchBudget, siblings: bool) -> Self {
         Self {
-            generosity,
+            budget: generosity,
             siblings,
-            lately: Mutex::default(),
+            recent_programs: Mutex::default(),
             listed: Mutex::default(),
-            asked: Mutex::default(),
-            beside: Mutex::default(),
+            sibling_queries: Mutex::default(),
+            sequential: Mutex::default(),
             walk: Mutex::default(),
             opened: Mutex::default(),
             changes: Changes::default(),
@@ -175,7 +175,7 @@ impl Early {
     }
 
     fn is_off(&self) -> bool {
-        self.generosity.answers_max == 0
+        self.budget.answers_max == 0
     }
 
     /// Returns true if the directory's listing was ever sent, and marks it as sent.
@@ -184,8 +184,8 @@ impl Early {
         if listed.contains_key(&directory) {
             return true;
         }
-        make_room(&mut listed);
-        if listed.len() < LATELY_MAX {
+        evict_expired(&mut listed);
+        if listed.len() < RECENT_MAX {
             listed.insert(directory, Instant::now());
         }
         false
@@ -201,9 +201,9 @@ struct Changes {
 
 /// Guard held while a modifying request executes.
 #[derive(Debug)]
-pub struct Changing<'a>(&'a Changes);
+pub struct ChangeGuard<'a>(&'a Changes);
 
-impl Drop for Changing<'_> {
+impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Ordering::SeqCst);
     }
@@ -219,10 +219,10 @@ impl Changes {
 
 /// A batch of prefetched replies.
 #[derive(Debug)]
-pub struct Answers {
+pub struct PrefetchBatch {
     /// The replies, in the [`prefetch`] wire format.
     pub payload: Vec<u8>,
-    begun: Option<Begun>,
+    begun: Option<LogPosition>,
     changes: u64,
     /// The inodes that the batch covers.
     nodes: HashSet<u64>,
@@ -230,22 +230,22 @@ pub struct Answers {
 
 impl FileService {
     /// Returns true if prefetch is enabled.
-    pub(super) fn is_early(&self) -> bool {
-        !self.early.is_off()
+    pub(super) fn is_prefetch_enabled(&self) -> bool {
+        !self.prefetch.is_off()
     }
 
     /// Returns a guard to hold during execution if the request modifies files.
-    pub(super) fn changing(&self, opcode: Opcode, request: &Request<'_>) -> Option<Changing<'_>> {
-        if self.early.is_off() || !changes(opcode, request) {
+    pub(super) fn changing(&self, opcode: Opcode, request: &Request<'_>) -> Option<ChangeGuard<'_>> {
+        if self.prefetch.is_off() || !changes(opcode, request) {
             return None;
         }
-        self.early.changes.begun.fetch_add(1, Ordering::SeqCst);
-        Some(Changing(&self.early.changes))
+        self.prefetch.changes.begun.fetch_add(1, Ordering::SeqCst);
+        Some(ChangeGuard(&self.prefetch.changes))
     }
 
     /// Returns the program's path if `request` is an open for `execve` and `reply` reports success.
     pub fn executed(&self, request: &[u8], reply: &[u8]) -> Option<Program> {
-        if self.early.is_off()
+        if self.prefetch.is_off()
             || ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0)
         {
             return None;
@@ -258,20 +258,20 @@ impl FileService {
 
     /// Adds a request to the program's trace if it can be replayed for other nodes. Read-ahead has no
     /// `program`, and is attributed to the program that opened the file.
-    pub fn note_asked(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
-        if self.early.is_off() {
+    pub fn record_request(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
+        if self.prefetch.is_off() {
             return;
         }
         let node = RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.node);
-        let opener = lock(&self.early.opened).get(&node).cloned();
+        let opener = lock(&self.prefetch.opened).get(&node).cloned();
         let Some(program) = program.or(opener.as_ref()) else {
             return;
         };
-        let Some(ask) = self.ask_of(request, reply) else {
+        let Some(ask) = self.trace_entry(request, reply) else {
             return;
         };
-        if let What::Open { .. } = ask.what {
-            let mut opened = lock(&self.early.opened);
+        if let Operation::Open { .. } = ask.operation {
+            let mut opened = lock(&self.prefetch.opened);
             if opened.len() >= OPENED_MAX {
                 opened.clear();
             }
@@ -279,13 +279,19 @@ impl FileService {
         }
         trace!("{} asks {ask:?}", String::from_utf8_lossy(program));
         // Record each chunk separately, so that trace entries do not depend on read sizes.
-        match ask.what {
-            What::Pieces(first, end) => {
+        match ask.operation {
+            Operation::Pieces(first, end) => {
                 let mut traces = lock(&TRACES);
                 for piece in first..end {
-                    let what = What::Pieces(piece, piece + 1);
+                    let what = Operation::Pieces(piece, piece + 1);
                     let path = ask.path.clone();
-                    traces.add(program, Ask { path, what });
+                    traces.add(
+                        program,
+                        TraceEntry {
+                            path,
+                            operation: what,
+                        },
+                    );
                 }
             }
             _ => lock(&TRACES).add(program, ask),
@@ -293,7 +299,7 @@ impl FileService {
     }
 
     /// Converts a request to a path-based trace entry.
-    fn ask_of(&self, request: &[u8], reply: &[u8]) -> Option<Ask> {
+    fn trace_entry(&self, request: &[u8], reply: &[u8]) -> Option<TraceEntry> {
         let mut request = Request::new(request).ok()?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
         let errno = header.error.saturating_neg();
@@ -302,40 +308,41 @@ impl FileService {
             return None;
         }
         let what = match opcode {
-            Opcode::Lookup => What::Name,
-            Opcode::ReadLink => What::Link,
+            Opcode::Lookup => Operation::Name,
+            Opcode::ReadLink => Operation::Link,
             Opcode::Open => {
                 let OpenRequest { flags, .. } = request.record().ok()?;
                 if flags & !SHARED_FLAGS != 0 {
                     return None;
                 }
-                What::Open {
+                Operation::Open {
                     executes: flags & OPEN_FOR_EXECUTION != 0,
                 }
             }
-            Opcode::OpenDirectory => What::Listing,
+            Opcode::OpenDirectory => Operation::Listing,
             Opcode::Access => {
                 let AccessRequest { mask, .. } = request.record().ok()?;
                 let asks = mask & !(libc::R_OK | libc::X_OK) as u32 == 0;
-                (asks && matches!(errno, 0 | libc::EACCES)).then_some(What::Access(mask))?
+                (asks && matches!(errno, 0 | libc::EACCES)).then_some(Operation::Access(mask))?
             }
             Opcode::GetExtended => {
                 let _: GetExtendedRequest = request.record().ok()?;
                 let name = request.text().ok()?;
                 matches!(errno, libc::ENODATA | libc::EOPNOTSUPP)
-                    .then(|| What::Extended(name.to_bytes().into()))?
+                    .then(|| Operation::Extended(name.to_bytes().into()))?
             }
             Opcode::Read => {
                 let ReadRequest { offset, .. } = request.record().ok()?;
                 let end = offset.checked_add(body.len() as u64)?;
-                let [first, end] = [offset / PIECE_BYTES as u64, end.div_ceil(PIECE_BYTES as u64)];
+                let [first, end] = [offset / CHUNK_BYTES as u64, end.div_ceil(CHUNK_BYTES as u64)];
                 let end = u32::try_from(end).ok()?;
-                (first < u64::from(end) && end <= PIECE_MAX).then_some(What::Pieces(first as u32, end))?
+                (first < u64::from(end) && end <= CHUNK_MAX)
+                    .then_some(Operation::Pieces(first as u32, end))?
             }
             _ => return None,
         };
         let mut path = self.path_of(request.header.node)?.to_vec();
-        if let What::Name = what {
+        if let Operation::Name = what {
             let name = request.component().ok()?.to_bytes();
             if matches!(name, b"." | b"..") {
                 return None;
@@ -346,12 +353,15 @@ impl FileService {
             path.extend_from_slice(name);
         }
         let path = path.into();
-        Some(Ask { path, what })
+        Some(TraceEntry {
+            path,
+            operation: what,
+        })
     }
 
     /// Returns an inode's absolute path, if it has a cached descriptor.
     fn path_of(&self, node: u64) -> Option<Program> {
-        let way = self.nodes.get(node).ok()?.resident()?;
+        let way = self.inodes.get(node).ok()?.resident()?;
         let path = rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(&*way), Vec::new()).ok()?;
         let path = path.to_bytes();
         (path.starts_with(b"/") && path.len() < PATH_BYTES_MAX).then(|| path.into())
@@ -363,18 +373,18 @@ impl FileService {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn answer_early<E>(
+    pub fn prefetch_program<E>(
         &self,
         program: &Program,
-        mut send: impl FnMut(Answers) -> Result<(), E>,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.early.is_off() || !self.is_due(program) {
+        if self.prefetch.is_off() || !self.is_due(program) {
             return Ok(());
         }
         let mut asks = lock(&TRACES).of(program);
         if asks.is_empty() {
             // Record the predictions now: requests satisfied by prefetch never reach home.
-            let needed = program::asks(program);
+            let needed = program::predict_requests(program);
             let mut traces = lock(&TRACES);
             needed.into_iter().for_each(|ask| traces.add(program, ask));
             asks = traces.of(program);
@@ -384,21 +394,21 @@ impl FileService {
         };
         let mut asks = asks.into_iter().peekable();
         while let Some(mut ask) = asks.next() {
-            if round.is_over() {
+            if round.is_exhausted() {
                 break;
             }
             if *ask.path == **program {
                 round.program = round.node(program, DEPTH_MAX);
             }
             while let Some(next) = asks.peek()
-                && let Some(both) = together(&ask, next)
+                && let Some(both) = merge_adjacent(&ask, next)
             {
                 ask = Arc::new(both);
                 asks.next();
             }
             round.answer(&ask);
             if round.answers.payload.len() >= PAYLOAD_BYTES {
-                send(round.cut())?;
+                send(round.take_batch())?;
             }
         }
         debug!(
@@ -407,18 +417,18 @@ impl FileService {
             round.bytes,
             String::from_utf8_lossy(program)
         );
-        lock(&TRACES).remove(program, &round.useless);
+        lock(&TRACES).remove(program, &round.obsolete);
         round.finish(send)
     }
 
     fn is_due(&self, program: &Program) -> bool {
-        is_due(&self.early.lately, Arc::clone(program))
+        is_due(&self.prefetch.recent_programs, Arc::clone(program))
     }
 
     fn is_link(&self, node: u64) -> bool {
         node != 0
             && self
-                .nodes
+                .inodes
                 .get(node)
                 .is_ok_and(|node| node.identity.kind == libc::S_IFLNK)
     }
@@ -429,18 +439,18 @@ impl FileService {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn list_early<E>(
+    pub fn prefetch_listings<E>(
         &self,
         program: Option<&Program>,
         request: &[u8],
         reply: &[u8],
-        mut send: impl FnMut(Answers) -> Result<(), E>,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let Ok((header, _)) = RequestHeader::read_from_prefix(request) else {
             return Ok(());
         };
         let opcode = Opcode::from_wire(header.opcode);
-        if self.early.is_off() || !matches!(opcode, Some(Opcode::Lookup | Opcode::MakeDirectory)) {
+        if self.prefetch.is_off() || !matches!(opcode, Some(Opcode::Lookup | Opcode::MakeDirectory)) {
             return Ok(());
         }
         let found = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
@@ -448,23 +458,29 @@ impl FileService {
         let note = |node, what| {
             if let (Some(program), Some(path)) = (program, self.path_of(node)) {
                 let path = (*path).into();
-                lock(&TRACES).add(program, Ask { path, what });
+                lock(&TRACES).add(
+                    program,
+                    TraceEntry {
+                        path,
+                        operation: what,
+                    },
+                );
             }
         };
         if self.is_link(found)
-            && is_due(&self.early.listed, found)
+            && is_due(&self.prefetch.listed, found)
             && let Some(mut round) = Round::new(self)
         {
             // Record the link in the trace now, since the node will not request it.
-            note(found, What::Link);
+            note(found, Operation::Link);
             round.follow(header.node, found);
             round.finish(&mut send)?;
         }
         // A new directory is empty, as the reply already states.
         let found = if opcode == Some(Opcode::Lookup) { found } else { 0 };
         for node in [header.node, found] {
-            let is_directory = || self.nodes.get(node).is_ok_and(|node| node.is_directory());
-            if node == 0 || !is_directory() || !is_due(&self.early.listed, node) {
+            let is_directory = || self.inodes.get(node).is_ok_and(|node| node.is_directory());
+            if node == 0 || !is_directory() || !is_due(&self.prefetch.listed, node) {
                 continue;
             }
             let Some(mut round) = Round::new(self) else {
@@ -472,8 +488,8 @@ impl FileService {
             };
             round.list(node);
             if !round.answers.payload.is_empty() {
-                note(node, What::Names);
-                send(round.cut())?;
+                note(node, Operation::Names);
+                send(round.take_batch())?;
             }
         }
         Ok(())
@@ -485,12 +501,12 @@ impl FileService {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn name_early<E>(
+    pub fn prefetch_working_directory<E>(
         &self,
         (pid, path): (u32, &[u8]),
-        send: impl FnMut(Answers) -> Result<(), E>,
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.early.is_off() || self.starts.is_astray(pid) {
+        if self.prefetch.is_off() || self.starts.is_unreachable(pid) {
             return Ok(());
         }
         let Some(mut round) = Round::new(self) else {
@@ -501,16 +517,16 @@ impl FileService {
     }
 
     /// Appends the invalidations that must directly follow a prefetch batch.
-    pub fn behind_early(&self, answers: &Answers, payload: &mut Vec<u8>) {
+    pub fn prefetch_trailer(&self, answers: &PrefetchBatch, payload: &mut Vec<u8>) {
         if let (Some(session), Some(begun)) = (&self.session, answers.begun) {
             session.trailer(begun, None, payload);
         }
-        if self.early.changes.settled() == Some(answers.changes) {
+        if self.prefetch.changes.settled() == Some(answers.changes) {
             return;
         }
         let start = payload.len();
         let mut nodes = answers.nodes.iter();
-        if !nodes.all(|node| invalidation::append(payload, Change::Contents { node: *node }).is_ok()) {
+        if !nodes.all(|node| invalidation::append(payload, Change::Contents { inode: *node }).is_ok()) {
             payload.truncate(start);
             let _ = invalidation::append(payload, Change::Everything);
         }
@@ -518,20 +534,20 @@ impl FileService {
 }
 
 /// Removes expired entries if the table is full.
-fn make_room<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
-    if lately.len() >= LATELY_MAX {
-        lately.retain(|_, when| when.elapsed() < AGAIN);
+fn evict_expired<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
+    if lately.len() >= RECENT_MAX {
+        lately.retain(|_, when| when.elapsed() < REPEAT_INTERVAL);
     }
 }
 
 /// Returns true if `what` has not been prefetched recently, and then records the current time for it.
 fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
     let mut lately = lock(lately);
-    make_room(&mut lately);
+    evict_expired(&mut lately);
     let now = Instant::now();
     let is_due = match lately.get(&what) {
-        Some(when) => now.duration_since(*when) >= AGAIN,
-        None => lately.len() < LATELY_MAX,
+        Some(when) => now.duration_since(*when) >= REPEAT_INTERVAL,
+        None => lately.len() < RECENT_MAX,
     };
     if is_due {
         lately.insert(what, now);
@@ -539,18 +555,18 @@ fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
     is_due
 }
 
-impl Answers {
+impl PrefetchBatch {
     fn begin(files: &FileService) -> Self {
         Self {
             payload: Vec::new(),
             begun: files.session.as_ref().map(|session| session.begin()),
-            changes: files.early.changes.settled().unwrap_or(u64::MAX),
+            changes: files.prefetch.changes.settled().unwrap_or(u64::MAX),
             nodes: HashSet::new(),
         }
     }
 
     fn new(files: &FileService) -> Option<Self> {
-        files.early.changes.settled()?;
+        files.prefetch.changes.settled()?;
         Some(Self::begin(files))
     }
 }

@@ -10,12 +10,12 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use afield_link::contents::PIECE_BYTES;
+use afield_link::contents::CHUNK_BYTES;
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 use object::{LittleEndian, ReadCache, ReadRef, elf};
 
 use super::DEPTH_MAX;
-use super::traces::{Ask, What};
+use super::traces::{Operation, TraceEntry};
 
 /// The first file that the dynamic loader checks.
 const PRELOADED: &[u8] = b"/etc/ld.so.preload";
@@ -40,7 +40,7 @@ const WANTED_BYTES: u64 = 2 << 20;
 
 /// The dependencies declared by an ELF file.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Needs {
+struct Dependencies {
     interpreter: Option<Vec<u8>>,
     libraries: Vec<Vec<u8>>,
     /// Library search path, from `DT_RUNPATH` and `DT_RPATH`.
@@ -48,9 +48,9 @@ struct Needs {
 }
 
 /// Predicts the file requests made when `program` starts.
-pub fn asks(program: &[u8]) -> Vec<Ask> {
-    let mut asks = Asks::default();
-    let Some(needs) = needs(program) else {
+pub fn predict_requests(program: &[u8]) -> Vec<TraceEntry> {
+    let mut asks = RequestList::default();
+    let Some(needs) = dependencies(program) else {
         return Vec::new();
     };
     asks.file(program, true);
@@ -58,13 +58,13 @@ pub fn asks(program: &[u8]) -> Vec<Ask> {
         return asks.list;
     };
     asks.file(interpreter, true);
-    asks.add(PRELOADED, What::Name);
+    asks.add(PRELOADED, Operation::Name);
     asks.file(CACHE, false);
     let cache = read_cache().unwrap_or_default();
     let mut wanted: VecDeque<(Vec<u8>, Vec<Vec<u8>>)> = VecDeque::new();
     let mut known = HashSet::new();
-    let push = |wanted: &mut VecDeque<_>, needs: Needs| {
-        let Needs {
+    let push = |wanted: &mut VecDeque<_>, needs: Dependencies| {
+        let Dependencies {
             libraries,
             directories,
             ..
@@ -84,7 +84,7 @@ pub fn asks(program: &[u8]) -> Vec<Ask> {
             continue;
         };
         if let Some(canonical) = asks.file(&path, false)
-            && let Some(needs) = self::needs(&canonical)
+            && let Some(needs) = self::dependencies(&canonical)
         {
             push(&mut wanted, needs);
         }
@@ -94,16 +94,16 @@ pub fn asks(program: &[u8]) -> Vec<Ask> {
 
 /// An ordered list of requests without duplicates.
 #[derive(Debug, Default)]
-struct Asks {
-    list: Vec<Ask>,
-    known: HashSet<Ask>,
+struct RequestList {
+    list: Vec<TraceEntry>,
+    known: HashSet<TraceEntry>,
 }
 
-impl Asks {
-    fn add(&mut self, path: &[u8], what: What) {
-        let ask = Ask {
+impl RequestList {
+    fn add(&mut self, path: &[u8], what: Operation) {
+        let ask = TraceEntry {
             path: path.into(),
-            what,
+            operation: what,
         };
         if self.known.insert(ask.clone()) {
             self.list.push(ask);
@@ -112,14 +112,14 @@ impl Asks {
 
     /// Adds the requests to resolve, open and read a file. Returns its canonical path if it exists.
     fn file(&mut self, path: &[u8], executes: bool) -> Option<Vec<u8>> {
-        let canonical = self.way(path)?;
-        self.add(&canonical, What::Open { executes });
+        let canonical = self.resolve(path)?;
+        self.add(&canonical, Operation::Open { executes });
         self.contents(&canonical);
         Some(canonical)
     }
 
     /// Adds the lookups and symlink reads that resolve `path`, and returns the canonical path.
-    fn way(&mut self, path: &[u8]) -> Option<Vec<u8>> {
+    fn resolve(&mut self, path: &[u8]) -> Option<Vec<u8>> {
         let mut done = Vec::new();
         let mut left: VecDeque<Vec<u8>> = names(path).collect();
         for _ in 0..DEPTH_MAX {
@@ -137,12 +137,12 @@ impl Asks {
                     done.extend_from_slice(&name);
                 }
             }
-            self.add(&done, What::Name);
+            self.add(&done, Operation::Name);
             let found = std::fs::symlink_metadata(path_of(&done)).ok()?;
             if !found.is_symlink() {
                 continue;
             }
-            self.add(&done, What::Link);
+            self.add(&done, Operation::Link);
             let target = std::fs::read_link(path_of(&done))
                 .ok()?
                 .into_os_string()
@@ -158,9 +158,9 @@ impl Asks {
 
     fn contents(&mut self, path: &[u8]) {
         let bytes = std::fs::metadata(path_of(path)).map_or(0, |found| found.len());
-        let pieces = bytes.min(WANTED_BYTES).div_ceil(PIECE_BYTES as u64) as u32;
+        let pieces = bytes.min(WANTED_BYTES).div_ceil(CHUNK_BYTES as u64) as u32;
         for piece in 0..pieces {
-            self.add(path, What::Pieces(piece, piece + 1));
+            self.add(path, Operation::Pieces(piece, piece + 1));
         }
     }
 }
@@ -181,7 +181,7 @@ fn find(
     library: &[u8],
     directories: &[Vec<u8>],
     cache: &HashMap<Vec<u8>, Vec<u8>>,
-    asks: &mut Asks,
+    asks: &mut RequestList,
 ) -> Option<Vec<u8>> {
     if library.contains(&b'/') {
         return library.starts_with(b"/").then(|| library.to_vec());
@@ -193,14 +193,14 @@ fn find(
         if is_there(&path) {
             return Some(path);
         }
-        asks.way(&path);
+        asks.resolve(&path);
     }
     let cached = cache.get(library).filter(|path| is_there(path)).cloned();
     cached.or_else(|| DIRECTORIES.into_iter().map(within).find(is_there))
 }
 
 /// Parses a file's dependencies. Returns `None` unless it is a supported ELF file.
-fn needs(path: &[u8]) -> Option<Needs> {
+fn dependencies(path: &[u8]) -> Option<Dependencies> {
     // The path comes from a guest and may be a device, or a FIFO that blocks on open.
     let open = || {
         let mut options = File::options();
@@ -228,7 +228,7 @@ fn needs(path: &[u8]) -> Option<Needs> {
     };
     let end = data.len().ok()?;
     let text_at = |offset: u64| Some(data.read_bytes_at_until(offset..end, 0).ok()?.to_vec());
-    let mut needs = Needs::default();
+    let mut needs = Dependencies::default();
     if let Some(interpreter) = of_type(elf::PT_INTERP).next() {
         needs.interpreter =
             Some(text_at(interpreter.p_offset(endian))?).filter(|text| text.starts_with(b"/"));
@@ -327,8 +327,8 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
 mod tests {
     use super::*;
 
-    fn paths(asks: &[Ask], what: impl Fn(&What) -> bool) -> Vec<String> {
-        let asks = asks.iter().filter(|ask| what(&ask.what));
+    fn paths(asks: &[TraceEntry], what: impl Fn(&Operation) -> bool) -> Vec<String> {
+        let asks = asks.iter().filter(|ask| what(&ask.operation));
         asks.map(|ask| String::from_utf8_lossy(&ask.path).into_owned())
             .collect()
     }
@@ -336,13 +336,13 @@ mod tests {
     #[test]
     fn a_program_needs_its_loader_and_its_libraries() {
         let shell = std::fs::canonicalize("/bin/sh").unwrap();
-        let asks = asks(shell.as_os_str().as_bytes());
-        let executed = paths(&asks, |what| *what == What::Open { executes: true });
+        let asks = predict_requests(shell.as_os_str().as_bytes());
+        let executed = paths(&asks, |what| *what == Operation::Open { executes: true });
         assert!(
             executed.len() == 2 && executed[1].contains("/ld-"),
             "{executed:?}"
         );
-        let opened = paths(&asks, |what| *what == What::Open { executes: false });
+        let opened = paths(&asks, |what| *what == Operation::Open { executes: false });
         assert!(
             opened.iter().any(|path| path.contains("/libc.so.6")),
             "{opened:?}"
@@ -351,8 +351,8 @@ mod tests {
         for path in opened.iter().chain(&executed) {
             assert_eq!(std::fs::canonicalize(path).unwrap().as_os_str(), path.as_str());
         }
-        assert!(self::asks(b"/etc/passwd").is_empty());
-        assert!(self::asks(b"/nosuch").is_empty());
+        assert!(self::predict_requests(b"/etc/passwd").is_empty());
+        assert!(self::predict_requests(b"/nosuch").is_empty());
     }
 
     /// A library path from a guest may refer to any file type, and the file may claim any size.
@@ -362,9 +362,9 @@ mod tests {
         let name = path.as_os_str().as_bytes();
         let fifo = crate::test_support::run(std::process::Command::new("mkfifo").arg(&path));
         assert!(fifo.unwrap().success());
-        assert_eq!(needs(name), None);
+        assert_eq!(dependencies(name), None);
         std::fs::remove_file(&path).unwrap();
-        assert_eq!(needs(b"/dev/zero"), None);
+        assert_eq!(dependencies(b"/dev/zero"), None);
 
         const BYTES: u64 = 1 << 42;
         let mut program = std::fs::read("/bin/sh").unwrap();
@@ -376,14 +376,16 @@ mod tests {
             .expect("a dynamic program");
         let at = (&raw const dynamic.p_filesz).addr() - program.as_ptr().addr();
         assert!(
-            !needs(program_of(&path, &program, 0))
+            !dependencies(program_of(&path, &program, 0))
                 .unwrap()
                 .libraries
                 .is_empty()
         );
         program[at..at + 8].copy_from_slice(&(BYTES - (1 << 30)).to_le_bytes());
         assert_eq!(
-            needs(program_of(&path, &program, BYTES)).unwrap().libraries,
+            dependencies(program_of(&path, &program, BYTES))
+                .unwrap()
+                .libraries,
             [] as [Vec<u8>; 0]
         );
         std::fs::remove_file(&path).unwrap();
@@ -407,7 +409,7 @@ mod tests {
                 *byte = byte.wrapping_mul(37).wrapping_add(91);
             }
             std::fs::write(&path, &bad).unwrap();
-            let _ = needs(path.as_os_str().as_bytes());
+            let _ = dependencies(path.as_os_str().as_bytes());
         }
         std::fs::remove_file(&path).unwrap();
         let mut cache = b"glibc-ld.so.cache1.1".to_vec();

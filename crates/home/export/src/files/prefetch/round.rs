@@ -7,23 +7,23 @@ use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{
     AccessRequest, DirectoryEntry, DirectoryEntryPlus, EntryReply, GetExtendedRequest, OPEN_FOR_EXECUTION,
-    Opcode, OpenReply, OpenRequest, ROOT_NODE, ReadRequest, ReplyHeader, RequestHeader, entry_bytes,
+    Opcode, OpenReply, OpenRequest, ROOT_INODE, ReadRequest, ReplyHeader, RequestHeader, entry_bytes,
     open_reply_flag,
 };
-use afield_link::contents::WHOLE_BYTES_MAX;
-use afield_link::prefetch::{self, Item, PIECE_MAX, Question};
+use afield_link::contents::INLINE_BYTES_MAX;
+use afield_link::prefetch::{self, CHUNK_MAX, Item, PrefetchedRequest};
 use rustix::fs::OFlags;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::traces::{Ask, What};
-use super::{Answers, DEPTH_MAX, Generosity, PATH_BYTES_MAX};
+use super::traces::{Operation, TraceEntry};
+use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget};
 use crate::files::{FileService, Outcome};
 
 /// Maximum number of entries in a listing sent with attributes. Larger directories are sent as names only.
 const ATTRIBUTES_MAX: usize = 192;
 
 /// Maximum number of entries in a listing sent with attributes during a tree walk.
-const MANY_MAX: usize = 4096;
+const WALK_ENTRIES_MAX: usize = 4096;
 
 /// Size of each directory read. `ENTRY_BYTES_MAX` is the byte budget per entry, which excludes very large
 /// listings.
@@ -36,15 +36,15 @@ const LINKS_MAX: usize = 16;
 /// One prefetch pass, which accumulates replies into batches.
 pub(super) struct Round<'a> {
     pub(super) files: &'a FileService,
-    pub(super) answers: Answers,
+    pub(super) answers: PrefetchBatch,
     pub(super) count: usize,
     pub(super) bytes: usize,
     /// Inode IDs of the paths resolved so far; `None` if the lookup failed.
-    known: HashMap<Box<[u8]>, Option<u64>>,
+    resolved: HashMap<Box<[u8]>, Option<u64>>,
     /// Inode ID of the program being executed, if any.
     pub(super) program: Option<u64>,
     /// Obsolete trace entries, to be removed.
-    pub(super) useless: HashSet<Arc<Ask>>,
+    pub(super) obsolete: HashSet<Arc<TraceEntry>>,
     reply: Vec<u8>,
 }
 
@@ -53,31 +53,31 @@ impl<'a> Round<'a> {
     pub(super) fn new(files: &'a FileService) -> Option<Self> {
         files.session.as_ref()?;
         Some(Self {
-            answers: Answers::new(files)?,
+            answers: PrefetchBatch::new(files)?,
             files,
             count: 0,
             bytes: 0,
-            known: HashMap::new(),
+            resolved: HashMap::new(),
             program: None,
-            useless: HashSet::new(),
+            obsolete: HashSet::new(),
             reply: Vec::new(),
         })
     }
 
     /// Returns true if the program's prefetch budget is exhausted. There is no time limit: progress would
     /// depend on machine load, and each omitted reply costs the same work later plus a round trip.
-    pub(super) fn is_over(&self) -> bool {
-        let Generosity {
+    pub(super) fn is_exhausted(&self) -> bool {
+        let PrefetchBudget {
             answers_max,
             bytes_max,
-        } = self.files.early.generosity;
+        } = self.files.prefetch.budget;
         self.count >= answers_max || self.bytes >= bytes_max
     }
 
     /// Takes the current batch for sending and starts a new one.
-    pub(super) fn cut(&mut self) -> Answers {
+    pub(super) fn take_batch(&mut self) -> PrefetchBatch {
         // Changes that started during a batch are invalidated right after it; later changes do not affect it.
-        let next = Answers::begin(self.files);
+        let next = PrefetchBatch::begin(self.files);
         std::mem::replace(&mut self.answers, next)
     }
 
@@ -115,9 +115,9 @@ impl<'a> Round<'a> {
     /// Resolves a path to an inode ID, adding the positive and negative lookups to the batch.
     pub(super) fn node(&mut self, path: &[u8], depth: usize) -> Option<u64> {
         if path == b"/" {
-            return Some(ROOT_NODE);
+            return Some(ROOT_INODE);
         }
-        if let Some(known) = self.known.get(path) {
+        if let Some(known) = self.resolved.get(path) {
             return *known;
         }
         if depth == 0 || !path.starts_with(b"/") {
@@ -127,7 +127,7 @@ impl<'a> Round<'a> {
         let name = &path[directory.len()..];
         let directory = self.node(directory, depth - 1)?;
         let found = self.look_up(directory, name.strip_prefix(b"/").unwrap_or(name));
-        self.known.insert(path.into(), found);
+        self.resolved.insert(path.into(), found);
         found
     }
 
@@ -140,95 +140,129 @@ impl<'a> Round<'a> {
         let nothing = entry.node == 0;
         if entry.entry_valid == 0 || !nothing && entry.attributes_valid == 0 {
             if !nothing {
-                self.files.forget_node(entry.node, 1);
+                self.files.forget_inode(entry.node, 1);
             }
             return None;
         }
-        if !nothing && self.files.is_known_again(entry.node) {
+        if !nothing && self.files.was_already_known(entry.node) {
             // The node already has this inode.
-            self.files.forget_node(entry.node, 1);
+            self.files.forget_inode(entry.node, 1);
             return Some(entry.node);
         }
-        let question = Question::Name { directory, name };
+        let question = PrefetchedRequest::Name { directory, name };
         let result = Ok(&body[..]);
-        self.push([directory, entry.node], &Item::Answer { question, result });
+        self.push(
+            [directory, entry.node],
+            &Item::Answer {
+                request: question,
+                result,
+            },
+        );
         (!nothing).then_some(entry.node)
     }
 
-    pub(super) fn answer(&mut self, ask: &Arc<Ask>) {
+    pub(super) fn answer(&mut self, ask: &Arc<TraceEntry>) {
         let found = self.node(&ask.path, DEPTH_MAX);
         let Some(node) = found else {
-            if ask.what != What::Name {
-                self.useless.insert(Arc::clone(ask));
+            if ask.operation != Operation::Name {
+                self.obsolete.insert(Arc::clone(ask));
             }
             return;
         };
-        match &ask.what {
-            What::Name => {}
-            What::Link => {
+        match &ask.operation {
+            Operation::Name => {}
+            Operation::Link => {
                 let directory = self.node(parent(&ask.path), DEPTH_MAX);
                 if !directory.is_some_and(|directory| self.follow(directory, node)) {
-                    self.useless.insert(Arc::clone(ask));
+                    self.obsolete.insert(Arc::clone(ask));
                 }
             }
             // Check the listing itself: the node may know the directory but none of its entries.
-            What::Names if self.files.early.is_listed(node) => {}
-            What::Names => self.list(node),
-            What::Access(mask) => {
+            Operation::Names if self.files.prefetch.is_listed(node) => {}
+            Operation::Names => self.list(node),
+            Operation::Access(mask) => {
                 let record = AccessRequest {
                     mask: *mask,
                     ..AccessRequest::default()
                 };
                 let result = self.execute(Opcode::Access, node, [record.as_bytes(), &[], &[]]);
                 if matches!(result, Ok(_) | Err(libc::EACCES)) {
-                    let question = Question::Access { node, mask: *mask };
+                    let question = PrefetchedRequest::Access {
+                        inode: node,
+                        mask: *mask,
+                    };
                     let result = result.as_deref().map_err(|errno| *errno);
-                    self.push([node, 0], &Item::Answer { question, result });
+                    self.push(
+                        [node, 0],
+                        &Item::Answer {
+                            request: question,
+                            result,
+                        },
+                    );
                 }
             }
-            What::Extended(name) => {
+            Operation::Extended(name) => {
                 let record = GetExtendedRequest::default();
                 let result = self.execute(Opcode::GetExtended, node, [record.as_bytes(), name, &[0]]);
                 if let Err(errno @ (libc::ENODATA | libc::EOPNOTSUPP)) = result {
-                    let question = Question::Extended { node, name };
+                    let question = PrefetchedRequest::Xattr { inode: node, name };
                     let result = Err(errno);
-                    self.push([node, 0], &Item::Answer { question, result });
+                    self.push(
+                        [node, 0],
+                        &Item::Answer {
+                            request: question,
+                            result,
+                        },
+                    );
                 }
             }
-            What::Open { executes } => {
+            Operation::Open { executes } => {
                 self.open(node, Opcode::Open, *executes);
             }
-            What::Listing => {
+            Operation::Listing => {
                 self.list(node);
                 self.open(node, Opcode::OpenDirectory, false);
             }
             // The trace file may be corrupt, and the node would reject an invalid range.
-            What::Pieces(first, end) if first >= end || *end > PIECE_MAX => {}
-            What::Pieces(first, end) => {
+            Operation::Pieces(first, end) if first >= end || *end > CHUNK_MAX => {}
+            Operation::Pieces(first, end) => {
                 let (first, end) = (*first, *end);
-                self.push([node, 0], &Item::Pieces { node, first, end });
+                self.push(
+                    [node, 0],
+                    &Item::Chunks {
+                        inode: node,
+                        first,
+                        end,
+                    },
+                );
             }
         }
     }
 
     /// Sends the final batch unless it is empty.
-    pub(super) fn finish<E>(mut self, mut send: impl FnMut(Answers) -> Result<(), E>) -> Result<(), E> {
+    pub(super) fn finish<E>(mut self, mut send: impl FnMut(PrefetchBatch) -> Result<(), E>) -> Result<(), E> {
         match self.answers.payload.is_empty() {
             true => Ok(()),
-            false => send(self.cut()),
+            false => send(self.take_batch()),
         }
     }
 
     /// Prefetches and returns a symlink's target, unless reading it would update its atime.
     pub(super) fn read_link(&mut self, node: u64) -> Option<Vec<u8>> {
-        let known = self.files.nodes.get(node).ok()?;
-        if !self.files.is_settled_by_reading(&known) {
+        let known = self.files.inodes.get(node).ok()?;
+        if !self.files.has_stable_atime(&known) {
             return None;
         }
         let target = self.execute(Opcode::ReadLink, node, [&[]; 3]).ok()?;
-        let question = Question::Link { node };
+        let question = PrefetchedRequest::Link { inode: node };
         let result = Ok(&target[..]);
-        self.push([node, 0], &Item::Answer { question, result });
+        self.push(
+            [node, 0],
+            &Item::Answer {
+                request: question,
+                result,
+            },
+        );
         Some(target)
     }
 
@@ -240,7 +274,7 @@ impl<'a> Round<'a> {
                 return hop > 0;
             };
             let start = self.files.path_of(directory);
-            let path = start.and_then(|start| joined(&start, &target));
+            let path = start.and_then(|start| resolve_target(&start, &target));
             let Some(path) = path else { break };
             let Some(node) = self
                 .node(&path, DEPTH_MAX)
@@ -264,24 +298,24 @@ impl<'a> Round<'a> {
     /// Prefetches a listing with attributes for a program that will read all of it, which would also update
     /// the directory's atime natively.
     pub(super) fn list_whole(&mut self, node: u64) {
-        self.list_with(node, 0..=MANY_MAX, true);
+        self.list_with(node, 0..=WALK_ENTRIES_MAX, true);
     }
 
     /// Prefetches a listing with attributes, only if it is too large for [`list`](Self::list) to have
     /// included them.
     pub(super) fn list_many(&mut self, node: u64) {
-        self.list_with(node, ATTRIBUTES_MAX + 1..=MANY_MAX, true);
+        self.list_with(node, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
     }
 
     /// Prefetches a listing, with attributes if the entry count is within `attributes`. Above that range only
     /// names are sent; below it, nothing.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
-        let Ok(known) = files.nodes.get(node) else { return };
-        let way = files.nodes.descriptor(&known, &files.credentials);
+        let Ok(known) = files.inodes.get(node) else { return };
+        let way = files.inodes.descriptor(&known, &files.credentials);
         if !known.is_directory()
             || files.starts.differs(node)
-            || !way.is_ok_and(|way| files.names_hold(&known, &way))
+            || !way.is_ok_and(|way| files.are_entries_cacheable(&known, &way))
         {
             return;
         }
@@ -292,7 +326,7 @@ impl<'a> Round<'a> {
         };
         let mut opened = self.execute(Opcode::OpenDirectory, node, [quietly.as_bytes(), &[], &[]]);
         if let Err(libc::EPERM) = opened
-            && (is_read || files.is_settled_by_reading(&known))
+            && (is_read || files.has_stable_atime(&known))
         {
             let record = OpenRequest::default();
             opened = self.execute(Opcode::OpenDirectory, node, [record.as_bytes(), &[], &[]]);
@@ -304,10 +338,10 @@ impl<'a> Round<'a> {
         if open.open_flags & open_reply_flag::KEEP_CACHE != 0
             && let Ok(listing) = files.open_listing(open.handle, node)
         {
-            listing.unasked.store(true, Ordering::Relaxed);
+            listing.is_prefetch.store(true, Ordering::Relaxed);
             self.list_open(node, open.handle, attributes);
         }
-        files.close_early(open.handle);
+        files.close_unsent(open.handle);
     }
 
     fn list_open(&mut self, node: u64, handle: u64, attributes: RangeInclusive<usize>) {
@@ -328,7 +362,14 @@ impl<'a> Round<'a> {
             }
         }
         let entries = &entries[..];
-        self.push([node, 0], &Item::Listing { node, full, entries });
+        self.push(
+            [node, 0],
+            &Item::Listing {
+                inode: node,
+                full,
+                entries,
+            },
+        );
         if full {
             let mut rest = entries;
             let mut links = 0;
@@ -382,7 +423,7 @@ impl<'a> Round<'a> {
                 if plus && let Ok((entry, _)) = EntryReply::mut_from_prefix(&mut body[at..]) {
                     let lasts = entry.entry_valid != 0 && entry.attributes_valid != 0;
                     if entry.node != 0 && !lasts {
-                        self.files.forget_node(entry.node, 1);
+                        self.files.forget_inode(entry.node, 1);
                         *entry = EntryReply::default();
                     }
                 }
@@ -407,7 +448,7 @@ impl<'a> Round<'a> {
     fn forget_entries(&self, mut rest: &[u8]) {
         while let Ok((record, _)) = DirectoryEntryPlus::read_from_prefix(rest) {
             if record.entry.node != 0 {
-                self.files.forget_node(record.entry.node, 1);
+                self.files.forget_inode(record.entry.node, 1);
             }
             let bytes = entry_bytes(
                 size_of::<DirectoryEntryPlus>(),
@@ -421,7 +462,7 @@ impl<'a> Round<'a> {
     pub(super) fn open(&mut self, node: u64, opcode: Opcode, executes: bool) -> Option<u64> {
         // The node reuses an existing open for later callers. The exception is the program being executed,
         // whose open is still in progress: prefetching it starts the data transfer earlier.
-        let is_open = self.files.nodes.get(node).is_ok_and(|node| node.is_open());
+        let is_open = self.files.inodes.get(node).is_ok_and(|node| node.is_open());
         if is_open && !(executes && Some(node) == self.program) {
             return None;
         }
@@ -437,21 +478,34 @@ impl<'a> Round<'a> {
         let (open, told) = OpenReply::read_from_prefix(&body).ok()?;
         let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
         if open.open_flags & kept != open_reply_flag::KEEP_CACHE {
-            self.files.close_early(open.handle);
+            self.files.close_unsent(open.handle);
             return None;
         }
         // A small file's hashes do not include its data, so the node may still need the first chunk.
-        let is_whole = told.len() > WHOLE_BYTES_MAX || told.is_empty();
-        let question = Question::Open {
-            node,
+        let is_whole = told.len() > INLINE_BYTES_MAX || told.is_empty();
+        let question = PrefetchedRequest::Open {
+            inode: node,
             executes,
             directory: opcode == Opcode::OpenDirectory,
         };
         let result = Ok(&body[..]);
-        self.push([node, 0], &Item::Answer { question, result });
+        self.push(
+            [node, 0],
+            &Item::Answer {
+                request: question,
+                result,
+            },
+        );
         if opcode == Opcode::Open && !is_whole {
             let (first, end) = (0, 1);
-            self.push([node, 0], &Item::Pieces { node, first, end });
+            self.push(
+                [node, 0],
+                &Item::Chunks {
+                    inode: node,
+                    first,
+                    end,
+                },
+            );
         }
         Some(open.handle)
     }
@@ -465,7 +519,7 @@ fn parent(path: &[u8]) -> &[u8] {
 
 /// Lexically resolves a symlink target against the canonical path `directory`. Returns `None` if that is not
 /// possible.
-fn joined(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
+fn resolve_target(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     let mut path = match target.first()? {
         b'/' => Vec::new(),
         _ => directory.strip_suffix(b"/").unwrap_or(directory).to_vec(),
@@ -492,12 +546,14 @@ fn joined(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Merges two requests for adjacent chunks of the same file.
-pub(super) fn together(ask: &Ask, next: &Ask) -> Option<Ask> {
-    match (&ask.what, &next.what) {
-        (What::Pieces(first, end), What::Pieces(begin, until)) if end == begin && ask.path == next.path => {
-            Some(Ask {
+pub(super) fn merge_adjacent(ask: &TraceEntry, next: &TraceEntry) -> Option<TraceEntry> {
+    match (&ask.operation, &next.operation) {
+        (Operation::Pieces(first, end), Operation::Pieces(begin, until))
+            if end == begin && ask.path == next.path =>
+        {
+            Some(TraceEntry {
                 path: ask.path.clone(),
-                what: What::Pieces(*first, *until),
+                operation: Operation::Pieces(*first, *until),
             })
         }
         _ => None,
@@ -506,12 +562,12 @@ pub(super) fn together(ask: &Ask, next: &Ask) -> Option<Ask> {
 
 #[cfg(test)]
 mod tests {
-    use super::joined;
+    use super::resolve_target;
 
     #[test]
     fn links_lead_where_they_lead() {
         let joined = |directory: &str, target: &str| {
-            let path = joined(directory.as_bytes(), target.as_bytes());
+            let path = resolve_target(directory.as_bytes(), target.as_bytes());
             path.map(|path| String::from_utf8(path).unwrap())
         };
         let leads = |directory, target, path: &str| {

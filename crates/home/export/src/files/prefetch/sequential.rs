@@ -9,7 +9,7 @@
 //! directory immediately prefetches its first files. At the end of a directory, prefetch continues in the
 //! next sibling if the previous sibling was also read, as in a tree search.
 //!
-//! The node reports which prefetched files were opened ([`FileService::opened_beside`]). They are added to
+//! The node reports which prefetched files were opened ([`FileService::record_prefetch_hits`]). They are added to
 //! the program's trace, so that its next start on a new node gets them immediately.
 //!
 //! In a small directory, opening a second file prefetches all files: a program that reads its data files,
@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
-use afield_link::contents::PIECE_BYTES;
+use afield_link::contents::CHUNK_BYTES;
 use afield_link::prefetch::Item;
 use zerocopy::FromBytes;
 
 use super::round::Round;
-use super::traces::{Ask, Program, What};
-use super::{AGAIN, Answers, LATELY_MAX, PAYLOAD_BYTES, TRACES, is_due, lock};
+use super::traces::{Operation, Program, TraceEntry};
+use super::{PAYLOAD_BYTES, PrefetchBatch, RECENT_MAX, REPEAT_INTERVAL, TRACES, is_due, lock};
 use crate::files::decode::Request;
 use crate::files::inodes::stat_descriptor;
 use crate::files::{FileService, READING};
@@ -38,14 +38,14 @@ const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 256;
 
 /// Maximum number of entries in a directory that is prefetched completely.
-const FEW: usize = 32;
+const SMALL_DIRECTORY_MAX: usize = 32;
 
 /// Maximum distance between two files that still counts as sequential, since a program may read only files of
 /// one type.
-const BETWEEN_MAX: usize = 16;
+const GAP_MAX: usize = 16;
 
 /// Window size from which opening a directory prefetches its files.
-const FILES_SURE: usize = 32;
+const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
@@ -54,7 +54,7 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of entries considered per directory.
-const WITHIN_MAX: usize = 4096;
+const CHILDREN_MAX: usize = 4096;
 
 /// Maximum number of prefetched files that are tracked until a guest opens them.
 const UNUSED_MAX: usize = 8192;
@@ -71,7 +71,7 @@ enum Order {
 
 /// Per-session state for detecting sequential opens of files.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct SequentialState {
     /// Current prefetch window, in files.
     window: usize,
     order: Order,
@@ -82,7 +82,7 @@ pub(super) struct Reading {
     /// Directories from which more than one file was requested.
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
-    unused: HashMap<u64, Sent>,
+    unused: HashMap<u64, PrefetchedFile>,
     /// Files in the window that were not prefetched, such as empty or large ones. Opening them does not
     /// affect the window.
     skipped: HashSet<u64>,
@@ -90,36 +90,36 @@ pub(super) struct Reading {
 
 /// A prefetched file.
 #[derive(Debug)]
-struct Sent {
+struct PrefetchedFile {
     /// The program whose open triggered the prefetch.
     program: Program,
     path: Program,
     pieces: u32,
 }
 
-impl Reading {
+impl SequentialState {
     /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or `file`
     /// was skipped.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
-        let is_recent = now.duration_since(since) < AGAIN;
+        let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
         (is_recent && !self.skipped.contains(&file)).then_some(last)
     }
 
     /// Returns true if files in `directory` were recently requested or prefetched.
     fn is_read(&self, directory: u64, now: Instant) -> bool {
         let last = self.directories.get(&directory);
-        last.is_some_and(|(_, since)| now.duration_since(*since) < AGAIN)
+        last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
     /// Records an open request and returns the number of files to prefetch. `follows` is the order, if any,
     /// in which the file follows the [last](Self::last) one.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
-        if self.directories.len() >= LATELY_MAX {
+        if self.directories.len() >= RECENT_MAX {
             self.directories
-                .retain(|_, (_, since)| now.duration_since(*since) < AGAIN);
+                .retain(|_, (_, since)| now.duration_since(*since) < REPEAT_INTERVAL);
         }
-        if self.directories.len() >= LATELY_MAX || self.skipped.remove(&file) {
+        if self.directories.len() >= RECENT_MAX || self.skipped.remove(&file) {
             return 0;
         }
         let is_first = self.last(directory, file, now).is_none();
@@ -130,7 +130,7 @@ impl Reading {
                 self.window = (2 * self.window).clamp(FILES_MIN, FILES_MAX);
                 self.window
             }
-            None if is_first => match self.is_sure() {
+            None if is_first => match self.is_confident() {
                 true => self.window,
                 false => 0,
             },
@@ -143,18 +143,18 @@ impl Reading {
 
     /// Returns true for the second open request in a directory. Call before recording the request.
     fn is_second(&mut self, directory: u64) -> bool {
-        if self.several.len() >= LATELY_MAX {
+        if self.several.len() >= RECENT_MAX {
             self.several.clear();
         }
         self.directories.contains_key(&directory) && self.several.insert(directory)
     }
 
-    fn is_sure(&self) -> bool {
-        self.window >= FILES_SURE
+    fn is_confident(&self) -> bool {
+        self.window >= CONFIDENT_WINDOW
     }
 
     /// Records a prefetched file.
-    fn expect(&mut self, node: u64, sent: Sent) {
+    fn expect(&mut self, node: u64, sent: PrefetchedFile) {
         if self.unused.len() >= UNUSED_MAX {
             self.unused.clear();
         }
@@ -183,18 +183,18 @@ impl FileService {
     /// # Errors
     ///
     /// Propagates errors from `send`.
-    pub fn beside_early<E>(
+    pub fn prefetch_sequential<E>(
         &self,
         program: Option<&Program>,
         request: &[u8],
         reply: &[u8],
-        mut send: impl FnMut(Answers) -> Result<(), E>,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let failed = ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0);
         let Ok(mut request) = Request::new(request) else {
             return Ok(());
         };
-        if self.early.is_off() || failed {
+        if self.prefetch.is_off() || failed {
             return Ok(());
         }
         let node = request.header.node;
@@ -204,41 +204,46 @@ impl FileService {
                     .record::<OpenRequest>()
                     .map_or(u32::MAX, |open| open.flags);
                 let others = (libc::O_ACCMODE | libc::O_TRUNC) as u32 | OPEN_FOR_EXECUTION;
-                let directory = self.nodes.get(node).ok().and_then(|node| node.parent());
+                let directory = self.inodes.get(node).ok().and_then(|node| node.parent());
                 match directory.filter(|_| flags & others == libc::O_RDONLY as u32) {
                     Some(directory) => {
                         let now = Instant::now();
                         let (last, latest, order) = {
-                            let reading = lock(&self.early.beside);
+                            let reading = lock(&self.prefetch.sequential);
                             (reading.last(directory, node, now), reading.latest, reading.order)
                         };
                         let order = match (last, latest) {
                             (Some(last), _) => {
-                                follows(&self.within(directory, libc::S_IFREG), (last, node), order)
+                                follows(&self.children(directory, libc::S_IFREG), (last, node), order)
                             }
-                            (None, Some(latest)) => self.goes_on(latest, (directory, node)).then_some(order),
+                            (None, Some(latest)) => {
+                                self.continues_walk(latest, (directory, node)).then_some(order)
+                            }
                             (None, None) => None,
                         };
                         let (is_second, count) = {
-                            let mut reading = lock(&self.early.beside);
+                            let mut reading = lock(&self.prefetch.sequential);
                             let is_second = reading.is_second(directory);
                             (is_second, reading.opened(directory, node, now, order))
                         };
-                        match is_second && self.nodes.within(directory, FEW + 1).len() <= FEW {
-                            true => self.send_beside(program, directory, (0, FEW), send),
-                            false => self.send_beside(program, directory, (node, count), send),
+                        match is_second
+                            && self.inodes.children(directory, SMALL_DIRECTORY_MAX + 1).len()
+                                <= SMALL_DIRECTORY_MAX
+                        {
+                            true => self.send_following(program, directory, (0, SMALL_DIRECTORY_MAX), send),
+                            false => self.send_following(program, directory, (node, count), send),
                         }
                     }
                     None => Ok(()),
                 }
             }
             Some(Opcode::OpenDirectory) => {
-                self.walk_early(node, &mut send)?;
+                self.prefetch_walk(node, &mut send)?;
                 let count = {
-                    let reading = lock(&self.early.beside);
-                    if reading.is_sure() { reading.window } else { 0 }
+                    let reading = lock(&self.prefetch.sequential);
+                    if reading.is_confident() { reading.window } else { 0 }
                 };
-                self.send_beside(program, node, (0, count), send)
+                self.send_following(program, node, (0, count), send)
             }
             _ => Ok(()),
         }
@@ -246,22 +251,22 @@ impl FileService {
 
     /// Prefetches up to `count` files that follow `after`, continuing into sibling directories. If `after` is
     /// 0, starts at the first file and also sends the listing if needed.
-    fn send_beside<E>(
+    fn send_following<E>(
         &self,
         program: Option<&Program>,
         mut directory: u64,
         (mut after, mut count): (u64, usize),
-        mut send: impl FnMut(Answers) -> Result<(), E>,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         // A guest's `inotify` watch would see the opens.
-        if count == 0 || self.guests_see(READING) {
+        if count == 0 || self.guests_watch(READING) {
             return Ok(());
         }
         let Some(mut round) = Round::new(self) else {
             return Ok(());
         };
         loop {
-            if after == 0 && is_due(&self.early.listed, directory) {
+            if after == 0 && is_due(&self.prefetch.listed, directory) {
                 round.list(directory);
             }
             count -= self.send_files(&mut round, program, directory, (after, count), &mut send)?;
@@ -288,43 +293,43 @@ impl FileService {
         program: Option<&Program>,
         directory: u64,
         (after, count): (u64, usize),
-        send: &mut impl FnMut(Answers) -> Result<(), E>,
+        send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<usize, E> {
-        let files = self.within_in_order(directory, libc::S_IFREG);
+        let files = self.ordered_children(directory, libc::S_IFREG);
         let at = files.iter().position(|(node, _)| *node == after);
         let (mut last, mut looked) = (None, 0);
         for (node, _) in files.into_iter().skip(at.map_or(0, |at| at + 1)).take(count) {
             if round.bytes >= BYTES_MAX {
                 break;
             }
-            match (round.beside(node), program) {
-                (None, _) => lock(&self.early.beside).skip(node),
+            match (round.prefetch_file(node), program) {
+                (None, _) => lock(&self.prefetch.sequential).skip(node),
                 (Some((path, pieces)), Some(program)) => {
                     let program = Arc::clone(program);
-                    let sent = Sent {
+                    let sent = PrefetchedFile {
                         program,
                         path,
                         pieces,
                     };
-                    lock(&self.early.beside).expect(node, sent);
+                    lock(&self.prefetch.sequential).expect(node, sent);
                 }
                 (Some(_), None) => {}
             }
             (last, looked) = (Some(node), looked + 1);
             if round.answers.payload.len() >= PAYLOAD_BYTES {
-                send(round.cut())?;
+                send(round.take_batch())?;
             }
         }
         if let Some(last) = last {
-            lock(&self.early.beside).sent(directory, last, Instant::now());
+            lock(&self.prefetch.sequential).sent(directory, last, Instant::now());
         }
         Ok(looked)
     }
 
     /// Returns true if a tree walk has moved from the last file of one directory to the first file of
     /// another.
-    fn goes_on(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
-        let files = |directory| self.within_in_order(directory, libc::S_IFREG);
+    fn continues_walk(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
+        let files = |directory| self.ordered_children(directory, libc::S_IFREG);
         before != directory
             && self.is_walked()
             && files(directory).first().is_some_and(|(node, _)| *node == file)
@@ -333,25 +338,25 @@ impl FileService {
 
     /// Returns the next sibling directory, if files in the previous sibling were also read.
     fn next_directory(&self, directory: u64) -> Option<u64> {
-        let parent = self.nodes.get(directory).ok()?.parent()?;
-        let all = self.within_in_order(parent, libc::S_IFDIR);
+        let parent = self.inodes.get(directory).ok()?.parent()?;
+        let all = self.ordered_children(parent, libc::S_IFDIR);
         let at = all.iter().position(|(node, _)| *node == directory)?;
         let (before, _) = all.get(at.checked_sub(1)?)?;
-        let was_read = lock(&self.early.beside).is_read(*before, Instant::now());
+        let was_read = lock(&self.prefetch.sequential).is_read(*before, Instant::now());
         all.get(at + 1).filter(|_| was_read).map(|(node, _)| *node)
     }
 
     /// Returns a directory's known entries of type `kind`, in the detected traversal order.
-    pub(super) fn within_in_order(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
-        let mut all = self.within(directory, kind);
-        let order = lock(&self.early.beside).order;
+    pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
+        let mut all = self.children(directory, kind);
+        let order = lock(&self.prefetch.sequential).order;
         all.sort_unstable_by(|one, other| order.compare(one, other));
         all
     }
 
     /// Returns the IDs and names of a directory's known entries of type `kind`.
-    fn within(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
-        let mut within = self.nodes.within(directory, WITHIN_MAX);
+    fn children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
+        let mut within = self.inodes.children(directory, CHILDREN_MAX);
         within.retain(|node| node.identity.kind == kind);
         within
             .iter()
@@ -361,14 +366,20 @@ impl FileService {
 
     /// Handles the node's report of files opened from its cache. Prefetched ones are added to their programs'
     /// traces as opened and read.
-    pub fn opened_beside(&self, nodes: &[u64]) {
-        let mut reading = lock(&self.early.beside);
+    pub fn record_prefetch_hits(&self, nodes: &[u64]) {
+        let mut reading = lock(&self.prefetch.sequential);
         let mut traces = lock(&TRACES);
         for sent in nodes.iter().filter_map(|node| reading.unused.remove(node)) {
-            let pieces = (0..sent.pieces).map(|piece| What::Pieces(piece, piece + 1));
-            for what in std::iter::once(What::Open { executes: false }).chain(pieces) {
+            let pieces = (0..sent.pieces).map(|piece| Operation::Pieces(piece, piece + 1));
+            for what in std::iter::once(Operation::Open { executes: false }).chain(pieces) {
                 let path = (*sent.path).into();
-                traces.add(&sent.program, Ask { path, what });
+                traces.add(
+                    &sent.program,
+                    TraceEntry {
+                        path,
+                        operation: what,
+                    },
+                );
             }
         }
     }
@@ -394,28 +405,35 @@ fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> O
     [used, other].into_iter().find(|order| {
         let is_on_the_way =
             |one: &&(u64, CString)| order.compare(last, one).is_lt() && order.compare(one, file).is_le();
-        (1..=BETWEEN_MAX).contains(&files.iter().filter(is_on_the_way).count())
+        (1..=GAP_MAX).contains(&files.iter().filter(is_on_the_way).count())
     })
 }
 
 impl Round<'_> {
     /// Opens a file speculatively and has the node fetch any contents not included in the reply. On success,
     /// returns the file's path and chunk count.
-    fn beside(&mut self, node: u64) -> Option<(Program, u32)> {
+    fn prefetch_file(&mut self, node: u64) -> Option<(Program, u32)> {
         let size = self.files.descriptor(node).and_then(|way| stat_descriptor(&*way));
         let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {
             return None;
         };
         let handle = self.open(node, Opcode::Open, false)?;
-        let end = size.div_ceil(PIECE_BYTES as u64) as u32;
+        let end = size.div_ceil(CHUNK_BYTES as u64) as u32;
         if end > 1 {
-            self.push([node, 0], &Item::Pieces { node, first: 1, end });
+            self.push(
+                [node, 0],
+                &Item::Chunks {
+                    inode: node,
+                    first: 1,
+                    end,
+                },
+            );
         }
         // The inode has a cached descriptor while the file is open.
         let path = self.files.path_of(node);
         // Suspend the handle so that an unused open file does not affect other processes. It is reopened on
         // the first read.
-        let _ = self.files.rest(handle, node);
+        let _ = self.files.suspend(handle, node);
         Some((path?, end))
     }
 }
@@ -427,7 +445,7 @@ mod tests {
     #[test]
     fn more_goes_ahead_while_it_is_used() {
         let now = Instant::now();
-        let mut reading = Reading::default();
+        let mut reading = SequentialState::default();
         let mut next = 1;
         let mut told = Vec::new();
         for turn in 0..7 {
@@ -444,7 +462,7 @@ mod tests {
         let back: Vec<_> = (0..6).map(|_| reading.opened(1, 3, now, None)).collect();
         assert_eq!((back, reading.window), (vec![0; 6], 4));
         assert_eq!(reading.opened(3, 9000, now, None), 0);
-        assert_eq!(reading.opened(3, 9001, now + AGAIN, None), 0);
+        assert_eq!(reading.opened(3, 9001, now + REPEAT_INTERVAL, None), 0);
         assert!(!reading.is_second(4));
         reading.opened(4, 9100, now, None);
         assert!(reading.is_second(4) && !reading.is_second(4));

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::traces::{Ask, Program, Traces};
+use super::traces::{Program, TraceEntry, Traces};
 
 /// Format version of the trace file. Files with another version are ignored.
 const VERSION: u32 = 1;
@@ -16,10 +16,10 @@ const BYTES_MAX: u64 = 32 << 20;
 
 /// Contents of the trace file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct TraceFile {
     version: u32,
     /// Programs and their traces, least recently executed first.
-    programs: Vec<(Box<[u8]>, Vec<Ask>)>,
+    programs: Vec<(Box<[u8]>, Vec<TraceEntry>)>,
 }
 
 /// Loads the trace file. Its contents are only hints about future requests.
@@ -36,7 +36,7 @@ pub fn read(path: &Path) -> io::Result<Traces> {
         Err(error) => return Err(error),
     }
     let bytes = std::fs::read(path)?;
-    let kept: Kept = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+    let kept: TraceFile = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
     if kept.version != VERSION {
         return Ok(traces);
     }
@@ -57,7 +57,7 @@ pub fn read(path: &Path) -> io::Result<Traces> {
 /// Fails if the file cannot be written.
 pub fn write(path: &Path, traces: &Traces) -> io::Result<()> {
     let programs = traces.all();
-    let kept = Kept {
+    let kept = TraceFile {
         version: VERSION,
         programs,
     };
@@ -87,7 +87,7 @@ pub fn write(path: &Path, traces: &Traces) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::traces::What;
+    use super::super::traces::Operation;
     use super::*;
 
     #[test]
@@ -97,9 +97,9 @@ mod tests {
         assert!(read(&path).unwrap().all().is_empty());
         let mut traces = Traces::default();
         let program: Program = (*b"/bin/p").into();
-        let ask = Ask {
+        let ask = TraceEntry {
             path: (*b"/etc/hosts").into(),
-            what: What::Pieces(0, 3),
+            operation: Operation::Pieces(0, 3),
         };
         traces.add(&program, ask.clone());
         write(&path, &traces).unwrap();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 const PROGRAMS_MAX: usize = 256;
 
 /// Maximum number of requests per trace. Further requests are not recorded.
-const ASKS_MAX: usize = 4096;
+const ENTRIES_MAX: usize = 4096;
 
 /// Maximum total size of all traces.
 const BYTES_MAX: usize = 16 << 20;
@@ -22,7 +22,7 @@ pub type Program = Arc<[u8]>;
 
 /// The operation of a traced request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum What {
+pub enum Operation {
     /// Look up the last path component, which may not exist.
     Name,
     /// Read the symlink's target.
@@ -47,17 +47,17 @@ pub enum What {
 
 /// A traced request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Ask {
+pub struct TraceEntry {
     /// Absolute path in which only the last component may be a symlink.
     pub path: Box<[u8]>,
     /// The requested operation.
-    pub what: What,
+    pub operation: Operation,
 }
 
-impl Ask {
+impl TraceEntry {
     fn bytes(&self) -> usize {
-        let more = match &self.what {
-            What::Extended(name) => name.len(),
+        let more = match &self.operation {
+            Operation::Extended(name) => name.len(),
             _ => 0,
         };
         // Counted twice, for the list and the set.
@@ -67,8 +67,8 @@ impl Ask {
 
 #[derive(Debug, Default)]
 struct Trace {
-    order: Vec<Arc<Ask>>,
-    known: HashSet<Arc<Ask>>,
+    order: Vec<Arc<TraceEntry>>,
+    known: HashSet<Arc<TraceEntry>>,
     bytes: usize,
     used: u64,
 }
@@ -86,7 +86,7 @@ pub struct Traces {
 
 impl Traces {
     /// Returns a program's recorded requests in order; empty for an unknown program.
-    pub fn of(&mut self, program: &[u8]) -> Vec<Arc<Ask>> {
+    pub fn of(&mut self, program: &[u8]) -> Vec<Arc<TraceEntry>> {
         self.now += 1;
         let Some(trace) = self.of.get_mut(program) else {
             return Vec::new();
@@ -96,10 +96,10 @@ impl Traces {
     }
 
     /// Returns all traces, least recently executed program first.
-    pub fn all(&self) -> Vec<(Box<[u8]>, Vec<Ask>)> {
+    pub fn all(&self) -> Vec<(Box<[u8]>, Vec<TraceEntry>)> {
         let mut programs: Vec<_> = self.of.iter().collect();
         programs.sort_by_key(|(_, trace)| trace.used);
-        let asks = |trace: &Trace| trace.order.iter().map(|ask| Ask::clone(ask)).collect();
+        let asks = |trace: &Trace| trace.order.iter().map(|ask| TraceEntry::clone(ask)).collect();
         let programs = programs.into_iter();
         programs
             .map(|(program, trace)| ((**program).into(), asks(trace)))
@@ -107,18 +107,18 @@ impl Traces {
     }
 
     /// Appends a request to a program's trace, ignoring duplicates.
-    pub fn add(&mut self, program: &Program, ask: Ask) {
+    pub fn add(&mut self, program: &Program, ask: TraceEntry) {
         let bytes = ask.bytes();
         let trace = match self.of.get_mut(program) {
             Some(trace) => trace,
             None => {
-                self.make_room(PROGRAMS_MAX - 1, BYTES_MAX, program);
+                self.evict(PROGRAMS_MAX - 1, BYTES_MAX, program);
                 let trace = self.of.entry(Arc::clone(program)).or_default();
                 trace.used = self.now;
                 trace
             }
         };
-        if trace.order.len() >= ASKS_MAX || trace.known.contains(&ask) {
+        if trace.order.len() >= ENTRIES_MAX || trace.known.contains(&ask) {
             return;
         }
         let ask = Arc::new(ask);
@@ -127,11 +127,11 @@ impl Traces {
         trace.bytes += bytes;
         self.bytes += bytes;
         self.additions += 1;
-        self.make_room(PROGRAMS_MAX, BYTES_MAX, program);
+        self.evict(PROGRAMS_MAX, BYTES_MAX, program);
     }
 
     /// Removes obsolete requests from a program's trace.
-    pub fn remove(&mut self, program: &[u8], asks: &HashSet<Arc<Ask>>) {
+    pub fn remove(&mut self, program: &[u8], asks: &HashSet<Arc<TraceEntry>>) {
         let Some(trace) = self.of.get_mut(program) else {
             return;
         };
@@ -145,7 +145,7 @@ impl Traces {
         self.bytes -= gone;
     }
 
-    fn make_room(&mut self, programs: usize, bytes: usize, spared: &Program) {
+    fn evict(&mut self, programs: usize, bytes: usize, spared: &Program) {
         while self.of.len() > programs || self.bytes > bytes {
             let others = self.of.iter().filter(|(program, _)| *program != spared);
             let Some(oldest) = others.min_by_key(|(_, trace)| trace.used) else {
@@ -161,10 +161,10 @@ impl Traces {
 mod tests {
     use super::*;
 
-    fn name(path: &str) -> Ask {
-        Ask {
+    fn name(path: &str) -> TraceEntry {
+        TraceEntry {
             path: path.as_bytes().into(),
-            what: What::Name,
+            operation: Operation::Name,
         }
     }
 
@@ -191,10 +191,10 @@ mod tests {
     #[test]
     fn traces_are_bounded() {
         let mut traces = Traces::default();
-        for number in 0..ASKS_MAX + 5 {
+        for number in 0..ENTRIES_MAX + 5 {
             traces.add(&program("/p"), name(&format!("/{number}")));
         }
-        assert_eq!(traces.of(b"/p").len(), ASKS_MAX);
+        assert_eq!(traces.of(b"/p").len(), ENTRIES_MAX);
         for number in 0..PROGRAMS_MAX + 5 {
             let program = program(&format!("/p{number}"));
             traces.of(&program);

@@ -12,7 +12,7 @@ use std::time::Instant;
 use afield_abi::fuse::Opcode;
 
 use super::round::Round;
-use super::{AGAIN, Answers, DEPTH_MAX, LATELY_MAX, PAYLOAD_BYTES, is_due, lock};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, RECENT_MAX, REPEAT_INTERVAL, is_due, lock};
 use crate::files::{FileService, READING};
 
 /// Initial prefetch window, in directories. It grows up to `DIRECTORIES_MAX`.
@@ -47,22 +47,22 @@ pub(super) struct Walk {
     /// Whether two related directories have been opened in a row.
     has_begun: bool,
     /// Directories whose listings have been sent with attributes.
-    whole: HashSet<u64>,
+    fully_listed: HashSet<u64>,
 }
 
 impl Walk {
     /// Records a request to open a directory. Returns the number of directories to prefetch.
     fn opened(&mut self, directory: u64, now: Instant, step: Step) -> usize {
         self.last = Some((directory, now));
-        if self.whole.len() >= LATELY_MAX {
-            self.whole.clear();
+        if self.fully_listed.len() >= RECENT_MAX {
+            self.fully_listed.clear();
         }
         let window = match step {
             Step::Next => 2 * self.window,
             Step::Near => self.window,
             Step::Away => {
                 (self.top, self.window, self.has_begun) = (directory, 0, false);
-                self.whole.clear();
+                self.fully_listed.clear();
                 return 0;
             }
         };
@@ -76,35 +76,35 @@ impl Walk {
 impl FileService {
     /// Prefetches the listings of `directory` and its successors in the walk, and passes them to `send`. Call
     /// before replying to the open.
-    pub(super) fn walk_early<E>(
+    pub(super) fn prefetch_walk<E>(
         &self,
         directory: u64,
-        send: &mut impl FnMut(Answers) -> Result<(), E>,
+        send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
     ) -> Result<(), E> {
         let now = Instant::now();
         let (last, top) = {
-            let walk = lock(&self.early.walk);
+            let walk = lock(&self.prefetch.walk);
             (walk.last, walk.top)
         };
-        let last = last.filter(|(_, since)| now.duration_since(*since) < AGAIN);
+        let last = last.filter(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL);
         let step = last.map_or(Step::Away, |(last, _)| self.step((last, top), directory));
         let (count, top) = {
-            let mut walk = lock(&self.early.walk);
+            let mut walk = lock(&self.prefetch.walk);
             (walk.opened(directory, now, step), walk.top)
         };
         // A guest's `inotify` watch would see the opens.
-        if count == 0 || self.guests_see(READING) {
+        if count == 0 || self.guests_watch(READING) {
             return Ok(());
         }
         let Some(mut round) = Round::new(self) else {
             return Ok(());
         };
-        if is_due(&self.early.listed, directory) {
+        if is_due(&self.prefetch.listed, directory) {
             round.list_whole(directory);
         }
         // If the parent is large, its listing was sent without attributes.
-        if let Some(parent) = self.nodes.get(directory).ok().and_then(|node| node.parent())
-            && lock(&self.early.walk).whole.insert(parent)
+        if let Some(parent) = self.inodes.get(directory).ok().and_then(|node| node.parent())
+            && lock(&self.prefetch.walk).fully_listed.insert(parent)
         {
             round.list_many(parent);
         }
@@ -115,28 +115,28 @@ impl FileService {
             let Some(next) = next.filter(|_| round.bytes < BYTES_MAX) else {
                 break;
             };
-            if is_due(&self.early.listed, next) {
+            if is_due(&self.prefetch.listed, next) {
                 round.list_whole(next);
             }
             round.open(next, Opcode::OpenDirectory, false);
             last = next;
             if round.answers.payload.len() >= PAYLOAD_BYTES {
-                send(round.cut())?;
+                send(round.take_batch())?;
             }
         }
-        lock(&self.early.walk).last = Some((last, now));
+        lock(&self.prefetch.walk).last = Some((last, now));
         round.finish(send)
     }
 
     /// Returns true if a tree walk is in progress.
     pub(super) fn is_walked(&self) -> bool {
-        lock(&self.early.walk).window > 0
+        lock(&self.prefetch.walk).window > 0
     }
 
     /// Returns the successor of `directory` if a tree walk is in progress.
     pub(super) fn next_on_walk(&self, directory: u64) -> Option<u64> {
         let top = {
-            let walk = lock(&self.early.walk);
+            let walk = lock(&self.prefetch.walk);
             (walk.window > 0).then_some(walk.top)?
         };
         self.next_in_tree(directory, top, &mut Directories::new())
@@ -147,7 +147,7 @@ impl FileService {
         if self.next_in_tree(last, top, &mut Directories::new()) == Some(directory) {
             return Step::Next;
         }
-        let parent = |node: &u64| self.nodes.get(*node).ok()?.parent();
+        let parent = |node: &u64| self.inodes.get(*node).ok()?.parent();
         let above = parent(&directory);
         let mut way = std::iter::successors(Some(last), parent).take(DEPTH_MAX);
         match above.is_some() && way.any(|node| Some(node) == above) {
@@ -158,7 +158,7 @@ impl FileService {
 
     fn directories_in<'a>(&self, directory: u64, known: &'a mut Directories) -> &'a [u64] {
         known.entry(directory).or_insert_with(|| {
-            let all = self.within_in_order(directory, libc::S_IFDIR);
+            let all = self.ordered_children(directory, libc::S_IFDIR);
             all.into_iter().map(|(node, _)| node).collect()
         })
     }
@@ -173,7 +173,7 @@ impl FileService {
             if node == top {
                 return None;
             }
-            let parent = self.nodes.get(node).ok()?.parent()?;
+            let parent = self.inodes.get(node).ok()?.parent()?;
             let mut beside = self
                 .directories_in(parent, known)
                 .iter()

@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use afield_abi::fuse::{
     AccessRequest, Attributes, AttributesReply, FileSystemReply, GET_HANDLE, GetAttributesRequest,
-    GetExtendedReply, GetExtendedRequest, Opcode, ROOT_NODE, SetAttributesRequest, SetExtendedRequest,
+    GetExtendedReply, GetExtendedRequest, Opcode, ROOT_INODE, SetAttributesRequest, SetExtendedRequest,
     StatxReply, StatxRequest, set_flag,
 };
 use zerocopy::IntoBytes;
@@ -20,7 +20,7 @@ fn set(client: &Client, node: u64, request: SetAttributesRequest) -> Result<Attr
 #[test]
 fn attributes_are_set() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let node = entry.node;
     let request = SetAttributesRequest {
         valid: set_flag::MODE
@@ -114,7 +114,7 @@ fn links_have_attributes_of_their_own() {
 #[test]
 fn an_open_file_is_examined_by_its_handle() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let get = GetAttributesRequest {
         flags: GET_HANDLE,
         padding: 0,
@@ -123,7 +123,7 @@ fn an_open_file_is_examined_by_its_handle() {
     let reply: AttributesReply = record(&client.with(Opcode::GetAttributes, entry.node, &get).unwrap());
     assert_eq!(reply.attributes, entry.attributes);
     assert_eq!(
-        client.with(Opcode::GetAttributes, ROOT_NODE, &get),
+        client.with(Opcode::GetAttributes, ROOT_INODE, &get),
         Err(libc::EBADF)
     );
 }
@@ -131,7 +131,7 @@ fn an_open_file_is_examined_by_its_handle() {
 #[test]
 fn statx_shows_more() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     for flags in [0, GET_HANDLE] {
         let request = StatxRequest {
             flags,
@@ -170,12 +170,12 @@ fn access_is_home_s_decision() {
 #[test]
 fn figures_of_the_file_system() {
     let client = Client::new();
-    let reply: FileSystemReply = client.ask(Opcode::FileSystem, ROOT_NODE, &[]).unwrap();
+    let reply: FileSystemReply = client.ask(Opcode::FileSystem, ROOT_INODE, &[]).unwrap();
     let expected = rustix::fs::statfs(&client.home.0).unwrap();
     assert_eq!(reply.blocks, expected.f_blocks);
     assert_eq!(reply.name_length, expected.f_namelen as u32);
     client
-        .call(Opcode::SyncFileSystem, ROOT_NODE, &[&[0; 8]])
+        .call(Opcode::SyncFileSystem, ROOT_INODE, &[&[0; 8]])
         .unwrap();
 }
 

@@ -5,34 +5,34 @@ use std::process::{Command, Stdio};
 
 use afield_abi::fuse::{
     CreateRequest, EntryReply, FlushRequest, LinkRequest, MakeDirectoryRequest, Opcode, OpenReply,
-    OpenRequest, ROOT_NODE, Rename2Request, RenameRequest,
+    OpenRequest, ROOT_INODE, Rename2Request, RenameRequest,
 };
-use afield_link::post_op::{After, BORN, EMPTY, NAMES, PLAIN};
+use afield_link::post_op::{EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes};
 use zerocopy::IntoBytes;
 
-use super::coherence::{keeping, told, told_early};
+use super::coherence::{caching_client, invalidations, prefetching_client};
 use super::{Client, record, z};
 use crate::test_support;
 
 /// Executes a request and returns the inode ID and flags of each post-operation record. Checks that the
 /// attributes match `GETATTR`.
-fn left(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
+fn post_op_of(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
     let (_, result, after) = client.change(opcode, node, parts);
     result.unwrap();
-    said(client, &after)
+    check_post_op(client, &after)
 }
 
-fn said(client: &Client, after: &[After]) -> Vec<(u64, u32)> {
-    let one = |after: &After| {
-        assert_eq!(Ok(after.attributes), client.attributes(after.node));
+fn check_post_op(client: &Client, after: &[PostOpAttributes]) -> Vec<(u64, u32)> {
+    let one = |after: &PostOpAttributes| {
+        assert_eq!(Ok(after.attributes), client.attributes(after.inode));
         // The file systems used for tests record birth times.
-        assert!(after.flags & BORN != 0 && after.birth > 0);
-        (after.node, after.flags & !BORN)
+        assert!(after.flags & HAS_BIRTH_TIME != 0 && after.birth > 0);
+        (after.inode, after.flags & !HAS_BIRTH_TIME)
     };
     after.iter().map(one).collect()
 }
 
-fn open_to_write(client: &Client, node: u64, flags: i32) -> (OpenReply, Vec<After>) {
+fn open_to_write(client: &Client, node: u64, flags: i32) -> (OpenReply, Vec<PostOpAttributes>) {
     let open = OpenRequest {
         flags: flags as u32,
         open_flags: 0,
@@ -50,33 +50,36 @@ fn flush(handle: u64) -> FlushRequest {
 
 #[test]
 fn files_that_are_made_written_and_closed() {
-    let client = keeping();
+    let client = caching_client();
     let create = CreateRequest {
         flags: libc::O_RDWR as u32,
         mode: 0o644 | libc::S_IFREG,
         ..CreateRequest::default()
     };
-    let (_, result, after) = client.change(Opcode::Create, ROOT_NODE, &[create.as_bytes(), &z("file")]);
+    let (_, result, after) = client.change(Opcode::Create, ROOT_INODE, &[create.as_bytes(), &z("file")]);
     let body = result.unwrap();
     let (entry, open): (EntryReply, OpenReply) = (record(&body), record(&body[size_of::<EntryReply>()..]));
-    assert_eq!(said(&client, &after), [(ROOT_NODE, NAMES), (entry.node, PLAIN)]);
+    assert_eq!(
+        check_post_op(&client, &after),
+        [(ROOT_INODE, ENTRIES_WATCHED), (entry.node, NO_CAPABILITIES)]
+    );
     client
         .write(entry.node, open.handle, 0, b"text", libc::O_RDWR)
         .unwrap();
     let (_, result, after) = client.change(Opcode::Flush, entry.node, &[flush(open.handle).as_bytes()]);
     result.unwrap();
-    assert_eq!(said(&client, &after), [(entry.node, 0)]);
+    assert_eq!(check_post_op(&client, &after), [(entry.node, 0)]);
     assert_eq!(after[0].attributes.size, 4);
     client.release(entry.node, open.handle);
 
     let (open, after) = open_to_write(&client, entry.node, libc::O_WRONLY | libc::O_TRUNC);
-    assert_eq!(said(&client, &after), [(entry.node, PLAIN)]);
+    assert_eq!(check_post_op(&client, &after), [(entry.node, NO_CAPABILITIES)]);
     client.release(entry.node, open.handle);
     // A read-only open produces no post-operation attributes.
     let (open, after) = open_to_write(&client, entry.node, libc::O_RDONLY);
     assert_eq!(after, []);
     assert_eq!(
-        left(
+        post_op_of(
             &client,
             Opcode::Flush,
             entry.node,
@@ -89,26 +92,29 @@ fn files_that_are_made_written_and_closed() {
 
 #[test]
 fn new_directories_are_empty() {
-    let client = told_early();
+    let client = prefetching_client();
     let directory = MakeDirectoryRequest {
         mode: 0o755,
         umask: 0,
     };
     let (_, result, after) = client.change(
         Opcode::MakeDirectory,
-        ROOT_NODE,
+        ROOT_INODE,
         &[directory.as_bytes(), &z("new")],
     );
     let made: EntryReply = record(&result.unwrap());
     assert_eq!(
-        said(&client, &after),
-        [(ROOT_NODE, NAMES), (made.node, NAMES | EMPTY)]
+        check_post_op(&client, &after),
+        [
+            (ROOT_INODE, ENTRIES_WATCHED),
+            (made.node, ENTRIES_WATCHED | EMPTY)
+        ]
     );
 }
 
 #[test]
 fn names_that_are_made_moved_and_removed() {
-    let client = keeping();
+    let client = caching_client();
     let directory = MakeDirectoryRequest {
         mode: 0o755,
         umask: 0,
@@ -116,35 +122,38 @@ fn names_that_are_made_moved_and_removed() {
     for name in ["a", "b"] {
         let (_, result, after) = client.change(
             Opcode::MakeDirectory,
-            ROOT_NODE,
+            ROOT_INODE,
             &[directory.as_bytes(), &z(name)],
         );
         let made: EntryReply = record(&result.unwrap());
-        assert_eq!(said(&client, &after), [(ROOT_NODE, NAMES), (made.node, NAMES)]);
+        assert_eq!(
+            check_post_op(&client, &after),
+            [(ROOT_INODE, ENTRIES_WATCHED), (made.node, ENTRIES_WATCHED)]
+        );
     }
     let (a, b) = (client.node("a"), client.node("b"));
     test_support::write(&client.path("a/file"), "x");
     let file = client.lookup(a, "file").unwrap().node;
     let to = |new_directory| RenameRequest { new_directory };
-    let moved = left(
+    let moved = post_op_of(
         &client,
         Opcode::Rename,
         a,
         &[to(b).as_bytes(), &z("file"), &z("other")],
     );
-    assert_eq!(moved, [(a, NAMES), (b, NAMES), (file, 0)]);
-    let moved = left(
+    assert_eq!(moved, [(a, ENTRIES_WATCHED), (b, ENTRIES_WATCHED), (file, 0)]);
+    let moved = post_op_of(
         &client,
         Opcode::Rename,
         b,
         &[to(b).as_bytes(), &z("other"), &z("file")],
     );
-    assert_eq!(moved, [(b, NAMES), (file, 0)]);
+    assert_eq!(moved, [(b, ENTRIES_WATCHED), (file, 0)]);
     let link = LinkRequest { old_node: file };
-    let linked = left(&client, Opcode::Link, b, &[link.as_bytes(), &z("same")]);
-    assert_eq!(linked, [(b, NAMES), (file, 0)]);
+    let linked = post_op_of(&client, Opcode::Link, b, &[link.as_bytes(), &z("same")]);
+    assert_eq!(linked, [(b, ENTRIES_WATCHED), (file, 0)]);
     // Renaming one hard link onto another of the same file is a successful no-op, so the old name remains.
-    let moved = left(
+    let moved = post_op_of(
         &client,
         Opcode::Rename,
         b,
@@ -156,14 +165,17 @@ fn names_that_are_made_moved_and_removed() {
         flags: libc::RENAME_EXCHANGE,
         ..Rename2Request::default()
     };
-    let exchanged = left(
+    let exchanged = post_op_of(
         &client,
         Opcode::Rename2,
         b,
         &[exchange.as_bytes(), &z("same"), &z("file")],
     );
     assert_eq!(exchanged, [(b, 0), (file, 0)]);
-    assert_eq!(left(&client, Opcode::Unlink, b, &[&z("same")]), [(b, NAMES)]);
+    assert_eq!(
+        post_op_of(&client, Opcode::Unlink, b, &[&z("same")]),
+        [(b, ENTRIES_WATCHED)]
+    );
     let (_, result, after) = client.change(Opcode::Unlink, b, &[&z("same")]);
     assert_eq!((result, after), (Err(libc::ENOENT), Vec::new()));
 }
@@ -173,9 +185,9 @@ fn nothing_is_said_that_does_not_hold() {
     // Without a coherence registry.
     let client = Client::new();
     test_support::write(&client.path("file"), "x");
-    assert_eq!(left(&client, Opcode::Unlink, ROOT_NODE, &[&z("file")]), []);
+    assert_eq!(post_op_of(&client, Opcode::Unlink, ROOT_INODE, &[&z("file")]), []);
     // With another process that has the file open for writing.
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("file"), "x");
     let node = client.node("file");
     let mut other = test_support::start(
@@ -188,11 +200,11 @@ fn nothing_is_said_that_does_not_hold() {
     .unwrap();
     other.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     // Make the service process the open event.
-    told(&client);
+    invalidations(&client);
     let (open, after) = open_to_write(&client, node, libc::O_RDWR);
     assert_eq!(after, []);
     assert_eq!(
-        left(&client, Opcode::Flush, node, &[flush(open.handle).as_bytes()]),
+        post_op_of(&client, Opcode::Flush, node, &[flush(open.handle).as_bytes()]),
         []
     );
     drop(other.stdin.take());

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
     AttributesReply, DirectoryEntry, DirectoryEntryPlus, EntryReply, GetAttributesRequest, Opcode, OpenReply,
-    READ_LOCK_OWNER, ROOT_NODE, ReadRequest, ReleaseRequest, SetAttributesRequest, entry_bytes,
+    READ_LOCK_OWNER, ROOT_INODE, ReadRequest, ReleaseRequest, SetAttributesRequest, entry_bytes,
     open_reply_flag, release_flag, set_flag,
 };
 use afield_link::invalidation::{Change, FOREVER_SECONDS, decode};
 use zerocopy::IntoBytes;
 
 use super::super::FileService;
-use super::super::prefetch::Generosity;
+use super::super::prefetch::PrefetchBudget;
 use super::{Client, encode, record, z};
 use crate::coherence::Coherence;
 use crate::skip::skip;
@@ -23,7 +23,7 @@ use crate::test_support;
 const KEEP: u32 = open_reply_flag::KEEP_CACHE;
 
 /// Creates a client with caching enabled.
-pub fn keeping() -> Client {
+pub fn caching_client() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
     client.service = FileService::with_budget(&client.home.0, 10_000, Some(&coherence)).unwrap();
@@ -31,16 +31,16 @@ pub fn keeping() -> Client {
 }
 
 /// Creates a client with caching and prefetch enabled, like a remote node.
-pub fn told_early() -> Client {
+pub fn prefetching_client() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
-    let generosity = Generosity {
+    let generosity = PrefetchBudget {
         answers_max: 100,
         bytes_max: 1 << 20,
     };
     client.service = FileService::with_budget(&client.home.0, 10_000, Some(&coherence))
         .unwrap()
-        .answering_early(generosity, true);
+        .with_prefetch(generosity, true);
     client
 }
 
@@ -57,8 +57,8 @@ fn pair() -> (Client, Client) {
 }
 
 /// Returns the invalidations that would precede the next message, as text.
-pub fn told(client: &Client) -> Vec<String> {
-    let mut news = afield_link::piggyback::News::default();
+pub fn invalidations(client: &Client) -> Vec<String> {
+    let mut news = afield_link::piggyback::PiggybackFrames::default();
     client
         .service
         .coherence()
@@ -72,13 +72,13 @@ fn text(payload: &[u8]) -> Vec<String> {
     let one = |change: Change<'_>| match change {
         Change::Everything => "everything".to_owned(),
         Change::Name { directory, name } => format!("{directory}/{}", String::from_utf8_lossy(name)),
-        Change::Attributes { node } => format!("{node} attributes"),
-        Change::Contents { node } => format!("{node} contents"),
+        Change::Attributes { inode: node } => format!("{node} attributes"),
+        Change::Contents { inode: node } => format!("{node} contents"),
     };
     decode(payload).unwrap().changes.into_iter().map(one).collect()
 }
 
-fn foreign(client: &Client, script: &str) {
+fn run_external(client: &Client, script: &str) {
     let status = test_support::run(
         Command::new("sh")
             .args(["-ec", script])
@@ -100,13 +100,13 @@ fn attributes(client: &Client, node: u64) -> AttributesReply {
 
 #[test]
 fn what_is_watched_is_valid_until_further_notice() {
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
     symlink("x", client.path("link")).unwrap();
     for name in ["file", "d", "link"] {
         for _ in 0..2 {
-            let entry = client.lookup(ROOT_NODE, name).unwrap();
+            let entry = client.lookup(ROOT_INODE, name).unwrap();
             assert_eq!(
                 (entry.entry_valid, entry.attributes_valid),
                 (FOREVER_SECONDS, FOREVER_SECONDS),
@@ -115,11 +115,11 @@ fn what_is_watched_is_valid_until_further_notice() {
         }
         assert_eq!(attributes(&client, client.node(name)).valid, FOREVER_SECONDS);
     }
-    let nothing = client.lookup(ROOT_NODE, "nothing").unwrap();
+    let nothing = client.lookup(ROOT_INODE, "nothing").unwrap();
     assert_eq!((nothing.node, nothing.entry_valid), (0, FOREVER_SECONDS));
-    assert_eq!(told(&client), [""; 0]);
-    foreign(&client, "echo > nothing");
-    assert_eq!(told(&client), ["1/nothing"]);
+    assert_eq!(invalidations(&client), [""; 0]);
+    run_external(&client, "echo > nothing");
+    assert_eq!(invalidations(&client), ["1/nothing"]);
     assert_eq!(
         client
             .open(client.node("file"), libc::O_RDONLY)
@@ -130,18 +130,18 @@ fn what_is_watched_is_valid_until_further_notice() {
     );
     assert_eq!(client.open_directory(client.node("d")).unwrap().open_flags, KEEP);
     // Opening causes no invalidation.
-    assert_eq!(told(&client), [""; 0]);
+    assert_eq!(invalidations(&client), [""; 0]);
     // FIFOs are never cached.
-    foreign(&client, "mkfifo pipe");
-    let entry = client.lookup(ROOT_NODE, "pipe").unwrap();
+    run_external(&client, "mkfifo pipe");
+    let entry = client.lookup(ROOT_INODE, "pipe").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
 }
 
 /// Suspends a handle.
-fn rest(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
+fn suspend(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
     let record = ReleaseRequest {
         handle,
-        release_flags: release_flag::REST,
+        release_flags: release_flag::SUSPEND,
         ..ReleaseRequest::default()
     };
     client
@@ -163,7 +163,7 @@ fn is_open(path: &std::path::Path) -> bool {
 
 #[test]
 fn what_rests_is_closed_and_can_be_used() {
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
     let node = client.node("file");
@@ -177,23 +177,23 @@ fn what_rests_is_closed_and_can_be_used() {
         mount(point.as_ref()) == mount(&client.home.0)
     });
     if !may_rest {
-        assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
+        assert_eq!(suspend(&client, node, open.handle), Err(libc::EBUSY));
         return skip("the temporary directory is not on the mount of /, /tmp or /var");
     }
-    assert_eq!(rest(&client, node, open.handle), Ok(()));
+    assert_eq!(suspend(&client, node, open.handle), Ok(()));
     assert!(!is_open(&client.path("file")));
-    assert_eq!(rest(&client, node, open.handle), Ok(()));
+    assert_eq!(suspend(&client, node, open.handle), Ok(()));
     // The handle still works after the file's name is replaced.
     test_support::write(&client.path("other"), "other");
     fs::rename(client.path("other"), client.path("file")).unwrap();
     assert_eq!(client.read(node, open.handle, 0, 10).unwrap(), b"text");
-    assert_eq!(rest(&client, node, open.handle), Ok(()));
+    assert_eq!(suspend(&client, node, open.handle), Ok(()));
     client.release(node, open.handle);
     assert_eq!(client.read(node, open.handle, 0, 10), Err(libc::EBADF));
-    assert_eq!(rest(&client, node, open.handle), Err(libc::EBADF));
+    assert_eq!(suspend(&client, node, open.handle), Err(libc::EBADF));
     let directory = client.node("d");
     let listing = client.open_directory(directory).unwrap();
-    assert_eq!(rest(&client, directory, listing.handle), Ok(()));
+    assert_eq!(suspend(&client, directory, listing.handle), Ok(()));
     assert!(!is_open(&client.path("d")));
     let request = ReadRequest {
         handle: listing.handle,
@@ -205,17 +205,17 @@ fn what_rests_is_closed_and_can_be_used() {
     let node = client.node("file");
     let open = client.open(node, libc::O_RDONLY).unwrap();
     let user = client.service.open_file(open.handle, node).unwrap();
-    assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
+    assert_eq!(suspend(&client, node, open.handle), Err(libc::EBUSY));
     drop(user);
-    assert_eq!(rest(&client, node, open.handle), Ok(()));
+    assert_eq!(suspend(&client, node, open.handle), Ok(()));
     let user = client.service.open_file(open.handle, node).unwrap();
     user.locks.store(true, std::sync::atomic::Ordering::Relaxed);
     drop(user);
-    assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
+    assert_eq!(suspend(&client, node, open.handle), Err(libc::EBUSY));
     // A writable handle cannot be suspended.
     let node = client.node("file");
     let open = client.open(node, libc::O_RDWR).unwrap();
-    assert_eq!(rest(&client, node, open.handle), Err(libc::EBUSY));
+    assert_eq!(suspend(&client, node, open.handle), Err(libc::EBUSY));
     assert_eq!(client.read(node, open.handle, 0, 10).unwrap(), b"other");
 }
 
@@ -223,9 +223,9 @@ fn what_rests_is_closed_and_can_be_used() {
 fn without_a_registry_nothing_is_valid() {
     let client = Client::new();
     test_support::write(&client.path("file"), "text");
-    let entry = client.lookup(ROOT_NODE, "file").unwrap();
+    let entry = client.lookup(ROOT_INODE, "file").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
-    assert_eq!(client.lookup(ROOT_NODE, "nothing"), Err(libc::ENOENT));
+    assert_eq!(client.lookup(ROOT_INODE, "nothing"), Err(libc::ENOENT));
     assert_eq!(
         client.open(entry.node, libc::O_RDONLY).unwrap().open_flags & KEEP,
         0
@@ -235,12 +235,12 @@ fn without_a_registry_nothing_is_valid() {
 
 #[test]
 fn files_without_events_are_not_valid() {
-    let mut client = keeping();
+    let mut client = caching_client();
     let coherence = Coherence::start().unwrap();
     client.service = FileService::with_budget(std::path::Path::new("/proc"), 1000, Some(&coherence)).unwrap();
-    let entry = client.lookup(ROOT_NODE, "version").unwrap();
+    let entry = client.lookup(ROOT_INODE, "version").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
-    assert_eq!(client.lookup(ROOT_NODE, "nothing"), Err(libc::ENOENT));
+    assert_eq!(client.lookup(ROOT_INODE, "nothing"), Err(libc::ENOENT));
     assert_eq!(
         client.open(entry.node, libc::O_RDONLY).unwrap().open_flags & KEEP,
         0
@@ -249,17 +249,17 @@ fn files_without_events_are_not_valid() {
 
 #[test]
 fn what_is_listed_is_watched() {
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("one"), "1");
     test_support::write(&client.path("two"), "22");
-    let opened = client.open_directory(ROOT_NODE).unwrap();
+    let opened = client.open_directory(ROOT_INODE).unwrap();
     let request = ReadRequest {
         handle: opened.handle,
         size: 65536,
         ..Default::default()
     };
     let body = client
-        .with(Opcode::ReadDirectoryPlus, ROOT_NODE, &request)
+        .with(Opcode::ReadDirectoryPlus, ROOT_INODE, &request)
         .unwrap();
     let head = size_of::<DirectoryEntryPlus>();
     let mut rest = &body[..];
@@ -279,8 +279,8 @@ fn what_is_listed_is_watched() {
     }
     found.sort();
     assert_eq!(found.len(), 2);
-    foreign(&client, "echo 333 > two; rm one");
-    let told = told(&client);
+    run_external(&client, "echo 333 > two; rm one");
+    let told = invalidations(&client);
     assert!(told.contains(&format!("{} contents", found[1].1)), "{told:?}");
     assert!(told.contains(&"1/one".to_owned()), "{told:?}");
 }
@@ -288,29 +288,29 @@ fn what_is_listed_is_watched() {
 #[test]
 fn a_client_knows_of_its_own_changes_and_others_are_told() {
     let (one, other) = pair();
-    let [root, other_root] = [&one, &other].map(|client| client.lookup(ROOT_NODE, "inner").unwrap().node);
+    let [root, other_root] = [&one, &other].map(|client| client.lookup(ROOT_INODE, "inner").unwrap().node);
     let (entry, open) = one.create(root, "file", 0o644, 0).unwrap();
     assert_eq!(
         (entry.entry_valid, entry.attributes_valid, open.open_flags & KEEP),
         (FOREVER_SECONDS, FOREVER_SECONDS, KEEP)
     );
-    assert_eq!(told(&one), [""; 0]);
-    assert_eq!(told(&other), [format!("{other_root}/file")]);
+    assert_eq!(invalidations(&one), [""; 0]);
+    assert_eq!(invalidations(&other), [format!("{other_root}/file")]);
     let seen = other.lookup(other_root, "file").unwrap();
     // To the other session, this write is an external change.
     one.write(entry.node, open.handle, 0, b"text", libc::O_RDWR)
         .unwrap();
-    assert_eq!(told(&other), [format!("{} contents", seen.node)]);
-    assert_eq!(told(&one), [""; 0]);
+    assert_eq!(invalidations(&other), [format!("{} contents", seen.node)]);
+    assert_eq!(invalidations(&one), [""; 0]);
     let mode = SetAttributesRequest {
         valid: set_flag::MODE,
         mode: 0o600,
         ..Default::default()
     };
     one.with(Opcode::SetAttributes, entry.node, &mode).unwrap();
-    assert_eq!(told(&other), [format!("{} attributes", seen.node)]);
+    assert_eq!(invalidations(&other), [format!("{} attributes", seen.node)]);
     one.call(Opcode::Unlink, root, &[&z("file")]).unwrap();
-    let told_other = told(&other);
+    let told_other = invalidations(&other);
     assert!(
         told_other.contains(&format!("{other_root}/file")),
         "{told_other:?}"
@@ -319,14 +319,14 @@ fn a_client_knows_of_its_own_changes_and_others_are_told() {
         told_other.contains(&format!("{} attributes", seen.node)),
         "{told_other:?}"
     );
-    assert_eq!(told(&one), [""; 0]);
+    assert_eq!(invalidations(&one), [""; 0]);
     one.release(entry.node, open.handle);
-    assert_eq!(told(&one), [""; 0]);
+    assert_eq!(invalidations(&one), [""; 0]);
 }
 
 #[test]
 fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("file"), "text");
     let node = client.node("file");
     let request = encode(
@@ -337,9 +337,9 @@ fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
     );
     let validity = client.service.begin();
     client.service.handle(&request, &mut Vec::new());
-    let validity = client.service.promised(&request, validity);
-    foreign(&client, "chmod 600 file");
-    assert_eq!(told(&client), [format!("{node} attributes")]);
+    let validity = client.service.update_validity(&request, validity);
+    run_external(&client, "chmod 600 file");
+    assert_eq!(invalidations(&client), [format!("{node} attributes")]);
     let mut payload = Vec::new();
     client.service.trailer(validity, &mut payload);
     assert_eq!(text(&payload), [format!("{node} attributes")]);
@@ -350,7 +350,7 @@ fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
 
 #[test]
 fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
-    let client = keeping();
+    let client = caching_client();
     test_support::write(&client.path("file"), "text");
     let node = client.node("file");
     let open: OpenReply = client.open(node, libc::O_RDONLY).unwrap();
@@ -366,7 +366,7 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
     .unwrap();
     let mut byte = [0];
     std::io::Read::read_exact(storer.stdout.as_mut().unwrap(), &mut byte).unwrap();
-    assert_eq!(told(&client), [format!("{node} contents")]);
+    assert_eq!(invalidations(&client), [format!("{node} contents")]);
     assert_eq!(attributes(&client, node).valid, 0);
     let again = client.open(node, libc::O_RDONLY).unwrap();
     assert_eq!(again.open_flags & KEEP, 0);
@@ -385,49 +385,49 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
         );
         let validity = client.service.begin();
         client.service.handle(&request, &mut Vec::new());
-        let validity = client.service.promised(&request, validity);
+        let validity = client.service.update_validity(&request, validity);
         client.service.trailer(validity, &mut Vec::new());
     };
     // A direct read bypasses the node's cache, but a mapping of the same handle does cache pages.
     read(again.handle, READ_LOCK_OWNER);
-    assert_eq!(told(&client), [""; 0]);
+    assert_eq!(invalidations(&client), [""; 0]);
     read(again.handle, 0);
-    assert_eq!(told(&client), [format!("{node} contents")]);
+    assert_eq!(invalidations(&client), [format!("{node} contents")]);
     read(open.handle, 0);
-    assert_eq!(told(&client), [format!("{node} contents")]);
-    assert_eq!(told(&client), [""; 0]);
+    assert_eq!(invalidations(&client), [format!("{node} contents")]);
+    assert_eq!(invalidations(&client), [""; 0]);
     drop(storer.stdin.take());
     storer.wait().unwrap();
     // A reader of an exiting process's `/proc` files briefly keeps its mappings alive.
     let deadline = Instant::now() + Duration::from_secs(10);
-    while told(&client) != [format!("{node} contents")] {
+    while invalidations(&client) != [format!("{node} contents")] {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
     assert_eq!(attributes(&client, node).valid, FOREVER_SECONDS);
     read(open.handle, 0);
-    assert_eq!(told(&client), [""; 0]);
+    assert_eq!(invalidations(&client), [""; 0]);
 }
 
 #[test]
 fn what_is_forgotten_is_not_watched() {
-    let client = keeping();
+    let client = caching_client();
     for name in ["a", "b"] {
         test_support::write(&client.path(name), "");
     }
     let (a, b) = (client.node("a"), client.node("b"));
     client.forget(a, 1);
-    foreign(&client, "echo > a; echo > b");
-    assert_eq!(told(&client), [format!("{b} contents")]);
+    run_external(&client, "echo > a; echo > b");
+    assert_eq!(invalidations(&client), [format!("{b} contents")]);
     // A new lookup restores the watch.
     let a = client.node("a");
-    foreign(&client, "echo > a");
-    assert_eq!(told(&client), [format!("{a} contents")]);
+    run_external(&client, "echo > a");
+    assert_eq!(invalidations(&client), [format!("{a} contents")]);
 }
 
 #[test]
 fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
-    let client = keeping();
+    let client = caching_client();
     fs::create_dir(client.path("d")).unwrap();
     test_support::write(&client.path("d/file"), "");
     fs::set_permissions(client.path("d"), fs::Permissions::from_mode(0o700)).unwrap();
@@ -437,12 +437,12 @@ fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
     if !rustix::process::geteuid().is_root() {
         return skip("needs root");
     }
-    client.service.coherence().unwrap().mix();
-    assert_eq!(told(&client), ["everything"]);
+    client.service.coherence().unwrap().set_mixed_credentials();
+    assert_eq!(invalidations(&client), ["everything"]);
     let entry = client.lookup(d, "file").unwrap();
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, FOREVER_SECONDS));
     assert_eq!(client.lookup(d, "nothing"), Err(libc::ENOENT));
     fs::set_permissions(client.path("d"), fs::Permissions::from_mode(0o711)).unwrap();
-    told(&client);
+    invalidations(&client);
     assert_eq!(client.lookup(d, "file").unwrap().entry_valid, FOREVER_SECONDS);
 }

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use afield_abi::fuse::{
     AllocateRequest, CopyRange64Reply, CopyRangeRequest, CreateRequest, EntryReply, IoctlReply, IoctlRequest,
-    LinkRequest, OPEN_FOR_EXECUTION, Opcode, OpenReply, PollReply, PollRequest, ROOT_NODE, SYNC_DATA_ONLY,
+    LinkRequest, OPEN_FOR_EXECUTION, Opcode, OpenReply, PollReply, PollRequest, ROOT_INODE, SYNC_DATA_ONLY,
     SeekReply, SeekRequest, SyncRequest, WriteReply, WriteRequest, open_reply_flag, write_flag,
 };
 use zerocopy::IntoBytes;
@@ -16,7 +16,7 @@ use crate::skip::skip;
 #[test]
 fn data_goes_in_and_comes_out() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let (node, handle) = (entry.node, open.handle);
     let data: Vec<u8> = (0..1 << 20).map(|at| (at % 251) as u8).collect();
     assert_eq!(client.write(node, handle, 0, &data, 0).unwrap(), 1 << 20);
@@ -47,7 +47,7 @@ fn data_goes_in_and_comes_out() {
 #[test]
 fn writes_behind_are_answered_only_if_there_is_something_to_say() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let node = entry.node;
     let write = |handle, write_flags, data: &[u8]| {
         let record = WriteRequest {
@@ -66,7 +66,11 @@ fn writes_behind_are_answered_only_if_there_is_something_to_say() {
     // On a busy machine the write may be slow, which triggers a reply.
     let (outcome, _) = write(open.handle, write_flag::BEHIND, b"one");
     assert!(matches!(outcome, Outcome::NoReply | Outcome::Reply));
-    let (outcome, reply) = write(open.handle, write_flag::BEHIND | write_flag::ASKS, b"three");
+    let (outcome, reply) = write(
+        open.handle,
+        write_flag::BEHIND | write_flag::WANTS_REPLY,
+        b"three",
+    );
     assert!(matches!(outcome, Outcome::Reply));
     assert_eq!(record::<WriteReply>(&reply.unwrap()).size, 5);
     let (_, reply) = write(open.handle, 0, b"four");
@@ -87,12 +91,12 @@ fn writes_behind_are_answered_only_if_there_is_something_to_say() {
 #[test]
 fn handles_are_good_only_with_their_node_and_kind() {
     let client = Client::new();
-    let (one, open) = client.create(ROOT_NODE, "one", 0o644, 0).unwrap();
-    let (two, _) = client.create(ROOT_NODE, "two", 0o644, 0).unwrap();
-    let directory = client.open_directory(ROOT_NODE).unwrap();
+    let (one, open) = client.create(ROOT_INODE, "one", 0o644, 0).unwrap();
+    let (two, _) = client.create(ROOT_INODE, "two", 0o644, 0).unwrap();
+    let directory = client.open_directory(ROOT_INODE).unwrap();
     assert_eq!(client.read(two.node, open.handle, 0, 1).unwrap_err(), libc::EBADF);
     assert_eq!(
-        client.read(ROOT_NODE, directory.handle, 0, 1).unwrap_err(),
+        client.read(ROOT_INODE, directory.handle, 0, 1).unwrap_err(),
         libc::EBADF
     );
     assert_eq!(client.read(one.node, 999, 0, 1).unwrap_err(), libc::EBADF);
@@ -106,7 +110,7 @@ fn handles_are_good_only_with_their_node_and_kind() {
         Err(libc::EBADF)
     );
     assert_eq!(client.open_directory(one.node).unwrap_err(), libc::ENOTDIR);
-    assert_eq!(client.open(ROOT_NODE, libc::O_RDONLY).unwrap_err(), libc::EISDIR);
+    assert_eq!(client.open(ROOT_INODE, libc::O_RDONLY).unwrap_err(), libc::EISDIR);
 }
 
 #[test]
@@ -179,7 +183,7 @@ fn a_temporary_file_gets_a_name() {
         open_flags: 0,
     };
     let parts: [&[u8]; 2] = [create.as_bytes(), &z("#0")];
-    let body = match client.call(Opcode::TemporaryFile, ROOT_NODE, &parts) {
+    let body = match client.call(Opcode::TemporaryFile, ROOT_INODE, &parts) {
         Err(libc::EOPNOTSUPP) => return skip("the file system does not support O_TMPFILE"),
         body => body.unwrap(),
     };
@@ -190,7 +194,7 @@ fn a_temporary_file_gets_a_name() {
     assert_eq!(client.attributes(entry.node).unwrap().size, 7);
     let link = LinkRequest { old_node: entry.node };
     let named: EntryReply = client
-        .ask(Opcode::Link, ROOT_NODE, &[link.as_bytes(), &z("named")])
+        .ask(Opcode::Link, ROOT_INODE, &[link.as_bytes(), &z("named")])
         .unwrap();
     assert_eq!(named.node, entry.node);
     assert_eq!(std::fs::read(client.path("named")).unwrap(), b"unnamed");
@@ -199,7 +203,7 @@ fn a_temporary_file_gets_a_name() {
 #[test]
 fn holes_are_made_and_found() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let (node, handle) = (entry.node, open.handle);
     client.write(node, handle, 0, &vec![1; 256 << 10], 0).unwrap();
     let allocate = AllocateRequest {
@@ -243,7 +247,7 @@ fn ranges_are_copied_at_home() {
     std::fs::write(client.path("from"), "0123456789").unwrap();
     let from = client.node("from");
     let source = client.open(from, libc::O_RDONLY).unwrap();
-    let (to, target) = client.create(ROOT_NODE, "to", 0o644, 0).unwrap();
+    let (to, target) = client.create(ROOT_INODE, "to", 0o644, 0).unwrap();
     let copy = CopyRangeRequest {
         handle_in: source.handle,
         offset_in: 2,
@@ -264,7 +268,7 @@ fn ranges_are_copied_at_home() {
 #[test]
 fn regular_files_are_always_ready() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let poll = PollRequest {
         handle: open.handle,
         events: (libc::POLLIN | libc::POLLOUT) as u32,
@@ -277,7 +281,7 @@ fn regular_files_are_always_ready() {
 #[test]
 fn only_known_controls_are_passed_on() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let mut ioctl = IoctlRequest {
         handle: open.handle,
         command: 0x8008_6601,

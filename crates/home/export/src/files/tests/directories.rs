@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use afield_abi::fuse::{
-    DirectoryEntry, DirectoryEntryPlus, EntryReply, Opcode, ROOT_NODE, ReadRequest, ReleaseRequest,
+    DirectoryEntry, DirectoryEntryPlus, EntryReply, Opcode, ROOT_INODE, ReadRequest, ReleaseRequest,
     SyncRequest, entry_bytes,
 };
 
@@ -28,7 +28,7 @@ fn list(client: &Client, handle: u64, offset: u64, size: u32, plus: bool) -> Res
     } else {
         Opcode::ReadDirectory
     };
-    let body = client.with(opcode, ROOT_NODE, &request)?;
+    let body = client.with(opcode, ROOT_INODE, &request)?;
     assert!(body.len() <= size as usize);
     let mut rest = &body[..];
     let mut all = Vec::new();
@@ -81,7 +81,7 @@ fn fill(client: &Client, count: usize) -> BTreeSet<String> {
 fn everything_is_listed_once_in_pieces_of_any_size() {
     let client = Client::new();
     let names = fill(&client, 2000);
-    let handle = client.open_directory(ROOT_NODE).unwrap().handle;
+    let handle = client.open_directory(ROOT_INODE).unwrap().handle;
     for size in [512, 4096, 65_536, 1 << 20, u32::MAX] {
         for plus in [false, true] {
             let all = list_all(&client, handle, size, plus);
@@ -96,7 +96,7 @@ fn everything_is_listed_once_in_pieces_of_any_size() {
 fn cookies_lead_back() {
     let client = Client::new();
     fill(&client, 500);
-    let handle = client.open_directory(ROOT_NODE).unwrap().handle;
+    let handle = client.open_directory(ROOT_INODE).unwrap().handle;
     let all = list_all(&client, handle, 4096, false);
     for at in [498, 3, 250, 0, 499, 251, 100] {
         let next = list(&client, handle, all[at].directory.offset, 512, false).unwrap();
@@ -120,7 +120,7 @@ fn entries_come_with_their_nodes() {
     std::fs::create_dir(client.path("directory")).unwrap();
     std::fs::write(client.path("file"), "123").unwrap();
     std::os::unix::fs::symlink("nowhere", client.path("link")).unwrap();
-    let handle = client.open_directory(ROOT_NODE).unwrap().handle;
+    let handle = client.open_directory(ROOT_INODE).unwrap().handle;
     let all: BTreeMap<String, Listed> = list_all(&client, handle, 65_536, true)
         .into_iter()
         .map(|one| (one.name.clone(), one))
@@ -149,7 +149,7 @@ fn entries_come_with_their_nodes() {
 fn odd_requests_for_listings() {
     let client = Client::new();
     fill(&client, 3);
-    let handle = client.open_directory(ROOT_NODE).unwrap().handle;
+    let handle = client.open_directory(ROOT_INODE).unwrap().handle;
     assert_eq!(list(&client, handle, 0, 8, false), Err(libc::EINVAL));
     assert_eq!(list(&client, handle, 0, 0, true), Err(libc::EINVAL));
     // The result for an invalid cookie depends on home's file system.
@@ -160,13 +160,13 @@ fn odd_requests_for_listings() {
         handle,
         ..Default::default()
     };
-    client.with(Opcode::SyncDirectory, ROOT_NODE, &sync).unwrap();
+    client.with(Opcode::SyncDirectory, ROOT_INODE, &sync).unwrap();
     let release = ReleaseRequest {
         handle,
         ..Default::default()
     };
     client
-        .with(Opcode::ReleaseDirectory, ROOT_NODE, &release)
+        .with(Opcode::ReleaseDirectory, ROOT_INODE, &release)
         .unwrap();
     assert_eq!(list(&client, handle, 0, 4096, false), Err(libc::EBADF));
 }
@@ -177,8 +177,8 @@ fn inode_numbers_of_several_file_systems_differ() {
         service: super::FileService::new(std::path::Path::new("/"), None).unwrap(),
         ..Client::new()
     };
-    let root = client.attributes(ROOT_NODE).unwrap();
-    let proc_root = client.lookup(ROOT_NODE, "proc").unwrap();
+    let root = client.attributes(ROOT_INODE).unwrap();
+    let proc_root = client.lookup(ROOT_INODE, "proc").unwrap();
     let native = rustix::fs::stat("/").unwrap();
     assert_eq!(root.inode, native.st_ino);
     assert_ne!(proc_root.attributes.inode >> 48, 0);

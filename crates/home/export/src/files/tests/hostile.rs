@@ -4,7 +4,7 @@
 use afield_abi::fuse::{
     AccessRequest, AllocateRequest, BatchForgetRequest, CopyRangeRequest, CreateRequest, FlushRequest,
     GetAttributesRequest, GetExtendedRequest, IoctlRequest, LinkRequest, LockRequest, MakeDirectoryRequest,
-    MakeNodeRequest, Opcode, OpenRequest, PollRequest, ROOT_NODE, ReadRequest, ReleaseRequest,
+    MakeNodeRequest, Opcode, OpenRequest, PollRequest, ROOT_INODE, ReadRequest, ReleaseRequest,
     Rename2Request, RenameRequest, ReplyHeader, RequestHeader, SeekRequest, SetAttributesRequest,
     SetExtendedRequest, StatxRequest, SyncRequest, WriteRequest,
 };
@@ -14,9 +14,9 @@ use super::{Client, Outcome, encode, z};
 
 /// A well-formed request of every kind.
 fn samples(client: &Client) -> Vec<Vec<u8>> {
-    let (entry, open) = client.create(ROOT_NODE, "sample", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "sample", 0o644, 0).unwrap();
     let (node, handle) = (entry.node, open.handle);
-    let directory = client.open_directory(ROOT_NODE).unwrap().handle;
+    let directory = client.open_directory(ROOT_INODE).unwrap().handle;
     let name = z("name");
     let two = z("sample");
     let read = ReadRequest {
@@ -53,18 +53,18 @@ fn samples(client: &Client) -> Vec<Vec<u8>> {
     let mut samples = Vec::new();
     for &opcode in Opcode::ALL {
         let (node, parts): (u64, Vec<&[u8]>) = match opcode {
-            Opcode::Lookup | Opcode::Unlink | Opcode::RemoveDirectory => (ROOT_NODE, vec![&name]),
+            Opcode::Lookup | Opcode::Unlink | Opcode::RemoveDirectory => (ROOT_INODE, vec![&name]),
             Opcode::Forget => (node, vec![&[0; 8]]),
             Opcode::GetAttributes => (node, vec![&[0; size_of::<GetAttributesRequest>()]]),
             Opcode::SetAttributes => (node, vec![&[0; size_of::<SetAttributesRequest>()]]),
-            Opcode::SymbolicLink => (ROOT_NODE, vec![&name, &two]),
-            Opcode::MakeNode => (ROOT_NODE, vec![&[0; size_of::<MakeNodeRequest>()], &name]),
-            Opcode::MakeDirectory => (ROOT_NODE, vec![&[0; size_of::<MakeDirectoryRequest>()], &name]),
-            Opcode::Rename => (ROOT_NODE, vec![&[0; size_of::<RenameRequest>()], &two, &name]),
-            Opcode::Rename2 => (ROOT_NODE, vec![&[0; size_of::<Rename2Request>()], &two, &name]),
-            Opcode::Link => (ROOT_NODE, vec![&[0; size_of::<LinkRequest>()], &name]),
+            Opcode::SymbolicLink => (ROOT_INODE, vec![&name, &two]),
+            Opcode::MakeNode => (ROOT_INODE, vec![&[0; size_of::<MakeNodeRequest>()], &name]),
+            Opcode::MakeDirectory => (ROOT_INODE, vec![&[0; size_of::<MakeDirectoryRequest>()], &name]),
+            Opcode::Rename => (ROOT_INODE, vec![&[0; size_of::<RenameRequest>()], &two, &name]),
+            Opcode::Rename2 => (ROOT_INODE, vec![&[0; size_of::<Rename2Request>()], &two, &name]),
+            Opcode::Link => (ROOT_INODE, vec![&[0; size_of::<LinkRequest>()], &name]),
             Opcode::Open => (node, vec![&[0; size_of::<OpenRequest>()]]),
-            Opcode::OpenDirectory => (ROOT_NODE, vec![&[0; size_of::<OpenRequest>()]]),
+            Opcode::OpenDirectory => (ROOT_INODE, vec![&[0; size_of::<OpenRequest>()]]),
             Opcode::Read => (node, vec![read.as_bytes()]),
             Opcode::Write => (node, vec![write.as_bytes(), b"data"]),
             Opcode::Release | Opcode::ReleaseDirectory => (node, vec![release.as_bytes()]),
@@ -74,11 +74,11 @@ fn samples(client: &Client) -> Vec<Vec<u8>> {
             Opcode::ListExtended => (node, vec![&[0; size_of::<GetExtendedRequest>()]]),
             Opcode::RemoveExtended => (node, vec![b"user.x\0"]),
             Opcode::Flush => (node, vec![&[0; size_of::<FlushRequest>()]]),
-            Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => (ROOT_NODE, vec![list.as_bytes()]),
+            Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => (ROOT_INODE, vec![list.as_bytes()]),
             Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => (node, vec![lock.as_bytes()]),
             Opcode::Access => (node, vec![&[0; size_of::<AccessRequest>()]]),
             Opcode::Create | Opcode::TemporaryFile => {
-                (ROOT_NODE, vec![&[0; size_of::<CreateRequest>()], &name])
+                (ROOT_INODE, vec![&[0; size_of::<CreateRequest>()], &name])
             }
             Opcode::Ioctl => (node, vec![&[0; size_of::<IoctlRequest>()]]),
             Opcode::Poll => (node, vec![&[0; size_of::<PollRequest>()]]),
@@ -104,7 +104,7 @@ fn serve(client: &Client, request: &[u8]) {
             assert!(header.error <= 0);
             assert!(reply.len() <= super::super::DATA_BYTES_MAX + 4096);
         }
-        Outcome::NoReply | Outcome::RecordLock { .. } | Outcome::Begins { .. } | Outcome::Wait(_) => {
+        Outcome::NoReply | Outcome::RecordLock { .. } | Outcome::JobStart { .. } | Outcome::Wait(_) => {
             assert!(reply.is_empty());
         }
     }
@@ -125,7 +125,7 @@ fn requests_cut_at_every_length() {
         }
         serve(&client, &sample);
     }
-    client.attributes(ROOT_NODE).unwrap();
+    client.attributes(ROOT_INODE).unwrap();
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn random_changes_do_no_harm() {
             serve(&client, &request);
         }
     }
-    client.attributes(ROOT_NODE).unwrap();
+    client.attributes(ROOT_INODE).unwrap();
     assert!(client.service.counts().2 < 2000);
 }
 
@@ -176,7 +176,7 @@ fn noise_is_answered_or_ignored() {
         }
         serve(&client, &bytes);
     }
-    let unknown = encode(4096, ROOT_NODE, (client.uid, client.gid), &[]);
+    let unknown = encode(4096, ROOT_INODE, (client.uid, client.gid), &[]);
     let mut reply = Vec::new();
     client.service.handle(&unknown, &mut reply);
     assert_eq!(
@@ -184,7 +184,7 @@ fn noise_is_answered_or_ignored() {
         -libc::ENOSYS
     );
     for opcode in [Opcode::Init, Opcode::BlockMap] {
-        assert_eq!(client.call(opcode, ROOT_NODE, &[&[0; 64]]), Err(libc::ENOSYS));
+        assert_eq!(client.call(opcode, ROOT_INODE, &[&[0; 64]]), Err(libc::ENOSYS));
     }
 }
 
@@ -194,7 +194,7 @@ fn an_extension_is_not_part_of_the_body() {
     std::fs::write(client.path("f"), "").unwrap();
     let mut request = encode(
         Opcode::Lookup as u32,
-        ROOT_NODE,
+        ROOT_INODE,
         (client.uid, client.gid),
         &[b"f\0", &[9; 8]],
     );

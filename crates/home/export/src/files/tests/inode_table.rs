@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Barrier;
 
 use afield_abi::fuse::{
-    BatchForgetRequest, ForgetOne, Opcode, ROOT_NODE, ReadRequest, SetAttributesRequest, set_flag,
+    BatchForgetRequest, ForgetOne, Opcode, ROOT_INODE, ReadRequest, SetAttributesRequest, set_flag,
 };
 use zerocopy::IntoBytes;
 
@@ -24,8 +24,8 @@ fn nodes_go_when_all_lookups_are_forgotten() {
     assert_ne!(again, node, "ids are not used again");
     client.forget(again, u64::MAX);
     assert_eq!(client.attributes(again), Err(libc::ESTALE));
-    client.forget(ROOT_NODE, u64::MAX);
-    client.attributes(ROOT_NODE).unwrap();
+    client.forget(ROOT_INODE, u64::MAX);
+    client.attributes(ROOT_INODE).unwrap();
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn many_are_forgotten_at_once() {
         padding: 0,
     };
     client
-        .call(Opcode::BatchForget, ROOT_NODE, &[record.as_bytes(), &ones])
+        .call(Opcode::BatchForget, ROOT_INODE, &[record.as_bytes(), &ones])
         .unwrap();
     assert_eq!(client.service.counts().0, 1);
 }
@@ -59,14 +59,14 @@ fn listing_costs_no_descriptors() {
     for number in 0..50 {
         std::fs::write(client.path(&number.to_string()), "").unwrap();
     }
-    let handle = client.open_directory(ROOT_NODE).unwrap().handle;
+    let handle = client.open_directory(ROOT_INODE).unwrap().handle;
     let request = ReadRequest {
         handle,
         size: 1 << 20,
         ..Default::default()
     };
     client
-        .with(Opcode::ReadDirectoryPlus, ROOT_NODE, &request)
+        .with(Opcode::ReadDirectoryPlus, ROOT_INODE, &request)
         .unwrap();
     let (nodes, _, descriptors) = client.service.counts();
     assert_eq!((nodes, descriptors), (51, 1));
@@ -79,7 +79,7 @@ fn listing_costs_no_descriptors() {
 #[test]
 fn descriptors_are_bounded_and_found_again() {
     let client = Client::with_budget(8);
-    let mut directory = ROOT_NODE;
+    let mut directory = ROOT_INODE;
     let mut path = client.home.0.clone();
     let mut nodes = Vec::new();
     for depth in 0..60 {
@@ -100,7 +100,7 @@ fn descriptors_are_bounded_and_found_again() {
     let (_, handles, descriptors) = client.service.counts();
     assert_eq!(handles, 0);
     assert!(descriptors <= 80, "{descriptors} descriptors");
-    client.lookup(ROOT_NODE, "d0").unwrap();
+    client.lookup(ROOT_INODE, "d0").unwrap();
     for _ in 0..4 {
         client.service.trim();
     }
@@ -143,12 +143,12 @@ fn something_else_under_the_name_is_stale() {
 #[test]
 fn open_files_outlive_their_names() {
     let client = Client::with_budget(1);
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let (node, handle) = (entry.node, open.handle);
     client.write(node, handle, 0, b"data", 0).unwrap();
-    client.call(Opcode::Unlink, ROOT_NODE, &[&z("f")]).unwrap();
+    client.call(Opcode::Unlink, ROOT_INODE, &[&z("f")]).unwrap();
     for number in 0..20 {
-        let (entry, open) = client.create(ROOT_NODE, &number.to_string(), 0o644, 0).unwrap();
+        let (entry, open) = client.create(ROOT_INODE, &number.to_string(), 0o644, 0).unwrap();
         client.release(entry.node, open.handle);
     }
     for _ in 0..4 {

@@ -3,13 +3,13 @@
 use std::os::fd::AsRawFd;
 
 use afield_abi::fuse::{
-    CREATE_LOCKED, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_BEHIND, LOCK_FLOCK, LockReply,
-    LockRequest, Opcode, OpenReply, ROOT_NODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
+    CREATE_LOCKED, CreateRequest, EntryReply, FileLock, FlushRequest, LOCK_ASYNC, LOCK_FLOCK, LockReply,
+    LockRequest, Opcode, OpenReply, ROOT_INODE, ReleaseRequest, ReplyHeader, open_reply_flag, release_flag,
 };
 use rustix::fs::FlockOperation;
 use zerocopy::IntoBytes;
 
-use super::super::{LOCK_DESCRIPTION, LockKind, Outcome, get_lock_reply, status_reply};
+use super::super::{LOCK_OFD, LockKind, Outcome, get_lock_reply, status_reply};
 use super::{Client, encode, record, z};
 
 fn request(handle: u64, kind: i32, flags: u32) -> LockRequest {
@@ -34,7 +34,7 @@ fn lock(client: &Client, opcode: Opcode, node: u64, request: LockRequest) -> (Ou
 #[test]
 fn flock_belongs_to_the_open_file() {
     let client = Client::new();
-    let (entry, first) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, first) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let second = client.open(entry.node, libc::O_RDWR).unwrap();
     let flock = |handle, kind, opcode| lock(&client, opcode, entry.node, request(handle, kind, LOCK_FLOCK));
     flock(first.handle, libc::F_WRLCK, Opcode::SetLock).1.unwrap();
@@ -80,7 +80,7 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
             open_flags: CREATE_LOCKED,
         };
         let parts: [&[u8]; 2] = [record.as_bytes(), &z("f")];
-        let body = client.call(Opcode::Create, ROOT_NODE, &parts).unwrap();
+        let body = client.call(Opcode::Create, ROOT_INODE, &parts).unwrap();
         let open: OpenReply = super::record(&body[size_of::<EntryReply>()..]);
         let entry: EntryReply = super::record(&body);
         (entry.node, open)
@@ -95,7 +95,7 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
     assert_eq!(second.open_flags & open_reply_flag::LOCKED, 0);
 
     let behind = |handle, kind| {
-        let request = request(handle, kind, LOCK_FLOCK | LOCK_BEHIND);
+        let request = request(handle, kind, LOCK_FLOCK | LOCK_ASYNC);
         let bytes = encode(Opcode::SetLock as u32, node, (0, 0), &[request.as_bytes()]);
         assert!(client.service.is_in_order(&bytes));
         let (outcome, _) = lock(&client, Opcode::SetLock, node, request);
@@ -113,7 +113,7 @@ fn a_new_file_can_be_locked_at_once_and_unlocked_without_a_reply() {
 #[test]
 fn record_locks_go_to_the_deputy() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     for (opcode, expected) in [
         (Opcode::GetLock, LockKind::Get),
         (Opcode::SetLock, LockKind::Set),
@@ -143,7 +143,7 @@ fn record_locks_go_to_the_deputy() {
         assert_eq!(i32::from(lock.l_type), libc::F_WRLCK);
         assert!(descriptor.as_raw_fd() >= 0);
     }
-    let unlock = request(open.handle, libc::F_UNLCK, LOCK_BEHIND);
+    let unlock = request(open.handle, libc::F_UNLCK, LOCK_ASYNC);
     let (outcome, _) = lock(&client, Opcode::SetLock, entry.node, unlock);
     assert!(matches!(
         outcome,
@@ -176,16 +176,9 @@ fn record_locks_go_to_the_deputy() {
 #[test]
 fn locks_of_descriptions_are_the_services() {
     let client = Client::new();
-    let (entry, first) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, first) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let second = client.open(entry.node, libc::O_RDWR).unwrap();
-    let ask = |handle, kind, opcode| {
-        lock(
-            &client,
-            opcode,
-            entry.node,
-            request(handle, kind, LOCK_DESCRIPTION),
-        )
-    };
+    let ask = |handle, kind, opcode| lock(&client, opcode, entry.node, request(handle, kind, LOCK_OFD));
     ask(first.handle, libc::F_WRLCK, Opcode::SetLock).1.unwrap();
     assert_eq!(
         ask(second.handle, libc::F_WRLCK, Opcode::SetLock).1,

@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_abi::fuse::{
     CreateRequest, EntryReply, ForgetRequest, GetAttributesRequest, Opcode, OpenReply, OpenRequest,
-    ROOT_NODE, ReadRequest, ReleaseRequest, ReplyHeader, RequestHeader, WriteReply, WriteRequest,
+    ROOT_INODE, ReadRequest, ReleaseRequest, ReplyHeader, RequestHeader, WriteReply, WriteRequest,
 };
-use afield_link::post_op::{self, After};
+use afield_link::post_op::{self, PostOpAttributes};
 use afield_link::sys::Area;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -145,7 +145,7 @@ impl Client {
         opcode: Opcode,
         node: u64,
         parts: &[&[u8]],
-    ) -> (Outcome, Result<Vec<u8>, i32>, Vec<After>) {
+    ) -> (Outcome, Result<Vec<u8>, i32>, Vec<PostOpAttributes>) {
         let request = encode(opcode as u32, node, (self.uid, self.gid), parts);
         let mut bytes = b"before".to_vec();
         let outcome = self.service.handle(&request, &mut bytes);
@@ -181,7 +181,7 @@ impl Client {
 
     /// Looks up `name` in the root directory and returns its inode ID.
     pub fn node(&self, name: &str) -> u64 {
-        self.lookup(ROOT_NODE, name).unwrap().node
+        self.lookup(ROOT_INODE, name).unwrap().node
     }
 
     pub fn forget(&self, node: u64, lookups: u64) {

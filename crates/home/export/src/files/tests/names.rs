@@ -3,7 +3,7 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use afield_abi::fuse::{
-    EntryReply, LinkRequest, MakeDirectoryRequest, MakeNodeRequest, Opcode, ROOT_NODE, Rename2Request,
+    EntryReply, LinkRequest, MakeDirectoryRequest, MakeNodeRequest, Opcode, ROOT_INODE, Rename2Request,
     RenameRequest,
 };
 use zerocopy::IntoBytes;
@@ -36,23 +36,23 @@ fn rename(client: &Client, from: (u64, &str), to: (u64, &str), flags: u32) -> Re
 fn lookups_tell_what_is_there() {
     let client = Client::new();
     std::fs::write(client.path("file"), "12345").unwrap();
-    let entry = client.lookup(ROOT_NODE, "file").unwrap();
+    let entry = client.lookup(ROOT_INODE, "file").unwrap();
     let metadata = std::fs::metadata(client.path("file")).unwrap();
-    assert!(entry.node > ROOT_NODE);
+    assert!(entry.node > ROOT_INODE);
     assert_eq!(entry.attributes.inode, metadata.ino());
     assert_eq!(entry.attributes.size, 5);
     assert_eq!(entry.attributes.mode, metadata.mode());
     assert_eq!(entry.attributes.mtime, metadata.mtime() as u64);
     assert_eq!(entry.attributes.mtime_nanoseconds, metadata.mtime_nsec() as u32);
-    assert_eq!(client.lookup(ROOT_NODE, "file").unwrap().node, entry.node);
-    assert_eq!(client.lookup(ROOT_NODE, "none").unwrap_err(), libc::ENOENT);
+    assert_eq!(client.lookup(ROOT_INODE, "file").unwrap().node, entry.node);
+    assert_eq!(client.lookup(ROOT_INODE, "none").unwrap_err(), libc::ENOENT);
     assert_eq!(client.lookup(entry.node, "below").unwrap_err(), libc::ENOTDIR);
     assert_eq!(
-        client.lookup(ROOT_NODE, &"n".repeat(256)).unwrap_err(),
+        client.lookup(ROOT_INODE, &"n".repeat(256)).unwrap_err(),
         libc::ENAMETOOLONG
     );
     assert_eq!(
-        client.lookup(ROOT_NODE, &"n".repeat(5000)).unwrap_err(),
+        client.lookup(ROOT_INODE, &"n".repeat(5000)).unwrap_err(),
         libc::ENAMETOOLONG
     );
 }
@@ -60,12 +60,12 @@ fn lookups_tell_what_is_there() {
 #[test]
 fn dots_stay_inside() {
     let client = Client::new();
-    let directory = make_directory(&client, ROOT_NODE, "d").unwrap().node;
+    let directory = make_directory(&client, ROOT_INODE, "d").unwrap().node;
     let below = make_directory(&client, directory, "e").unwrap().node;
-    assert_eq!(client.lookup(ROOT_NODE, "..").unwrap().node, ROOT_NODE);
-    assert_eq!(client.lookup(ROOT_NODE, ".").unwrap().node, ROOT_NODE);
+    assert_eq!(client.lookup(ROOT_INODE, "..").unwrap().node, ROOT_INODE);
+    assert_eq!(client.lookup(ROOT_INODE, ".").unwrap().node, ROOT_INODE);
     assert_eq!(client.lookup(directory, ".").unwrap().node, directory);
-    assert_eq!(client.lookup(directory, "..").unwrap().node, ROOT_NODE);
+    assert_eq!(client.lookup(directory, "..").unwrap().node, ROOT_INODE);
     assert_eq!(client.lookup(below, "..").unwrap().node, directory);
     for name in ["", "a/b", "/", "../x"] {
         assert_eq!(client.lookup(directory, name).unwrap_err(), libc::EINVAL);
@@ -85,17 +85,17 @@ fn dots_stay_inside() {
 #[test]
 fn hard_links_share_a_node() {
     let client = Client::new();
-    let (entry, open) = client.create(ROOT_NODE, "one", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "one", 0o644, 0).unwrap();
     client.release(entry.node, open.handle);
     let record = LinkRequest { old_node: entry.node };
     let second: EntryReply = client
-        .ask(Opcode::Link, ROOT_NODE, &[record.as_bytes(), &z("two")])
+        .ask(Opcode::Link, ROOT_INODE, &[record.as_bytes(), &z("two")])
         .unwrap();
     assert_eq!(second.node, entry.node);
     assert_eq!(second.attributes.links, 2);
     assert_eq!(client.node("one"), client.node("two"));
     assert_eq!(
-        client.call(Opcode::Link, ROOT_NODE, &[record.as_bytes(), &z("two")]),
+        client.call(Opcode::Link, ROOT_INODE, &[record.as_bytes(), &z("two")]),
         Err(libc::EEXIST)
     );
 }
@@ -105,7 +105,7 @@ fn a_symbolic_link_can_be_linked_and_read() {
     let client = Client::new();
     let target = "t".repeat(4095);
     let entry: EntryReply = client
-        .ask(Opcode::SymbolicLink, ROOT_NODE, &[&z("link"), &z(&target)])
+        .ask(Opcode::SymbolicLink, ROOT_INODE, &[&z("link"), &z(&target)])
         .unwrap();
     assert_eq!(entry.attributes.mode & libc::S_IFMT, libc::S_IFLNK);
     assert_eq!(
@@ -114,7 +114,7 @@ fn a_symbolic_link_can_be_linked_and_read() {
     );
     let record = LinkRequest { old_node: entry.node };
     let other: EntryReply = client
-        .ask(Opcode::Link, ROOT_NODE, &[record.as_bytes(), &z("other")])
+        .ask(Opcode::Link, ROOT_INODE, &[record.as_bytes(), &z("other")])
         .unwrap();
     assert_eq!(other.node, entry.node);
     std::fs::write(client.path("file"), "").unwrap();
@@ -140,7 +140,7 @@ fn nodes_of_every_type_are_made() {
             padding: 0,
         };
         let entry: EntryReply = client
-            .ask(Opcode::MakeNode, ROOT_NODE, &[record.as_bytes(), &z(name)])
+            .ask(Opcode::MakeNode, ROOT_INODE, &[record.as_bytes(), &z(name)])
             .unwrap();
         assert_eq!(entry.attributes.mode, kind | 0o644);
         let open = client.open(entry.node, libc::O_RDWR);
@@ -156,45 +156,56 @@ fn nodes_of_every_type_are_made() {
 #[test]
 fn the_umask_is_the_callers() {
     let client = Client::new();
-    let (first, _) = client.create(ROOT_NODE, "a", 0o666, 0o077).unwrap();
-    let (second, _) = client.create(ROOT_NODE, "b", 0o6777, 0).unwrap();
+    let (first, _) = client.create(ROOT_INODE, "a", 0o666, 0o077).unwrap();
+    let (second, _) = client.create(ROOT_INODE, "b", 0o6777, 0).unwrap();
     assert_eq!(first.attributes.mode & 0o7777, 0o600);
     assert_eq!(second.attributes.mode & 0o7777, 0o6777);
-    let entry = make_directory(&client, ROOT_NODE, "d").unwrap();
+    let entry = make_directory(&client, ROOT_INODE, "d").unwrap();
     assert_eq!(entry.attributes.mode & 0o7777, 0o750);
 }
 
 #[test]
 fn renames_keep_the_node_and_its_reach() {
     let client = Client::new();
-    let directory = make_directory(&client, ROOT_NODE, "d").unwrap().node;
+    let directory = make_directory(&client, ROOT_INODE, "d").unwrap().node;
     std::fs::write(client.path("a"), "A").unwrap();
     std::fs::write(client.path("b"), "B").unwrap();
     let (a, b) = (client.node("a"), client.node("b"));
-    rename(&client, (ROOT_NODE, "a"), (directory, "c"), 0).unwrap();
+    rename(&client, (ROOT_INODE, "a"), (directory, "c"), 0).unwrap();
     assert_eq!(client.attributes(a).unwrap().size, 1);
     assert_eq!(client.lookup(directory, "c").unwrap().node, a);
     assert_eq!(
         rename(
             &client,
             (directory, "c"),
-            (ROOT_NODE, "b"),
+            (ROOT_INODE, "b"),
             libc::RENAME_NOREPLACE
         ),
         Err(libc::EEXIST)
     );
-    rename(&client, (directory, "c"), (ROOT_NODE, "b"), libc::RENAME_EXCHANGE).unwrap();
+    rename(
+        &client,
+        (directory, "c"),
+        (ROOT_INODE, "b"),
+        libc::RENAME_EXCHANGE,
+    )
+    .unwrap();
     assert_eq!(client.lookup(directory, "c").unwrap().node, b);
     assert_eq!(client.node("b"), a);
     assert_eq!(
-        rename(&client, (ROOT_NODE, "b"), (ROOT_NODE, "x"), libc::RENAME_WHITEOUT),
+        rename(
+            &client,
+            (ROOT_INODE, "b"),
+            (ROOT_INODE, "x"),
+            libc::RENAME_WHITEOUT
+        ),
         Err(libc::EINVAL)
     );
     let record = RenameRequest {
         new_directory: directory,
     };
     let parts: [&[u8]; 3] = [record.as_bytes(), &z("b"), &z("c")];
-    client.call(Opcode::Rename, ROOT_NODE, &parts).unwrap();
+    client.call(Opcode::Rename, ROOT_INODE, &parts).unwrap();
     // The replaced file has no name left but is still known.
     assert_eq!(client.attributes(b).unwrap().links, 0);
     assert_eq!(client.attributes(a).unwrap().links, 1);
@@ -203,14 +214,14 @@ fn renames_keep_the_node_and_its_reach() {
 #[test]
 fn removing_follows_the_kernels_rules() {
     let client = Client::new();
-    let directory = make_directory(&client, ROOT_NODE, "d").unwrap().node;
+    let directory = make_directory(&client, ROOT_INODE, "d").unwrap().node;
     std::fs::write(client.path("d/f"), "").unwrap();
     assert_eq!(
-        client.call(Opcode::RemoveDirectory, ROOT_NODE, &[&z("d")]),
+        client.call(Opcode::RemoveDirectory, ROOT_INODE, &[&z("d")]),
         Err(libc::ENOTEMPTY)
     );
     assert_eq!(
-        client.call(Opcode::Unlink, ROOT_NODE, &[&z("d")]),
+        client.call(Opcode::Unlink, ROOT_INODE, &[&z("d")]),
         Err(libc::EISDIR)
     );
     assert_eq!(
@@ -219,10 +230,10 @@ fn removing_follows_the_kernels_rules() {
     );
     client.call(Opcode::Unlink, directory, &[&z("f")]).unwrap();
     client
-        .call(Opcode::RemoveDirectory, ROOT_NODE, &[&z("d")])
+        .call(Opcode::RemoveDirectory, ROOT_INODE, &[&z("d")])
         .unwrap();
     assert_eq!(
-        client.call(Opcode::Unlink, ROOT_NODE, &[&z("d")]),
+        client.call(Opcode::Unlink, ROOT_INODE, &[&z("d")]),
         Err(libc::ENOENT)
     );
     // The removed directory stays usable, since it may be a process's working directory.
@@ -234,15 +245,21 @@ fn removing_follows_the_kernels_rules() {
 fn creating_over_what_is_there_opens_it() {
     let client = Client::new();
     std::fs::write(client.path("f"), "kept").unwrap();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     assert_eq!(client.read(entry.node, open.handle, 0, 10).unwrap(), b"kept");
     assert_eq!(client.node("f"), entry.node);
     // `ESTALE` makes the node's kernel follow the symlink and retry.
     std::os::unix::fs::symlink("elsewhere", client.path("l")).unwrap();
-    assert_eq!(client.create(ROOT_NODE, "l", 0o644, 0).unwrap_err(), libc::ESTALE);
+    assert_eq!(
+        client.create(ROOT_INODE, "l", 0o644, 0).unwrap_err(),
+        libc::ESTALE
+    );
     assert!(!client.path("elsewhere").exists());
     std::fs::create_dir(client.path("d")).unwrap();
-    assert_eq!(client.create(ROOT_NODE, "d", 0o644, 0).unwrap_err(), libc::EISDIR);
+    assert_eq!(
+        client.create(ROOT_INODE, "d", 0o644, 0).unwrap_err(),
+        libc::EISDIR
+    );
 }
 
 #[test]
@@ -260,14 +277,14 @@ fn root_serves_others_with_their_own_rights() {
     let node = client.node("secret");
     assert_eq!(client.open(node, libc::O_RDONLY).unwrap_err(), libc::EACCES);
     assert_eq!(
-        client.create(ROOT_NODE, "mine", 0o644, 0).unwrap_err(),
+        client.create(ROOT_INODE, "mine", 0o644, 0).unwrap_err(),
         libc::EACCES
     );
     std::fs::set_permissions(&client.home.0, std::fs::Permissions::from_mode(0o777)).unwrap();
-    let (entry, _) = client.create(ROOT_NODE, "mine", 0o644, 0).unwrap();
+    let (entry, _) = client.create(ROOT_INODE, "mine", 0o644, 0).unwrap();
     assert_eq!((entry.attributes.uid, entry.attributes.gid), (4321, 8765));
     (client.uid, client.gid) = (0, 0);
-    let (entry, _) = client.create(ROOT_NODE, "roots", 0o644, 0).unwrap();
+    let (entry, _) = client.create(ROOT_INODE, "roots", 0o644, 0).unwrap();
     assert_eq!((entry.attributes.uid, entry.attributes.gid), (0, 0));
     client.open(node, libc::O_RDONLY).unwrap();
 }
@@ -291,10 +308,10 @@ fn what_is_removed_at_once_was_made() {
         };
         let made: Vec<_> = (0..4000)
             .map(|turn| match turn % 2 {
-                0 => client.ask::<EntryReply>(Opcode::SymbolicLink, ROOT_NODE, &[&z("flag"), &z("x")]),
+                0 => client.ask::<EntryReply>(Opcode::SymbolicLink, ROOT_INODE, &[&z("flag"), &z("x")]),
                 _ => client.ask(
                     Opcode::MakeDirectory,
-                    ROOT_NODE,
+                    ROOT_INODE,
                     &[directory.as_bytes(), &z("flag")],
                 ),
             })

@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    Opcode, READ_HAND_OVER, READ_SHARED, ROOT_NODE, ReadRequest, SharedReadReply, WriteReply, WriteRequest,
+    Opcode, READ_HAND_OVER, READ_SHARED, ROOT_INODE, ReadRequest, SharedReadReply, WriteReply, WriteRequest,
     shared_read_flag, write_flag,
 };
-use afield_link::fd_channel::{FdChannel, Given};
+use afield_link::fd_channel::{DescriptorId, FdChannel};
 use afield_link::sys::{AREA_BYTES, Area};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -25,7 +25,7 @@ fn read(handle: u64, offset: u64, size: u32, place: u32) -> ReadRequest {
         offset,
         size,
         read_flags: READ_SHARED,
-        place,
+        shared_offset: place,
         ..ReadRequest::default()
     }
 }
@@ -35,7 +35,7 @@ fn write(handle: u64, size: u32, flags: u32, place: u32) -> WriteRequest {
         handle,
         size,
         write_flags: write_flag::SHARED | flags,
-        place,
+        shared_offset: place,
         ..WriteRequest::default()
     }
 }
@@ -45,7 +45,7 @@ fn what_is_read_and_written_is_there() {
     let memory = Area::create().unwrap();
     let client = Client::sharing(Area::map(memory.as_fd()).unwrap());
     let contents: Vec<u8> = (0..300_000u32).map(|at| (at % 251) as u8).collect();
-    let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+    let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     rustix::io::pwrite(&memory, &contents, PLACE as u64).unwrap();
     let size = contents.len() as u32;
     let request = write(open.handle, size, 0, PLACE as u32);
@@ -87,7 +87,7 @@ fn nothing_outside_is_touched() {
     let client = Client::sharing(Area::map(memory.as_fd()).unwrap());
     let alone = Client::new();
     for client in [&client, &alone] {
-        let (entry, open) = client.create(ROOT_NODE, "f", 0o644, 0).unwrap();
+        let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
         client.write(entry.node, open.handle, 0, b"text", 0).unwrap();
         for (size, place) in [
             (4096, AREA_BYTES as u32),
@@ -109,7 +109,7 @@ fn nothing_outside_is_touched() {
         assert_eq!(std::fs::read(client.path("f")).unwrap(), b"text");
     }
     // This client has no shared memory.
-    let (entry, open) = alone.create(ROOT_NODE, "g", 0o644, 0).unwrap();
+    let (entry, open) = alone.create(ROOT_INODE, "g", 0o644, 0).unwrap();
     let request = read(open.handle, 0, 4096, 0);
     let result = alone.call(Opcode::Read, entry.node, &[request.as_bytes()]);
     assert_eq!(result, Err(libc::EINVAL));
@@ -121,7 +121,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
     let (home, node) = FdChannel::pair().unwrap();
     let fd_channel = Some(Arc::new(home));
     let mut told = Vec::new();
-    for mut client in [coherence::keeping(), Client::new()] {
+    for mut client in [coherence::caching_client(), Client::new()] {
         let area = Area::map(memory.as_fd()).unwrap();
         let Client { service, home, .. } = client;
         client = Client {
@@ -138,11 +138,11 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
             let body = client.call(Opcode::Read, f, &[request.as_bytes()]).unwrap();
             let reply = SharedReadReply::read_from_bytes(&body).unwrap();
             assert_eq!(reply.size, 4);
-            let given = node.take().unwrap();
+            let given = node.receive().unwrap();
             let is_handed = reply.flags & shared_read_flag::HANDED_OVER != 0;
             assert_eq!(is_handed, given.is_some());
             if let Some((what, Some(file))) = given {
-                assert_eq!(what, Given::File(open.handle));
+                assert_eq!(what, DescriptorId::File(open.handle));
                 assert_eq!(rustix::io::pread(&file, &mut [0; 9], 1).unwrap(), 3);
             }
             is_handed
@@ -165,7 +165,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
         writer.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         if client.service.coherence().is_some() {
             // The invalidation precedes the reply for any descriptor passed before home saw the writer.
-            assert_eq!(coherence::told(&client), [format!("{f} contents")]);
+            assert_eq!(coherence::invalidations(&client), [format!("{f} contents")]);
         }
         assert!(!is_handed(libc::O_RDONLY, READ_HAND_OVER));
         drop(writer.stdin.take());

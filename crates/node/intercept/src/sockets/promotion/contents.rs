@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use afield_guests::sys::seccomp::descriptor_of;
 use afield_link::open_files::Info;
-pub(super) use afield_link::recreate::InPipe;
+pub(super) use afield_link::recreate::PipeContents;
 use afield_link::recreate::peek_pipe;
 use rustix::fs::{OFlags, SealFlags};
 use rustix::io::Errno;
@@ -13,9 +13,9 @@ use rustix::io::Errno;
 use super::Refusal;
 
 /// Copies the contents of a pipe through its read end.
-pub(super) fn of_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<InPipe, Refusal> {
+pub(super) fn of_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Refusal> {
     peek_pipe(end, packets).map_err(|errno| match errno {
-        Errno::NOBUFS => Refusal::TooMuch,
+        Errno::NOBUFS => Refusal::TooLarge,
         Errno::ILSEQ => Refusal::Mixed,
         errno => refused(errno),
     })
@@ -73,7 +73,7 @@ pub(super) struct Memory {
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// Returns whether a memfd is sealed against writing, shrinking and growing.
-pub(super) fn is_fixed(file: &OwnedFd) -> Result<bool, Refusal> {
+pub(super) fn is_sealed(file: &OwnedFd) -> Result<bool, Refusal> {
     let seals = rustix::fs::fcntl_get_seals(file).map_err(refused)?;
     Ok(seals.contains(SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW))
 }
@@ -152,9 +152,9 @@ mod tests {
         let made = rustix::fs::memfd_create("name", MemfdFlags::ALLOW_SEALING).unwrap();
         rustix::io::write(&made, b"contents").unwrap();
         rustix::fs::fcntl_add_seals(&made, SealFlags::SHRINK | SealFlags::GROW).unwrap();
-        assert_eq!(is_fixed(&made), Ok(false));
+        assert_eq!(is_sealed(&made), Ok(false));
         rustix::fs::fcntl_add_seals(&made, SealFlags::WRITE).unwrap();
-        assert_eq!(is_fixed(&made), Ok(true));
+        assert_eq!(is_sealed(&made), Ok(true));
         let sealed = of_memory(made, b"/memfd:name (deleted)").unwrap();
         assert_eq!(
             (sealed.name, sealed.size, sealed.seals),

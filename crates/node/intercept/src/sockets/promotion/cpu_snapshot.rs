@@ -8,16 +8,16 @@ use afield_guests::sys::process;
 use super::survey::Guest;
 
 /// A snapshot of each guest's CPU time, taken before the descriptor scan.
-pub(super) struct Repose(Vec<(u32, i32, Option<i128>)>);
+pub(super) struct CpuSnapshot(Vec<(u32, i32, Option<i128>)>);
 
-impl Repose {
+impl CpuSnapshot {
     pub(super) fn of<'g>(guests: impl Iterator<Item = &'g Guest>) -> Self {
         let ran = |guest: &Guest| (guest.pid, guest.leader, process::processor_time_ns(guest.leader));
         Self(guests.map(ran).collect())
     }
 
     /// Returns the guests that ran, or may have run, since the snapshot.
-    pub(super) fn disturbed(self) -> impl Iterator<Item = u32> {
+    pub(super) fn ran_since(self) -> impl Iterator<Item = u32> {
         let ran = |&(_, leader, before): &(_, _, Option<_>)| {
             before.is_none() || process::processor_time_ns(leader) != before
         };

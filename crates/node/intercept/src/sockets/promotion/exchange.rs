@@ -5,22 +5,22 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use afield_guests::sys::seccomp::Listener;
-use afield_trace::{ForcedCall, Order};
+use afield_trace::{InjectedCall, Order};
 use tracing::debug;
 
-use super::survey::{Holding, Thing};
-use super::{End, Move, Refusal, files};
-use crate::Doors;
+use super::survey::{DescriptorRef, Object};
+use super::{End, Promotion, Refusal, files};
+use crate::SupervisorState;
 use crate::calls::ERESTARTNOINTR;
 use crate::forwarded::Call;
-use crate::installer::{Gift, Target};
+use crate::installer::{NewDescriptor, Target};
 
 /// For each guest, a pending seccomp notification through which descriptors can be installed.
-pub(super) type Ways = HashMap<u32, (Arc<Listener>, u64)>;
+pub(super) type Notifications = HashMap<u32, (Arc<Listener>, u64)>;
 
-impl Holding {
+impl DescriptorRef {
     /// Returns the replacement target for this descriptor, if its guest has a pending notification.
-    pub(super) fn target(&self, ways: &Ways) -> Option<Target> {
+    pub(super) fn target(&self, ways: &Notifications) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
             notification: *notification,
@@ -32,18 +32,18 @@ impl Holding {
     }
 }
 
-impl Move {
+impl Promotion {
     /// Injects a blocking call into every holder other than the sender, so that descriptors can be installed
     /// in it.
-    pub(super) fn force(mut self, doors: &Arc<Doors>, call: Call) {
+    pub(super) fn inject_waits(mut self, doors: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
         let others: Vec<u32> = others.into_iter().filter(|&pid| pid != own).collect();
         if others.is_empty() {
             return self.replace(doors, call);
         }
-        let calls = others.into_iter().map(|pid| (pid, vec![ForcedCall::take()]));
-        doors.force(calls.collect(), move |doors, waiting| {
+        let calls = others.into_iter().map(|pid| (pid, vec![InjectedCall::take()]));
+        doors.inject_calls(calls.collect(), move |doors, waiting| {
             self.turn.waiting = waiting;
             self.replace(doors, call);
         });
@@ -51,7 +51,7 @@ impl Move {
 
     /// Finds a pending seccomp notification for each affected guest. Returns `None` if some guest has none
     /// yet.
-    fn ways(&self, doors: &Doors, call: &Call) -> Option<Ways> {
+    fn notifications(&self, doors: &SupervisorState, call: &Call) -> Option<Notifications> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
             if let Some(pid) = doors.mount.guests.pid_of(waiting.tid) {
@@ -76,9 +76,9 @@ impl Move {
     }
 
     /// Redirects all affected descriptors to the objects created at home.
-    fn replace(self, doors: &Arc<Doors>, call: Call) {
-        let Some(ways) = self.ways(doors, &call) else {
-            return self.begin_again(doors, call);
+    fn replace(self, doors: &Arc<SupervisorState>, call: Call) {
+        let Some(ways) = self.notifications(doors, &call) else {
+            return self.retry(doors, call);
         };
         // Block all answers during the replacement. If a call has already been answered, its thread stops
         // soon, so retry.
@@ -88,7 +88,7 @@ impl Move {
         let held: Vec<_> = listeners.values().map(|listener| listener.hold()).collect();
         if ways.values().any(|(listener, id)| !listener.is_waiting(*id)) {
             drop(held);
-            return self.begin_again(doors, call);
+            return self.retry(doors, call);
         }
         // Keep the originals for rollback in case a replacement fails.
         let former: Vec<_> = (self.ends.iter())
@@ -98,7 +98,7 @@ impl Move {
             let targets: Vec<Target> = (self.holdings_of(end))
                 .filter_map(|holding| holding.target(&ways))
                 .collect();
-            let gift = Gift {
+            let gift = NewDescriptor {
                 handle: end.handle,
                 flags: end.flags,
                 offset: end.offset,
@@ -118,7 +118,7 @@ impl Move {
             if replaced != targets.len() && all_wait || former[index].is_none() {
                 debug!("object {}: {replaced} of {}", end.handle, targets.len());
                 for (end, former) in self.ends[..=index].iter().zip(&former) {
-                    self.put_back(&ways, end, former.as_ref());
+                    self.roll_back(&ways, end, former.as_ref());
                 }
                 drop(held);
                 return self.fail(doors, call, Refusal::Busy);
@@ -130,7 +130,7 @@ impl Move {
         self.finish(doors, call);
     }
 
-    fn note_duplicates(&self, doors: &Doors, end: &End) {
+    fn note_duplicates(&self, doors: &SupervisorState, end: &End) {
         let mut register = doors.mount.guests.lock();
         let mut seen = BTreeSet::new();
         for holding in self.holdings_of(end) {
@@ -142,7 +142,7 @@ impl Move {
         }
     }
 
-    fn put_back(&self, ways: &Ways, end: &End, former: Option<&OwnedFd>) {
+    fn roll_back(&self, ways: &Notifications, end: &End, former: Option<&OwnedFd>) {
         for holding in self.holdings_of(end) {
             if let (Some((listener, id)), Some(former)) = (ways.get(&holding.pid), former)
                 && let Err(error) =
@@ -154,7 +154,7 @@ impl Move {
     }
 
     /// Completes a promotion after all descriptors have been replaced.
-    fn finish(mut self, doors: &Arc<Doors>, call: Call) {
+    fn finish(mut self, doors: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
             let packets = end.flags & libc::O_DIRECT as u32 != 0;
             if let (true, Some(holding)) = (packets, self.first(end.thing, end.end))
@@ -162,7 +162,7 @@ impl Move {
             {
                 debug!("descriptor {} of {}: {error}", holding.number, holding.pid);
             }
-            if let Thing::File(..) = self.things[end.thing] {
+            if let Object::File(..) = self.objects[end.thing] {
                 self.watch_seeks(doors, end, &call);
             }
             // The sender's deputy created this end, but only other guests hold it.
@@ -173,13 +173,13 @@ impl Move {
         self.turn.made.clear();
         self.turn.copied.clear();
         if !self.watches.is_empty() || !self.mappings.is_empty() {
-            return self.renew(doors, &call);
+            return self.rebind_watches_and_mappings(doors, &call);
         }
         for &(index, number) in &self.passed {
-            let own = |holding: &&Holding| (holding.pid, holding.number) == (call.pid, number);
+            let own = |holding: &&DescriptorRef| (holding.pid, holding.number) == (call.pid, number);
             let holding = self.holdings.iter().find(own);
             let end = holding.and_then(|holding| {
-                let of = (holding.thing, holding.end);
+                let of = (holding.object, holding.end);
                 self.ends.iter().find(|end| (end.thing, end.end) == of)
             });
             if let Some(end) = end {
@@ -188,31 +188,31 @@ impl Move {
         }
         drop(self.turn);
         let (then, moved) = (self.then, self.moved);
-        if !self.things.iter().any(|thing| matches!(thing, Thing::File(..))) {
+        if !self.objects.iter().any(|thing| matches!(thing, Object::File(..))) {
             return then(doors, call, Ok(moved));
         }
         files::when_watched(doors, call, move |doors, call| then(doors, call, Ok(moved)));
     }
 }
 
-impl Move {
+impl Promotion {
     /// Points epoll registrations and mappings at the new objects. This injects calls into each guest,
     /// including the sender, so the sender's own call is restarted afterwards and finds nothing left to
     /// promote.
-    fn renew(mut self, doors: &Arc<Doors>, call: &Call) {
+    fn rebind_watches_and_mappings(mut self, doors: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(doors, call.pid);
-        self.turn.let_go();
+        self.turn.release_waiters();
         doors.promotions.answered(call.tid);
-        doors.tracer.give(Order::AnswerInterrupted {
+        doors.tracer.send(Order::AnswerInterrupted {
             tid: call.tid,
             listener: Arc::clone(&call.listener),
             notification: call.notification,
             error: -ERESTARTNOINTR,
         });
-        let mut calls: BTreeMap<u32, Vec<ForcedCall>> = BTreeMap::new();
+        let mut calls: BTreeMap<u32, Vec<InjectedCall>> = BTreeMap::new();
         for watch in &self.watches {
             let of_guest = calls.entry(watch.pid).or_default();
-            of_guest.push(ForcedCall::watch(
+            of_guest.push(InjectedCall::watch(
                 watch.epoll,
                 watch.number,
                 watch.events,
@@ -220,10 +220,11 @@ impl Move {
             ));
         }
         for mapping in &self.mappings {
-            let is_its = |holding: &&Holding| (holding.thing, holding.pid) == (mapping.thing, mapping.pid);
+            let is_its =
+                |holding: &&DescriptorRef| (holding.object, holding.pid) == (mapping.object, mapping.pid);
             if let Some(holding) = self.holdings.iter().find(is_its) {
                 let of_guest = calls.entry(mapping.pid).or_default();
-                of_guest.push(ForcedCall::map(
+                of_guest.push(InjectedCall::map(
                     (mapping.start, mapping.length),
                     mapping.protection,
                     (holding.number, mapping.offset),
@@ -233,8 +234,8 @@ impl Move {
         let Self { turn, then, .. } = self;
         // Release the prepared message; the restarted call builds it again.
         drop(then);
-        doors.keep_still(Vec::new(), (None, false), move |doors, _| {
-            doors.force(calls.into_iter().collect(), move |_, _| drop(turn));
+        doors.quiesce(Vec::new(), (None, false), move |doors, _| {
+            doors.inject_calls(calls.into_iter().collect(), move |_, _| drop(turn));
         });
     }
 }

@@ -7,39 +7,48 @@ use afield_guests::descriptors::look_up;
 use afield_link::wire::HandleOp;
 use afield_trace::{Order, Task, Watch};
 
-use super::survey::{Holding, Thing};
-use super::{End, Move, Moved, OnMoved, Refusal, ask, enter};
-use crate::Doors;
+use super::survey::{DescriptorRef, Object};
+use super::{End, OnPromoted, Promoted, Promotion, Refusal, ask, enter};
+use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
-use crate::sockets::send::OPENED;
+use crate::sockets::send::REOPEN_FLAGS;
 
 /// A file of home's tree in a message, whose open file description the receiver must share with guests. Holds
 /// its index among the message's objects, the sender's descriptor number and the file service's inode id.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sockets) struct Open {
+pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) index: usize,
     pub(in crate::sockets) number: u32,
-    pub(in crate::sockets) node: u64,
+    pub(in crate::sockets) inode: u64,
 }
 
 /// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a lock. The
 /// lock's owners must all get that same open file. Blocks on init.
-pub fn locked_file(doors: &Doors, pid: u32, number: u32) -> Option<u64> {
+pub fn locked_file(doors: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
     let files = &doors.mount.files.home.locked_files;
     if files.is_empty() {
         return None;
     }
-    let question = files.new_question();
-    doors.installer.name(pid, number, question).ok()?;
-    doors.mount.files.coherent.home_of_locked(files.named(question)?)
+    let question = files.new_probe();
+    doors.installer.identify_file(pid, number, question).ok()?;
+    doors
+        .mount
+        .files
+        .coherent
+        .home_of_locked(files.take_probed(question)?)
 }
 
 /// Starts converting open files of home's tree into home objects.
-pub(in crate::sockets) fn begin_files(doors: &Arc<Doors>, call: Call, files: &[Open], then: OnMoved) {
-    let things = files.iter().map(|file| Thing::File(file.number, file.node));
+pub(in crate::sockets) fn begin_files(
+    doors: &Arc<SupervisorState>,
+    call: Call,
+    files: &[SharedFile],
+    then: OnPromoted,
+) {
+    let things = files.iter().map(|file| Object::File(file.number, file.inode));
     let passed = files.iter().map(|file| (file.index, file.number));
     let what = (things.collect(), passed.collect(), Vec::new());
-    let moved = Moved {
+    let moved = Promoted {
         handles: Vec::new(),
         copies: Vec::new(),
     };
@@ -49,24 +58,24 @@ pub(in crate::sockets) fn begin_files(doors: &Arc<Doors>, call: Call, files: &[O
 /// Calls `then` once the tracer has processed all earlier orders, so that the thread's `lseek` calls are
 /// intercepted from the end of this call.
 pub(super) fn when_watched(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     call: Call,
-    then: impl FnOnce(&Arc<Doors>, Call) + Send + 'static,
+    then: impl FnOnce(&Arc<SupervisorState>, Call) + Send + 'static,
 ) {
     let (tid, own) = (call.tid, Arc::clone(doors));
     let go_on = move || own.with_memory(Box::new(move |doors| then(doors, call)));
-    doors.tracer.give(Order::Watch {
+    doors.tracer.send(Order::Watch {
         tid,
         watch: Watch::Seeks,
         then: Task(Box::new(go_on)),
     });
 }
 
-impl Move {
+impl Promotion {
     /// Asks home to open a file with the sender's flags and offset.
     pub(super) fn open_file(
         mut self,
-        doors: &Arc<Doors>,
+        doors: &Arc<SupervisorState>,
         call: Call,
         thing: usize,
         (number, node): (u32, u64),
@@ -77,7 +86,7 @@ impl Move {
             return self.fail(doors, call, Refusal::Failed(libc::EBADF));
         };
         let offset = descriptor.offset;
-        let then = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
+        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             /// File type code for a regular file in home's reply.
             const REGULAR: u8 = 2;
             let reply = match result {
@@ -92,7 +101,7 @@ impl Move {
             }
             self.made_file(doors, call, thing, (handle, flags, offset));
         };
-        let how = u64::from(flags & OPENED);
+        let how = u64::from(flags & REOPEN_FLAGS);
         let locked = locked_file(doors, call.pid, number).map(u64::to_le_bytes);
         let locked = locked.as_ref().map_or(&[][..], |locked| locked);
         let what = (HandleOp::Open, node, (offset, how, 0));
@@ -101,14 +110,14 @@ impl Move {
 
     /// Intercepts `lseek` on every descriptor of the file's holders, since the offset now lives at home. For
     /// the sender, the order names the thread blocked in `call`.
-    pub(super) fn watch_seeks(&self, doors: &Doors, end: &End, call: &Call) {
-        let thread = |holding: &Holding| match holding.pid == call.pid {
+    pub(super) fn watch_seeks(&self, doors: &SupervisorState, end: &End, call: &Call) {
+        let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,
             false => holding.leader,
         };
         let threads: BTreeSet<i32> = self.holdings_of(end).map(thread).collect();
         for tid in threads {
-            doors.tracer.give(Order::Watch {
+            doors.tracer.send(Order::Watch {
                 tid,
                 watch: Watch::Seeks,
                 then: Task(Box::new(|| ())),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use afield_guests::descriptors::{Descriptor, look_up};
 use afield_guests::sys::seccomp::descriptor_of;
-use afield_link::promotion::{Kind, Making};
+use afield_link::promotion::{Kind, ObjectSpec};
 use afield_link::wire::HandleOp;
 use zerocopy::IntoBytes;
 
 use super::contents::{self, Memory};
 use super::{Refusal, ask};
-use crate::Doors;
+use crate::SupervisorState;
 use crate::forwarded::Call;
 
 /// Maximum number of bytes sent per write request.
@@ -37,10 +37,10 @@ pub(super) struct Copied {
 }
 
 /// Callback that receives the result of copying an object to home.
-pub(super) type OnCopied = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Copied, Refusal>) + Send>;
+pub(super) type OnCopied = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Copied, Refusal>) + Send>;
 
 /// Duplicates the sender's descriptor `number` into this process.
-pub(super) fn open(doors: &Doors, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
+pub(super) fn open(doors: &SupervisorState, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
     // `pidfd_getfd` takes a process, not a thread.
     let register = doors.mount.guests.lock();
     let leader = register.process(call.pid).map(|process| process.leader);
@@ -50,7 +50,7 @@ pub(super) fn open(doors: &Doors, call: &Call, number: u32) -> Result<OwnedFd, R
 }
 
 /// Copies the memfd at the sender's descriptor `number` to home.
-pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
+pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
     let memory = open(doors, &call, number).and_then(|file| contents::of_memory(file, link));
     let (memory, descriptor) = match (memory, look_up(call.tid, number)) {
         (Ok(memory), Some(descriptor)) => (memory, descriptor),
@@ -58,7 +58,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
         (_, None) => return then(doors, call, Err(Refusal::Failed(libc::EBADF))),
     };
     let handle = doors.installer.new_handles(1);
-    let making = Making {
+    let making = ObjectSpec {
         kind: (Kind::Memory as u32).into(),
         flags: [0.into(); 2],
         padding: 0.into(),
@@ -80,7 +80,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
         (HandleOp::Make, handle, (0, 0, 0)),
         (&request, 0),
         Box::new(move |doors, call, result| match result {
-            Ok(_) => copying.go_on(doors, call),
+            Ok(_) => copying.send_next_chunk(doors, call),
             Err(refusal) => (copying.then)(doors, call, Err(refusal)),
         }),
     );
@@ -88,7 +88,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
 
 impl Copying {
     /// Sends the next chunk, or seals the copy once it is complete.
-    fn go_on(mut self, doors: &Arc<Doors>, call: Call) {
+    fn send_next_chunk(mut self, doors: &Arc<SupervisorState>, call: Call) {
         let mut piece = Vec::new();
         let count = loop {
             let length = PIECE_BYTES.min((self.memory.size - self.done) as usize);
@@ -119,7 +119,7 @@ impl Copying {
                 // A short write means that home is out of space.
                 Ok(reply) if reply.result == count as i64 => {
                     self.done += count as u64;
-                    self.go_on(doors, call);
+                    self.send_next_chunk(doors, call);
                 }
                 Ok(_) => self.fail(doors, call, Refusal::Failed(libc::ENOSPC)),
                 Err(refusal) => self.fail(doors, call, refusal),
@@ -127,7 +127,7 @@ impl Copying {
         );
     }
 
-    fn seal(self, doors: &Arc<Doors>, call: Call) {
+    fn seal(self, doors: &Arc<SupervisorState>, call: Call) {
         let argument = u64::from(self.memory.mode) << 32 | u64::from(self.memory.seals);
         let flags = self.descriptor.flags as u32 & !(libc::O_CLOEXEC as u32);
         let handle = self.handle;
@@ -150,7 +150,7 @@ impl Copying {
         );
     }
 
-    fn fail(self, doors: &Arc<Doors>, call: Call, refusal: Refusal) {
+    fn fail(self, doors: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
         doors.close_object(call.pid, self.handle);
         (self.then)(doors, call, Err(refusal));
     }

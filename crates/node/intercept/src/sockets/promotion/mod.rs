@@ -62,36 +62,36 @@ use std::time::{Duration, Instant};
 use afield_abi::syscalls::TAKE_DESCRIPTORS;
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::seccomp::descriptor_of;
-use afield_link::promotion::{self, Kind, Making};
+use afield_link::promotion::{self, Kind, ObjectSpec};
 use afield_link::wire::{self, HandleOp};
 use afield_mount::fs::handles;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
 pub use self::files::locked_file;
-pub(super) use self::files::{Open, begin_files};
+pub(super) use self::files::{SharedFile, begin_files};
 use self::memory::Copied;
-use self::peers::Peers;
+use self::peers::SockDiag;
 pub(super) use self::refusal::Refusal;
-pub use self::shared::{Common, give_home};
-use self::survey::{Holding, Mapping, Survey, Thing, Watch, socket_in, survey};
-pub use self::turn::{Promotions, Turn, take_turn};
-pub use self::unshared::{Apart, Kind as ApartKind};
-use crate::Doors;
-use crate::calls::settle;
-use crate::forwarded::{Call, Reply, Then, Unsent};
+pub use self::shared::{SharedDescriptors, promote_shared};
+use self::survey::{DescriptorRef, Mapping, Object, References, Watch, find_references, socket_in};
+pub use self::turn::{Promotions, QuiesceGuard, acquire_guard};
+pub use self::unshared::{Kind as ApartKind, UnsharedObjects};
+use crate::SupervisorState;
+use crate::calls::complete_call;
+use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
 /// A node-local object attached to a message: its index among the message's objects, the sender's descriptor
 /// number and its in-flight placeholder id.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Private {
+pub(super) struct LocalObject {
     pub(super) index: usize,
     pub(super) number: u32,
-    pub(super) promise: u64,
+    pub(super) placeholder: u64,
 }
 
 /// The home objects that replace a message's node-local objects.
-pub(super) struct Moved {
+pub(super) struct Promoted {
     /// Pairs of an object's index in the message and its new handle.
     pub(super) handles: Vec<(usize, u64)>,
     /// Handles of the copies that only this message references.
@@ -99,10 +99,10 @@ pub(super) struct Moved {
 }
 
 /// Callback that receives the result of moving objects to home.
-pub(super) type OnMoved = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Moved, Refusal>) + Send>;
+pub(super) type OnPromoted = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Promoted, Refusal>) + Send>;
 
 /// Starts moving the node-local objects in `passed` to home.
-pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: OnMoved) {
+pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalObject>, then: OnPromoted) {
     let mut things = Vec::new();
     let mut copies = Vec::new();
     let mut sockets = Vec::new();
@@ -110,13 +110,14 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
         let link = std::fs::read_link(format!("/proc/{}/fd/{}", call.tid, private.number));
         let link = link.unwrap_or_default().into_os_string().into_encoded_bytes();
         if link.starts_with(survey::MEMORY) {
-            let fixed = memory::open(doors, &call, private.number).and_then(|file| contents::is_fixed(&file));
+            let fixed =
+                memory::open(doors, &call, private.number).and_then(|file| contents::is_sealed(&file));
             // A copy is enough for a message. A guest that is about to move needs its own descriptor replaced.
             let fixed = fixed.map(|fixed| fixed && call.number != TAKE_DESCRIPTORS);
             match (fixed, look_up(call.tid, private.number)) {
                 (Ok(true), _) => copies.push((private.index, private.number, link)),
-                (Ok(false), Some(file)) if things.contains(&Thing::Memory(file.inode)) => {}
-                (Ok(false), Some(file)) => things.push(Thing::Memory(file.inode)),
+                (Ok(false), Some(file)) if things.contains(&Object::Memory(file.inode)) => {}
+                (Ok(false), Some(file)) => things.push(Object::Memory(file.inode)),
                 (Ok(false), None) => return then(doors, call, Err(Refusal::Failed(libc::EBADF))),
                 (Err(refusal), _) => return then(doors, call, Err(refusal)),
             }
@@ -130,13 +131,13 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
             sockets.push(socket);
             continue;
         }
-        match Thing::of(&link, private.number) {
+        match Object::of(&link, private.number) {
             Ok(thing) if things.contains(&thing) => {}
             Ok(thing) => things.push(thing),
             Err(refusal) => return then(doors, call, Err(refusal)),
         }
     }
-    let copied = Moved {
+    let copied = Promoted {
         handles: Vec::new(),
         copies: Vec::new(),
     };
@@ -149,7 +150,7 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
                 Ok(moved) if !things.is_empty() || !sockets.is_empty() => moved,
                 outcome => return then(doors, call, outcome),
             };
-            let promises = passed.iter().map(|private| private.promise).collect();
+            let promises = passed.iter().map(|private| private.placeholder).collect();
             let passed = passed.iter().map(|private| (private.index, private.number));
             let what = (things, passed.collect(), promises);
             enter(doors, call, what, (moved, sockets), then);
@@ -160,14 +161,14 @@ pub(super) fn begin(doors: &Arc<Doors>, call: Call, passed: Vec<Private>, then: 
 /// Queues the promotion of `things` and of the pairs that `sockets` belong to. `passed` holds message indices
 /// with the sender's descriptor numbers, and `promises` the in-flight placeholder ids.
 fn enter(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     call: Call,
-    (things, passed, promises): (Vec<Thing>, Vec<(usize, u32)>, Vec<u64>),
-    (moved, sockets): (Moved, Vec<u64>),
-    then: OnMoved,
+    (things, passed, promises): (Vec<Object>, Vec<(usize, u32)>, Vec<u64>),
+    (moved, sockets): (Promoted, Vec<u64>),
+    then: OnPromoted,
 ) {
-    let begin = move |doors: &Arc<Doors>, call: Call| {
-        let turn = Turn {
+    let begin = move |doors: &Arc<SupervisorState>, call: Call| {
+        let turn = QuiesceGuard {
             doors: Arc::clone(doors),
             pid: call.pid,
             tid: call.tid,
@@ -175,22 +176,22 @@ fn enter(
             copied: Vec::new(),
             waiting: Vec::new(),
         };
-        let mut moving = Move {
-            things,
+        let mut moving = Promotion {
+            objects: things,
             passed,
-            promises,
+            placeholders: promises,
             moved,
             holdings: Vec::new(),
             watches: Vec::new(),
             mappings: Vec::new(),
-            still: BTreeSet::new(),
-            until: Instant::now() + TIME_MAX,
+            quiesced: BTreeSet::new(),
+            deadline: Instant::now() + TIME_MAX,
             ends: Vec::new(),
             turn,
             then,
         };
         match moving.find_pairs(doors, &sockets) {
-            Ok(()) => moving.keep_still(doors, call),
+            Ok(()) => moving.quiesce_holders(doors, call),
             Err(refusal) => moving.fail(doors, call, refusal),
         }
     };
@@ -200,10 +201,10 @@ fn enter(
 /// Sequentially copies to home the objects for which a copy is sufficient. Each entry has the message index,
 /// the sender's descriptor number and the `/proc/PID/fd` link target.
 fn copy_all(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     call: Call,
-    (mut copies, mut moved): (Vec<(usize, u32, Vec<u8>)>, Moved),
-    then: OnMoved,
+    (mut copies, mut moved): (Vec<(usize, u32, Vec<u8>)>, Promoted),
+    then: OnPromoted,
 ) {
     let Some((index, number, link)) = copies.pop() else {
         return then(doors, call, Ok(moved));
@@ -212,7 +213,8 @@ fn copy_all(
         true => recreate::copy,
         false => memory::copy,
     };
-    let copied = move |doors: &Arc<Doors>, call: Call, result: Result<Copied, Refusal>| match result {
+    let copied = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Copied, Refusal>| match result
+    {
         Ok(Copied { handle, .. }) => {
             moved.handles.push((index, handle));
             moved.copies.push(handle);
@@ -226,8 +228,8 @@ fn copy_all(
     copy(doors, call, (number, &link), Box::new(copied));
 }
 
-impl Moved {
-    fn close(&self, doors: &Doors, pid: u32) {
+impl Promoted {
+    fn close(&self, doors: &SupervisorState, pid: u32) {
         for &handle in &self.copies {
             doors.close_object(pid, handle);
         }
@@ -235,11 +237,11 @@ impl Moved {
 }
 
 /// Callback that receives home's reply to an operation.
-type OnAnswer = Box<dyn FnOnce(&Arc<Doors>, Call, Result<Reply, Refusal>) + Send>;
+type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusal>) + Send>;
 
 /// Sends an operation to the caller's deputy and passes the reply to `then`.
 fn ask(
-    doors: &Arc<Doors>,
+    doors: &Arc<SupervisorState>,
     mut call: Call,
     (op, handle, what): (HandleOp, u64, (i64, u64, usize)),
     (data, flags): (&[u8], u32),
@@ -248,8 +250,8 @@ fn ask(
     let pid = call.pid;
     call.object = None;
     // If sending fails, the call is handed back with this continuation still in it.
-    call.then = Then::Continue(Box::new(move |doors, mut call, reply| {
-        call.then = Then::Answer;
+    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+        call.then = ReplyAction::Answer;
         let result = match reply.result {
             0.. => Ok(reply),
             error => Err(Refusal::Failed(i32::try_from(-error).unwrap_or(libc::EIO))),
@@ -263,7 +265,7 @@ fn ask(
         errno,
         call: Some(mut call),
     }) = sent
-        && let Then::Continue(go_on) = std::mem::replace(&mut call.then, Then::Answer)
+        && let ReplyAction::Continue(go_on) = std::mem::replace(&mut call.then, ReplyAction::Answer)
     {
         let reply = Reply {
             result: -i64::from(errno),
@@ -290,57 +292,62 @@ struct End {
 }
 
 /// State of a promotion in progress, which moves node-local objects to home.
-struct Move {
-    things: Vec<Thing>,
+struct Promotion {
+    objects: Vec<Object>,
     /// Each passed object's index in the message and the sender's descriptor number.
     passed: Vec<(usize, u32)>,
-    promises: Vec<u64>,
-    moved: Moved,
-    holdings: Vec<Holding>,
+    placeholders: Vec<u64>,
+    moved: Promoted,
+    holdings: Vec<DescriptorRef>,
     watches: Vec<Watch>,
     mappings: Vec<Mapping>,
     /// Guests that are quiesced or being quiesced.
-    still: BTreeSet<u32>,
-    until: Instant,
+    quiesced: BTreeSet<u32>,
+    deadline: Instant,
     ends: Vec<End>,
-    turn: Turn,
-    then: OnMoved,
+    turn: QuiesceGuard,
+    then: OnPromoted,
 }
 
-impl Move {
-    fn fail(self, doors: &Arc<Doors>, call: Call, refusal: Refusal) {
+impl Promotion {
+    fn fail(self, doors: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
         self.moved.close(doors, call.pid);
         drop(self.turn);
         (self.then)(doors, call, Err(refusal));
     }
 
     /// Adds the socket pairs that `sockets` belong to to the promotion.
-    fn find_pairs(&mut self, doors: &Doors, sockets: &[u64]) -> Result<(), Refusal> {
+    fn find_pairs(&mut self, doors: &SupervisorState, sockets: &[u64]) -> Result<(), Refusal> {
         if sockets.is_empty() {
             return Ok(());
         }
-        let peers = Peers::of_world(&doors.installer)?;
+        let peers = SockDiag::of_sandbox(&doors.installer)?;
         for &socket in sockets {
-            let pair = Thing::Pair(pairs::ends_of(&peers, socket)?);
-            if !self.things.contains(&pair) {
-                self.things.push(pair);
+            let pair = Object::Pair(pairs::ends_of(&peers, socket)?);
+            if !self.objects.contains(&pair) {
+                self.objects.push(pair);
             }
         }
         Ok(())
     }
 
     /// Quiesces every guest that holds one of the objects, repeating until no new holder is found.
-    fn keep_still(mut self, doors: &Arc<Doors>, call: Call) {
-        let Survey {
+    fn quiesce_holders(mut self, doors: &Arc<SupervisorState>, call: Call) {
+        let References {
             holdings,
             watches,
             mappings,
             pids,
-        } = match survey(doors, call.tid, (&self.things, &self.promises), &self.still) {
+        } = match find_references(
+            doors,
+            call.tid,
+            (&self.objects, &self.placeholders),
+            &self.quiesced,
+        ) {
             Ok(survey) => survey,
             Err(refusal) => return self.fail(doors, call, refusal),
         };
-        let new: Vec<u32> = pids.difference(&self.still).copied().collect();
+        let new: Vec<u32> = pids.difference(&self.quiesced).copied().collect();
         (self.holdings, self.watches, self.mappings) = (holdings, watches, mappings);
         if new.is_empty() {
             return match self.has_all(call.pid) {
@@ -349,47 +356,47 @@ impl Move {
                 false => self.fail(doors, call, Refusal::Failed(libc::EBADF)),
             };
         }
-        if Instant::now() > self.until {
+        if Instant::now() > self.deadline {
             return self.fail(doors, call, Refusal::Busy);
         }
         // A guest that no longer holds the object stays quiesced until all are resumed.
-        self.still.extend(&new);
-        self.await_stillness(doors, call, new, false);
+        self.quiesced.extend(&new);
+        self.await_quiescence(doors, call, new, false);
     }
 
     /// Returns whether the sender still holds every descriptor that it is passing.
     fn has_all(&self, pid: u32) -> bool {
         self.passed.iter().all(|&(place, number)| {
             let copied = |(index, _): &(usize, u64)| *index == place;
-            let has = |holding: &Holding| (holding.pid, holding.number) == (pid, number);
+            let has = |holding: &DescriptorRef| (holding.pid, holding.number) == (pid, number);
             self.moved.handles.iter().any(copied) || self.holdings.iter().any(has)
         })
     }
 
     /// Quiesces the guests in `new` as well, then searches for references again.
-    fn await_stillness(self, doors: &Arc<Doors>, call: Call, new: Vec<u32>, later: bool) {
+    fn await_quiescence(self, doors: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
-        doors.keep_still(new, (Some(sender), later), move |doors, there| match there {
-            true => self.keep_still(doors, call),
+        doors.quiesce(new, (Some(sender), later), move |doors, there| match there {
+            true => self.quiesce_holders(doors, call),
             false => self.fail(doors, call, Refusal::Failed(libc::ESRCH)),
         });
     }
 
     /// Undoes the preparations and retries, because some guest was not ready. No descriptor has been replaced
     /// yet.
-    fn begin_again(mut self, doors: &Arc<Doors>, call: Call) {
-        if Instant::now() > self.until {
+    fn retry(mut self, doors: &Arc<SupervisorState>, call: Call) {
+        if Instant::now() > self.deadline {
             return self.fail(doors, call, Refusal::Busy);
         }
         self.ends.clear();
         self.turn.undo();
-        self.turn.let_go();
-        self.await_stillness(doors, call, Vec::new(), true);
+        self.turn.release_waiters();
+        self.await_quiescence(doors, call, Vec::new(), true);
     }
 
     /// Returns the first descriptor found for an end of an object.
-    fn first(&self, thing: usize, end: usize) -> Option<&Holding> {
-        let of = |holding: &&Holding| (holding.thing, holding.end) == (thing, end);
+    fn first(&self, thing: usize, end: usize) -> Option<&DescriptorRef> {
+        let of = |holding: &&DescriptorRef| (holding.object, holding.end) == (thing, end);
         self.holdings.iter().find(of)
     }
 
@@ -400,30 +407,32 @@ impl Move {
     }
 
     /// Creates the objects at home one at a time, starting at index `thing`.
-    fn make(mut self, doors: &Arc<Doors>, call: Call, thing: usize) {
-        if thing == self.things.len() {
+    fn make(mut self, doors: &Arc<SupervisorState>, call: Call, thing: usize) {
+        if thing == self.objects.len() {
             return self.share(doors, call, 0);
         }
-        match self.things[thing] {
-            Thing::Memory(_) => return self.make_memory(doors, call, thing),
-            Thing::File(number, node) => return self.open_file(doors, call, thing, (number, node)),
+        match self.objects[thing] {
+            Object::Memory(_) => return self.make_memory(doors, call, thing),
+            Object::File(number, node) => return self.open_file(doors, call, thing, (number, node)),
             _ => {}
         }
         let request = match self.request_for(doors, thing) {
             Ok(request) => request,
             // The other end is about to be closed.
-            Err(Refusal::Elsewhere) if Instant::now() < self.until => return self.begin_again(doors, call),
+            Err(Refusal::UnknownPeerHolder) if Instant::now() < self.deadline => {
+                return self.retry(doors, call);
+            }
             Err(refusal) => return self.fail(doors, call, refusal),
         };
-        let raising = match self.raising(doors, thing) {
+        let raising = match self.async_ends(doors, thing) {
             Ok(raising) => raising,
             Err(refusal) => return self.fail(doors, call, refusal),
         };
-        let is_pair = matches!(self.things[thing], Thing::Pair(_));
+        let is_pair = matches!(self.objects[thing], Object::Pair(_));
         let of_thing = self.ends.iter().filter(|end| end.thing == thing);
         let handles: Vec<u64> = of_thing.map(|end| end.handle).collect();
         let what = (HandleOp::Make, handles[0], (0, 0, 0));
-        let then = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
+        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
                 return self.fail(doors, call, refusal);
             }
@@ -434,28 +443,29 @@ impl Move {
                 }
             }
             self.turn.made.extend(handles);
-            let next = move |moving: Self, doors: &Arc<Doors>, call| moving.make(doors, call, thing + 1);
-            self.raise(doors, call, raising, Box::new(next));
+            let next =
+                move |moving: Self, doors: &Arc<SupervisorState>, call| moving.make(doors, call, thing + 1);
+            self.enable_async(doors, call, raising, Box::new(next));
         };
         ask(doors, call, what, (&request, 0), Box::new(then));
     }
 
     /// Creates a memfd with the same contents at home.
-    fn make_memory(self, doors: &Arc<Doors>, call: Call, thing: usize) {
+    fn make_memory(self, doors: &Arc<SupervisorState>, call: Call, thing: usize) {
         let has = |pid: u32| {
             let mut holdings = self.holdings.iter();
-            holdings.find(|holding| (holding.thing, holding.pid) == (thing, pid))
+            holdings.find(|holding| (holding.object, holding.pid) == (thing, pid))
         };
-        let mut mappings = self.mappings.iter().filter(|mapping| mapping.thing == thing);
+        let mut mappings = self.mappings.iter().filter(|mapping| mapping.object == thing);
         if mappings.any(|mapping| has(mapping.pid).is_none()) {
             return self.fail(doors, call, Refusal::OnlyMapped);
         }
-        let Some(&Holding { number, flags, .. }) = has(call.pid) else {
+        let Some(&DescriptorRef { number, flags, .. }) = has(call.pid) else {
             return self.fail(doors, call, Refusal::Failed(libc::EBADF));
         };
         let link = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).unwrap_or_default();
         let link = link.into_os_string().into_encoded_bytes();
-        let then = move |doors: &Arc<Doors>, call: Call, copied: Result<Copied, Refusal>| {
+        let then = move |doors: &Arc<SupervisorState>, call: Call, copied: Result<Copied, Refusal>| {
             let Copied { handle, size, offset } = match copied {
                 Ok(copied) => copied,
                 Err(refusal) => return self.fail(doors, call, refusal),
@@ -470,7 +480,7 @@ impl Move {
     /// Records the file that home has opened for object `thing`, and continues with the next object.
     fn made_file(
         mut self,
-        doors: &Arc<Doors>,
+        doors: &Arc<SupervisorState>,
         call: Call,
         thing: usize,
         (handle, flags, offset): (u64, u32, i64),
@@ -486,7 +496,7 @@ impl Move {
         self.make(doors, call, thing + 1);
     }
 
-    fn request_for(&mut self, doors: &Doors, thing: usize) -> Result<Vec<u8>, Refusal> {
+    fn request_for(&mut self, doors: &SupervisorState, thing: usize) -> Result<Vec<u8>, Refusal> {
         let mut flags = [0; 2];
         let mut ends = [0; 2];
         for end in 0..2 {
@@ -506,7 +516,7 @@ impl Move {
         if ends == [0; 2] {
             return Err(Refusal::Failed(libc::EBADF));
         }
-        let mut making = Making {
+        let mut making = ObjectSpec {
             kind: (Kind::Pipe as u32).into(),
             flags: flags.map(Into::into),
             padding: 0.into(),
@@ -514,13 +524,13 @@ impl Move {
             value: 0.into(),
         };
         let mut pieces = Vec::new();
-        match self.things[thing] {
-            Thing::Pipe(_) => {
+        match self.objects[thing] {
+            Object::Pipe(_) => {
                 let packets = flags[1] & libc::O_DIRECT as u32 != 0;
                 let (seen, any) = match (self.copy(thing, 0), self.copy(thing, 1)) {
                     (Some(end), _) => (contents::of_pipe(end?.as_fd(), packets)?, None),
                     // Without a read end, the contents can never be read.
-                    (None, Some(end)) => (contents::InPipe::default(), Some(end?)),
+                    (None, Some(end)) => (contents::PipeContents::default(), Some(end?)),
                     (None, None) => return Err(Refusal::Failed(libc::EBADF)),
                 };
                 let capacity = match any {
@@ -534,26 +544,26 @@ impl Move {
                 }
             }
             // These are created by other code paths or already live at home.
-            Thing::Memory(_) | Thing::File(..) => {
+            Object::Memory(_) | Object::File(..) => {
                 return Err(Refusal::Failed(libc::EINVAL));
             }
-            Thing::Counter(_) => {
-                let Some(&Holding { leader, number, .. }) = self.first(thing, 0) else {
+            Object::Counter(_) => {
+                let Some(&DescriptorRef { leader, number, .. }) = self.first(thing, 0) else {
                     return Err(Refusal::Failed(libc::EBADF));
                 };
                 let (count, semaphore) = contents::of_counter(leader, number)?;
                 let kind = if semaphore { libc::EFD_SEMAPHORE as u32 } else { 0 };
-                making.kind = (Kind::Counter as u32).into();
+                making.kind = (Kind::Eventfd as u32).into();
                 making.flags[0] =
                     (flags[0] & !(libc::O_ACCMODE as u32) & !(libc::EFD_SEMAPHORE as u32) | kind).into();
                 making.value = count.into();
             }
-            Thing::Pair(sockets) => {
+            Object::Pair(sockets) => {
                 let files = [self.copy(thing, 0).transpose()?, self.copy(thing, 1).transpose()?];
-                let (kind, pair) = pairs::look(&Peers::of_world(&doors.installer)?, sockets, &files)?;
+                let (kind, pair) = pairs::capture(&SockDiag::of_sandbox(&doors.installer)?, sockets, &files)?;
                 making.kind = (Kind::Pair as u32).into();
                 making.value = u64::from(kind).into();
-                pieces = wire::encode(&pair).map_err(|_| Refusal::TooMuch)?;
+                pieces = wire::encode(&pair).map_err(|_| Refusal::TooLarge)?;
             }
         }
         let mut request = making.as_bytes().to_vec();
@@ -562,27 +572,27 @@ impl Move {
     }
 
     /// Returns whether a guest other than the sender holds `end`.
-    fn is_common(&self, end: &End) -> bool {
+    fn is_shared(&self, end: &End) -> bool {
         self.holdings_of(end).any(|holding| holding.pid != self.turn.pid)
     }
 
-    fn holdings_of(&self, end: &End) -> impl Iterator<Item = &Holding> {
+    fn holdings_of(&self, end: &End) -> impl Iterator<Item = &DescriptorRef> {
         let of = (end.thing, end.end);
         self.holdings
             .iter()
-            .filter(move |holding| (holding.thing, holding.end) == of)
+            .filter(move |holding| (holding.object, holding.end) == of)
     }
 
     /// Gives the agent a duplicate of each shared end, starting at `index`, for the other guests' deputies.
-    fn share(mut self, doors: &Arc<Doors>, call: Call, index: usize) {
+    fn share(mut self, doors: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
-            return self.force(doors, call);
+            return self.inject_waits(doors, call);
         };
-        if !self.is_common(&end) {
+        if !self.is_shared(&end) {
             return self.share(doors, call, index + 1);
         }
         doors.mount.files.handles.set_shared(end.handle);
-        let then = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
+        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
                 return self.fail(doors, call, refusal);
             }
@@ -596,7 +606,7 @@ impl Move {
 
 /// Fails a send with `EOPNOTSUPP` because an attached object cannot be moved to home, and reports the reason
 /// to the user.
-pub(super) fn refuse(doors: &Doors, call: Call, refusal: Refusal) {
+pub(super) fn refuse(doors: &SupervisorState, call: Call, refusal: Refusal) {
     let told = doors
         .mount
         .home
@@ -610,5 +620,5 @@ pub(super) fn refuse(doors: &Doors, call: Call, refusal: Refusal) {
         data: Vec::new(),
         lease: None,
     };
-    settle(doors, call, &reply);
+    complete_call(doors, call, &reply);
 }

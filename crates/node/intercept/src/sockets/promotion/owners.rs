@@ -6,22 +6,22 @@ use std::sync::Arc;
 use afield_link::sys::owner::{self, Owner};
 use afield_link::wire::HandleOp;
 
-use super::{Move, Refusal, ask};
-use crate::Doors;
+use super::{Promotion, Refusal, ask};
+use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 
 const F_SETSIG: u64 = 10;
 
 /// An operation that sets up the signals of an end: its kind, the handle, and the arguments.
-pub(super) type Raising = (HandleOp, u64, (i64, u64, usize));
+pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 
 /// Callback that runs once `O_ASYNC` has been set up at home.
-type Then = Box<dyn FnOnce(Move, &Arc<Doors>, Call) + Send>;
+type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
-impl Move {
+impl Promotion {
     /// Returns the ends of object `thing` that have `O_ASYNC` set, with their future handles and signal
     /// owners.
-    pub(super) fn raising(&self, doors: &Doors, thing: usize) -> Result<Vec<Raising>, Refusal> {
+    pub(super) fn async_ends(&self, doors: &SupervisorState, thing: usize) -> Result<Vec<AsyncEnd>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
             let (Some(holding), Some(copy)) = (self.first(thing, end.end), self.copy(thing, end.end)) else {
@@ -53,14 +53,21 @@ impl Move {
     }
 
     /// Sets the signal owner and `O_ASYNC` at home for each end in `raising`.
-    pub(super) fn raise(self, doors: &Arc<Doors>, call: Call, mut raising: Vec<Raising>, then: Then) {
+    pub(super) fn enable_async(
+        self,
+        doors: &Arc<SupervisorState>,
+        call: Call,
+        mut raising: Vec<AsyncEnd>,
+        then: Then,
+    ) {
         let Some(operation) = raising.pop() else {
             return then(self, doors, call);
         };
-        let next = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| match result {
-            Ok(_) => self.raise(doors, call, raising, then),
-            Err(refusal) => self.fail(doors, call, refusal),
-        };
+        let next =
+            move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| match result {
+                Ok(_) => self.enable_async(doors, call, raising, then),
+                Err(refusal) => self.fail(doors, call, refusal),
+            };
         ask(doors, call, operation, (&[], 0), Box::new(next));
     }
 }

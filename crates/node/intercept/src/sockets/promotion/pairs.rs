@@ -13,12 +13,12 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 use super::Refusal;
-use super::peers::{Facts, Peers};
+use super::peers::{SockDiag, SocketInfo};
 
 /// Returns the inodes of the pair that `socket` belongs to, with 0 for a closed end. Both ends yield the same
 /// result.
-pub(super) fn ends_of(peers: &Peers, socket: u64) -> Result<[u64; 2], Refusal> {
-    let peer = peers.facts(socket)?.peer.ok_or(Refusal::Alone)?;
+pub(super) fn ends_of(peers: &SockDiag, socket: u64) -> Result<[u64; 2], Refusal> {
+    let peer = peers.socket_info(socket)?.peer.ok_or(Refusal::Disconnected)?;
     Ok(match peer {
         0 => [socket, 0],
         _ => [socket.min(peer), socket.max(peer)],
@@ -27,8 +27,8 @@ pub(super) fn ends_of(peers: &Peers, socket: u64) -> Result<[u64; 2], Refusal> {
 
 /// Captures a socket pair's type (`SOCK_*`) and the state of its ends. `files` has a descriptor for each end
 /// that some guest holds.
-pub(super) fn look(
-    peers: &Peers,
+pub(super) fn capture(
+    peers: &SockDiag,
     sockets: [u64; 2],
     files: &[Option<OwnedFd>; 2],
 ) -> Result<(u8, Pair), Refusal> {
@@ -38,27 +38,31 @@ pub(super) fn look(
         let Some(file) = &files[end] else {
             continue;
         };
-        let facts = peers.facts(sockets[end])?;
+        let facts = peers.socket_info(sockets[end])?;
         let other = files[1 - end].as_ref();
         match (facts.peer, other) {
             (Some(peer), Some(_)) if peer == sockets[1 - end] => {}
             (Some(0), None) => {}
             // The peer exists but no guest holds it, so it is being closed.
-            (Some(_), None) => return Err(Refusal::Elsewhere),
-            _ => return Err(Refusal::Alone),
+            (Some(_), None) => return Err(Refusal::UnknownPeerHolder),
+            _ => return Err(Refusal::Disconnected),
         }
         kind = facts.kind;
-        pair[end] = look_at(file.as_fd(), other.map(AsFd::as_fd), facts)?;
+        pair[end] = capture_end(file.as_fd(), other.map(AsFd::as_fd), facts)?;
     }
-    let waiting = pair.iter().flat_map(|end| &end.waiting);
+    let waiting = pair.iter().flat_map(|end| &end.unread);
     // Each message is encoded with its length.
     if waiting.map(|piece| piece.len() + size_of::<u64>()).sum::<usize>() > CONTENTS_BYTES_MAX {
-        return Err(Refusal::TooMuch);
+        return Err(Refusal::TooLarge);
     }
     Ok((kind, pair))
 }
 
-fn look_at(socket: BorrowedFd<'_>, other: Option<BorrowedFd<'_>>, facts: Facts) -> Result<PairEnd, Refusal> {
+fn capture_end(
+    socket: BorrowedFd<'_>,
+    other: Option<BorrowedFd<'_>>,
+    facts: SocketInfo,
+) -> Result<PairEnd, Refusal> {
     let is_stream = i32::from(facts.kind) == libc::SOCK_STREAM;
     let state = state(socket)?;
     if state.contains(PollFlags::PRI) {
@@ -67,12 +71,12 @@ fn look_at(socket: BorrowedFd<'_>, other: Option<BorrowedFd<'_>>, facts: Facts) 
     // Peeking at messages would consume the guest's pending error. Only a stream returns queued data first.
     let broken = state.contains(PollFlags::ERR);
     if broken && (other.is_some() || !is_stream) {
-        return Err(Refusal::Alone);
+        return Err(Refusal::Disconnected);
     }
     if pairs::has_filter(socket) || has_name(socket) {
         return Err(Refusal::Bound);
     }
-    let scale = Scale::new(facts.kind)?;
+    let scale = ReferencePair::new(facts.kind)?;
     let options = scale.differences(socket);
     let waiting = if is_stream {
         of_stream(socket)?
@@ -80,7 +84,7 @@ fn look_at(socket: BorrowedFd<'_>, other: Option<BorrowedFd<'_>>, facts: Facts) 
         of_messages(socket, other, &scale)?
     };
     Ok(PairEnd {
-        waiting,
+        unread: waiting,
         shut: facts.shut,
         broken,
         options,
@@ -108,13 +112,13 @@ fn failed(error: std::io::Error) -> Refusal {
 }
 
 /// Guard that changes a socket option and restores it on drop. The socket must not be in use meanwhile.
-struct Changed<'a> {
+struct OptionGuard<'a> {
     socket: BorrowedFd<'a>,
     name: i32,
     former: Vec<u8>,
 }
 
-impl<'a> Changed<'a> {
+impl<'a> OptionGuard<'a> {
     fn new(socket: BorrowedFd<'a>, name: i32, value: i32) -> Result<Self, Refusal> {
         let former = options::get(socket, name).map_err(failed)?;
         options::set(socket, name, &value.to_ne_bytes()).map_err(failed)?;
@@ -122,7 +126,7 @@ impl<'a> Changed<'a> {
     }
 }
 
-impl Drop for Changed<'_> {
+impl Drop for OptionGuard<'_> {
     fn drop(&mut self) {
         if let Err(error) = options::set(self.socket, self.name, &self.former) {
             tracing::warn!("an option of a socket: {error}");
@@ -137,10 +141,10 @@ fn of_stream(socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Refusal> {
         return Ok(Vec::new());
     }
     if total > CONTENTS_BYTES_MAX {
-        return Err(Refusal::TooMuch);
+        return Err(Refusal::TooLarge);
     }
-    let _whole = Changed::new(socket, libc::SO_PEEK_OFF, -1)?;
-    let _telling = Changed::new(socket, libc::SO_PASSCRED, 1)?;
+    let _whole = OptionGuard::new(socket, libc::SO_PEEK_OFF, -1)?;
+    let _telling = OptionGuard::new(socket, libc::SO_PASSCRED, 1)?;
     let mut bytes = vec![0; total + 1];
     let seen = pairs::peek(socket, &mut bytes).map_err(failed)?;
     match seen {
@@ -158,47 +162,47 @@ fn of_stream(socket: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Refusal> {
 fn of_messages(
     socket: BorrowedFd<'_>,
     other: Option<BorrowedFd<'_>>,
-    scale: &Scale,
+    scale: &ReferencePair,
 ) -> Result<Vec<Vec<u8>>, Refusal> {
-    let _telling = Changed::new(socket, libc::SO_PASSCRED, 1)?;
+    let _telling = OptionGuard::new(socket, libc::SO_PASSCRED, 1)?;
     let Some(other) = other else {
-        let _first = Changed::new(socket, libc::SO_PEEK_OFF, -1)?;
+        let _first = OptionGuard::new(socket, libc::SO_PEEK_OFF, -1)?;
         return match pairs::peek(socket, &mut [0]).map_err(failed)? {
             // Only the peer, which is closed, could report the queue's size.
-            Some(_) => Err(Refusal::Unseen),
+            Some(_) => Err(Refusal::HiddenMessages),
             None => Ok(Vec::new()),
         };
     };
-    let weight = pairs::weight_sent(other).map_err(failed)?;
+    let weight = pairs::send_queue_bytes(other).map_err(failed)?;
     let mut messages = Vec::new();
     let mut weight_seen = 0;
-    let _one_after_the_other = Changed::new(socket, libc::SO_PEEK_OFF, 0)?;
+    let _one_after_the_other = OptionGuard::new(socket, libc::SO_PEEK_OFF, 0)?;
     scale.allow(other)?;
     let mut room = vec![0; weight];
     while weight_seen < weight {
         let Some(seen) = pairs::peek(socket, &mut room).map_err(failed)? else {
-            return Err(Refusal::Unseen);
+            return Err(Refusal::HiddenMessages);
         };
         if seen.sender.is_some() {
             return Err(Refusal::Credentials);
         }
-        if seen.is_cut {
-            return Err(Refusal::Unseen);
+        if seen.is_truncated {
+            return Err(Refusal::HiddenMessages);
         }
         let message = room[..seen.count].to_vec();
-        weight_seen += scale.weigh(&message)?;
+        weight_seen += scale.charge_for(&message)?;
         messages.push(message);
     }
     if weight_seen != weight {
-        return Err(Refusal::Unseen);
+        return Err(Refusal::HiddenMessages);
     }
     Ok(messages)
 }
 
 /// A fresh socket pair, used as a reference for default options and per-message memory accounting.
-struct Scale([OwnedFd; 2]);
+struct ReferencePair([OwnedFd; 2]);
 
-impl Scale {
+impl ReferencePair {
     fn new(kind: u8) -> Result<Self, Refusal> {
         let kind = SocketType::from_raw(kind.into());
         let pair = rustix::net::socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None);
@@ -222,10 +226,10 @@ impl Scale {
     }
 
     /// Returns the buffer space that the kernel charges for a queued message.
-    fn weigh(&self, message: &[u8]) -> Result<usize, Refusal> {
+    fn charge_for(&self, message: &[u8]) -> Result<usize, Refusal> {
         let [from, to] = &self.0;
         rustix::net::send(from, message, SendFlags::DONTWAIT).map_err(refused)?;
-        let weight = pairs::weight_sent(from.as_fd()).map_err(failed)?;
+        let weight = pairs::send_queue_bytes(from.as_fd()).map_err(failed)?;
         rustix::net::recv(to, &mut [0u8; 1][..], RecvFlags::DONTWAIT).map_err(refused)?;
         Ok(weight)
     }
@@ -239,19 +243,19 @@ mod tests {
     use crate::sockets::STARTING;
 
     fn look_both(one: &impl AsFd, other: &impl AsFd) -> Result<(u8, Pair), Refusal> {
-        let peers = Peers::here();
+        let peers = SockDiag::here();
         let inode = |socket: BorrowedFd<'_>| rustix::fs::fstat(socket).unwrap().st_ino;
         let files = [one.as_fd(), other.as_fd()];
         let copies = files.map(|file| file.try_clone_to_owned().ok());
         assert_eq!(ends_of(&peers, inode(files[0])), ends_of(&peers, inode(files[1])));
-        look(&peers, files.map(inode), &copies)
+        capture(&peers, files.map(inode), &copies)
     }
 
     fn look_alone(one: &impl AsFd) -> Result<PairEnd, Refusal> {
         let socket = rustix::fs::fstat(one).unwrap().st_ino;
         let copy = one.as_fd().try_clone_to_owned().ok();
-        assert_eq!(ends_of(&Peers::here(), socket), Ok([socket, 0]));
-        look(&Peers::here(), [socket, 0], &[copy, None]).map(|(_, [end, _])| end)
+        assert_eq!(ends_of(&SockDiag::here(), socket), Ok([socket, 0]));
+        capture(&SockDiag::here(), [socket, 0], &[copy, None]).map(|(_, [end, _])| end)
     }
 
     #[test]
@@ -266,9 +270,9 @@ mod tests {
         for _ in 0..2 {
             let (kind, [first, second]) = look_both(&one, &other).unwrap();
             assert_eq!(i32::from(kind), libc::SOCK_STREAM);
-            assert_eq!(second.waiting, [b"some ".repeat(100)]);
+            assert_eq!(second.unread, [b"some ".repeat(100)]);
             assert_eq!(
-                (first.waiting, first.shut, second.shut),
+                (first.unread, first.shut, second.shut),
                 (vec![b"back".to_vec()], 1, 2)
             );
             assert_eq!(first.options, []);
@@ -288,10 +292,10 @@ mod tests {
             one.send(message).unwrap();
         }
         let (_, [first, second]) = look_both(&one, &other).unwrap();
-        assert!(first.waiting.is_empty());
-        assert_eq!(second.waiting, messages);
+        assert!(first.unread.is_empty());
+        assert_eq!(second.unread, messages);
         // The kernel skips empty messages once they have been peeked.
-        assert_eq!(look_both(&one, &other), Err(Refusal::Unseen));
+        assert_eq!(look_both(&one, &other), Err(Refusal::HiddenMessages));
         let mut seen = vec![0; 200_000];
         for message in messages {
             assert_eq!(other.recv(&mut seen).unwrap(), message.len());
@@ -299,7 +303,7 @@ mod tests {
         assert_eq!(look_both(&one, &other).unwrap().1, Pair::default());
         one.send(b"last").unwrap();
         drop(one);
-        assert_eq!(look_alone(&other), Err(Refusal::Unseen));
+        assert_eq!(look_alone(&other), Err(Refusal::HiddenMessages));
         other.recv(&mut seen).unwrap();
         assert_eq!(look_alone(&other), Ok(PairEnd::default()));
     }
@@ -312,17 +316,17 @@ mod tests {
         drop(one);
         let end = look_alone(&other).unwrap();
         assert_eq!(
-            (end.waiting, end.shut, end.broken),
+            (end.unread, end.shut, end.broken),
             (vec![b"last".to_vec()], 3, false)
         );
         let (one, other) = UnixStream::pair().unwrap();
         rustix::io::write(&other, b"unread").unwrap();
         drop(one);
         assert!(look_alone(&other).unwrap().broken);
-        let (one, other) = Scale::new(libc::SOCK_SEQPACKET as u8).unwrap().0.into();
+        let (one, other) = ReferencePair::new(libc::SOCK_SEQPACKET as u8).unwrap().0.into();
         rustix::io::write(&other, b"unread").unwrap();
         drop(one);
-        assert_eq!(look_alone(&other), Err(Refusal::Alone));
+        assert_eq!(look_alone(&other), Err(Refusal::Disconnected));
         // The pending error was not consumed.
         assert_eq!(
             rustix::io::read(&other, &mut [0u8; 1][..]),

@@ -14,7 +14,7 @@ use crate::installer::Installer;
 
 /// The `sock_diag` information for a UNIX socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct SocketInfo {
     /// The socket type (`SOCK_*`).
     pub(super) kind: u8,
     /// The peer's inode, 0 if the peer is closed, or `None` if the socket is not connected.
@@ -24,7 +24,7 @@ pub(super) struct Facts {
 }
 
 /// A `NETLINK_SOCK_DIAG` client for the UNIX sockets in a sandbox.
-pub(super) struct Peers(OwnedFd);
+pub(super) struct SockDiag(OwnedFd);
 
 /// `struct nlmsghdr`.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -40,7 +40,7 @@ struct Head {
 /// A netlink request containing `struct unix_diag_req`.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Question {
+struct DiagRequest {
     head: Head,
     family: u8,
     protocol: u8,
@@ -54,7 +54,7 @@ struct Question {
 /// A netlink reply containing `struct unix_diag_msg`.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct Answer {
+struct DiagReply {
     head: Head,
     family: u8,
     socket_kind: u8,
@@ -72,28 +72,28 @@ const SHOW_PEER: u32 = 4;
 const PEER: u16 = 2;
 const SHUTDOWN: u16 = 6;
 
-impl Peers {
+impl SockDiag {
     /// Opens a client for the sockets in the session's sandbox. Blocks on init.
-    pub(super) fn of_world(installer: &Installer) -> Result<Self, Refusal> {
-        let socket = installer.diagnosis();
-        socket.map(Self).map_err(|_| Refusal::Unpaired)
+    pub(super) fn of_sandbox(installer: &Installer) -> Result<Self, Refusal> {
+        let socket = installer.open_sock_diag();
+        socket.map(Self).map_err(|_| Refusal::NoSockDiag)
     }
 
     /// Opens a client for the sockets in this process's network namespace.
     #[cfg(test)]
     pub(super) fn here() -> Self {
-        Self(crate::installer::diagnosis().unwrap())
+        Self(crate::installer::open_sock_diag().unwrap())
     }
 
     /// Queries the type, peer and shutdown state of the socket with this inode.
-    pub(super) fn facts(&self, inode: u64) -> Result<Facts, Refusal> {
-        self.ask(inode).ok().flatten().ok_or(Refusal::Unpaired)
+    pub(super) fn socket_info(&self, inode: u64) -> Result<SocketInfo, Refusal> {
+        self.ask(inode).ok().flatten().ok_or(Refusal::NoSockDiag)
     }
 
-    fn ask(&self, inode: u64) -> io::Result<Option<Facts>> {
-        let question = Question {
+    fn ask(&self, inode: u64) -> io::Result<Option<SocketInfo>> {
+        let question = DiagRequest {
             head: Head {
-                length: size_of::<Question>() as u32,
+                length: size_of::<DiagRequest>() as u32,
                 kind: BY_FAMILY,
                 flags: libc::NLM_F_REQUEST as u16,
                 sequence: 1,
@@ -115,12 +115,12 @@ impl Peers {
     }
 }
 
-fn read(answer: &[u8], inode: u64) -> Option<Facts> {
-    let (answer, mut rest) = Answer::read_from_prefix(answer).ok()?;
+fn read(answer: &[u8], inode: u64) -> Option<SocketInfo> {
+    let (answer, mut rest) = DiagReply::read_from_prefix(answer).ok()?;
     if answer.head.kind != BY_FAMILY || u64::from(answer.inode) != inode {
         return None;
     }
-    let mut facts = Facts {
+    let mut facts = SocketInfo {
         kind: answer.socket_kind,
         peer: None,
         shut: 0,
@@ -154,27 +154,27 @@ mod tests {
     #[test]
     fn the_kernel_knows_pairs() {
         let _starting = STARTING.lock();
-        let peers = Peers::here();
+        let peers = SockDiag::here();
         let (one, other) = UnixStream::pair().unwrap();
         let ends = (inode(&one), inode(&other));
-        let stream = |peer, shut| Facts {
+        let stream = |peer, shut| SocketInfo {
             kind: libc::SOCK_STREAM as u8,
             peer,
             shut,
         };
-        assert_eq!(peers.facts(ends.0), Ok(stream(Some(ends.1), 0)));
-        assert_eq!(peers.facts(ends.1), Ok(stream(Some(ends.0), 0)));
+        assert_eq!(peers.socket_info(ends.0), Ok(stream(Some(ends.1), 0)));
+        assert_eq!(peers.socket_info(ends.1), Ok(stream(Some(ends.0), 0)));
         other.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(peers.facts(ends.0), Ok(stream(Some(ends.1), 1)));
-        assert_eq!(peers.facts(ends.1), Ok(stream(Some(ends.0), 2)));
+        assert_eq!(peers.socket_info(ends.0), Ok(stream(Some(ends.1), 1)));
+        assert_eq!(peers.socket_info(ends.1), Ok(stream(Some(ends.0), 2)));
         drop(other);
-        assert_eq!(peers.facts(ends.0), Ok(stream(Some(0), 3)));
-        assert_eq!(peers.facts(ends.1), Err(Refusal::Unpaired));
+        assert_eq!(peers.socket_info(ends.0), Ok(stream(Some(0), 3)));
+        assert_eq!(peers.socket_info(ends.1), Err(Refusal::NoSockDiag));
         let (one, other) = UnixDatagram::pair().unwrap();
         drop(other);
-        assert_eq!(peers.facts(inode(&one)).unwrap().peer, Some(0));
+        assert_eq!(peers.socket_info(inode(&one)).unwrap().peer, Some(0));
         one.send(b"x").unwrap_err();
-        assert_eq!(peers.facts(inode(&one)).unwrap().peer, None);
+        assert_eq!(peers.socket_info(inode(&one)).unwrap().peer, None);
     }
 
     #[test]

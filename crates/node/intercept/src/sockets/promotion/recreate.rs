@@ -6,8 +6,8 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use afield_guests::descriptors::{Shown, look_up, shown};
-use afield_link::promotion::{Kind, Making, Timer, Watched};
+use afield_guests::descriptors::{DescriptorKind, descriptor_kind, look_up};
+use afield_link::promotion::{EpollEntry, Kind, ObjectSpec, Timer};
 use afield_link::sys::compare::is_watched;
 use afield_link::wire::{self, HandleOp};
 use zerocopy::IntoBytes;
@@ -15,7 +15,7 @@ use zerocopy::IntoBytes;
 use super::memory::{self, Copied, OnCopied};
 use super::survey::{EPOLL, targets};
 use super::{Refusal, ask};
-use crate::Doors;
+use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 
 pub(super) const TIMER: &[u8] = b"anon_inode:[timerfd]";
@@ -27,16 +27,16 @@ pub(super) fn is_possible(link: &[u8]) -> bool {
 }
 
 /// Asks home to create an equivalent of the sender's timerfd, signalfd or `epoll` instance.
-pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
+pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
     let handle = doors.installer.new_handles(1);
     let request = memory::open(doors, &call, number).and_then(|file| {
         let descriptor = look_up(call.tid, number).ok_or(Refusal::Failed(libc::EBADF))?;
         let (kind, value, contents) = match link {
             TIMER => (Kind::Timer, 0, setting_of(&file)?),
             SIGNALS => (Kind::Signals, signals_of(&file)?, Vec::new()),
-            _ => (Kind::Watches, 0, watched_by(doors, call.pid, number)?),
+            _ => (Kind::Epoll, 0, watched_by(doors, call.pid, number)?),
         };
-        let making = Making {
+        let making = ObjectSpec {
             kind: (kind as u32).into(),
             flags: [(descriptor.flags as u32).into(), 0.into()],
             padding: 0.into(),
@@ -49,7 +49,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
         Ok(request) => request,
         Err(refusal) => return then(doors, call, Err(refusal)),
     };
-    let made = move |doors: &Arc<Doors>, call: Call, result: Result<Reply, Refusal>| {
+    let made = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
         let copied = result.map(|_| Copied {
             handle,
             size: 0,
@@ -67,7 +67,7 @@ pub(super) fn copy(doors: &Arc<Doors>, call: Call, (number, link): (u32, &[u8]),
 }
 
 /// Returns the field `name` from the `fdinfo` of one of this process's descriptors.
-fn told(file: &OwnedFd, name: &str) -> Result<String, Refusal> {
+fn fdinfo_field(file: &OwnedFd, name: &str) -> Result<String, Refusal> {
     let text = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd()));
     let text = text.unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -76,11 +76,11 @@ fn told(file: &OwnedFd, name: &str) -> Result<String, Refusal> {
 }
 
 pub(super) fn signals_of(file: &OwnedFd) -> Result<u64, Refusal> {
-    u64::from_str_radix(&told(file, "sigmask")?, 16).map_err(|_| Refusal::Failed(libc::EOPNOTSUPP))
+    u64::from_str_radix(&fdinfo_field(file, "sigmask")?, 16).map_err(|_| Refusal::Failed(libc::EOPNOTSUPP))
 }
 
 /// Encodes the interest list of an `epoll` instance. Every entry must be a home object.
-fn watched_by(doors: &Doors, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
+fn watched_by(doors: &SupervisorState, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
     let leader = doors
         .mount
         .guests
@@ -91,21 +91,21 @@ fn watched_by(doors: &Doors, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
         if !is_watched((leader, number), (leader, epoll), (number, which)) {
             return Err(Refusal::Watched);
         }
-        let handle = match shown(leader, number) {
-            Some(Shown::Handle(handle)) => Some(handle),
+        let handle = match descriptor_kind(leader, number) {
+            Some(DescriptorKind::Handle(handle)) => Some(handle),
             _ => None,
         };
         let handle = handle.ok_or(Refusal::Kind("an object watched by epoll"))?;
-        handles.streams.give_away(&doors.mount, handle);
-        Ok(Watched { handle, events, data })
+        handles.streams.untrack(&doors.mount, handle);
+        Ok(EpollEntry { handle, events, data })
     };
     let all: Result<Vec<_>, _> = targets(leader, epoll).into_iter().map(watched).collect();
-    wire::encode(&all?).map_err(|_| Refusal::TooMuch)
+    wire::encode(&all?).map_err(|_| Refusal::TooLarge)
 }
 
 pub(super) fn setting_of(file: &OwnedFd) -> Result<Vec<u8>, Refusal> {
     let timer = timer_of(file)?;
-    wire::encode(&timer).map_err(|_| Refusal::TooMuch)
+    wire::encode(&timer).map_err(|_| Refusal::TooLarge)
 }
 
 fn timer_of(file: &OwnedFd) -> Result<Timer, Refusal> {
@@ -114,7 +114,7 @@ fn timer_of(file: &OwnedFd) -> Result<Timer, Refusal> {
     let setting = rustix::time::timerfd_gettime(file);
     let setting = setting.map_err(|errno| Refusal::Failed(errno.raw_os_error()))?;
     let number = |name| {
-        let value = told(file, name)?;
+        let value = fdinfo_field(file, name)?;
         value
             .parse::<u64>()
             .map_err(|_| Refusal::Failed(libc::EOPNOTSUPP))

@@ -26,15 +26,15 @@ pub(in crate::sockets) enum Refusal {
     /// A descriptor number exceeds its process's `RLIMIT_NOFILE`.
     BeyondLimit,
     /// The object's contents do not fit in one link message.
-    TooMuch,
+    TooLarge,
     /// The pipe contains both stream data and `O_DIRECT` packets.
     Mixed,
     /// The kernel does not report socket peers (`CONFIG_UNIX_DIAG`).
-    Unpaired,
+    NoSockDiag,
     /// One end of a socket pair has been disconnected from its peer.
-    Alone,
+    Disconnected,
     /// An unknown process holds the socket's peer, usually a process that is exiting.
-    Elsewhere,
+    UnknownPeerHolder,
     /// One end of a socket pair is bound or has a packet filter.
     Bound,
     /// Data queued on a socket carries sender credentials.
@@ -42,7 +42,7 @@ pub(in crate::sockets) enum Refusal {
     /// Out-of-band data is queued on a socket.
     Urgent,
     /// A socket has queued messages that cannot be peeked.
-    Unseen,
+    HiddenMessages,
     /// A holder has no thread through which the new descriptor can be installed.
     Busy,
     /// The file with this file service inode id is a directory, whose offset cannot be shared.
@@ -68,12 +68,12 @@ impl Refusal {
             Self::Kind(_)
                 | Self::Failed(_)
                 | Self::InFlight
-                | Self::TooMuch
+                | Self::TooLarge
                 | Self::Mixed
-                | Self::Elsewhere
+                | Self::UnknownPeerHolder
                 | Self::Credentials
                 | Self::Urgent
-                | Self::Unseen
+                | Self::HiddenMessages
                 | Self::Busy
         )
     }
@@ -117,16 +117,20 @@ impl fmt::Display for Refusal {
             Self::BeyondLimit => {
                 "cannot pass an object to home: one of its descriptors exceeds its process's limit (RLIMIT_NOFILE)"
             }
-            Self::TooMuch => {
+            Self::TooLarge => {
                 "cannot pass an object with this much buffered data to home; read the data first"
             }
             Self::Mixed => "cannot pass a pipe that holds both bytes and packets (O_DIRECT) to home",
-            Self::Unpaired => {
+            Self::NoSockDiag => {
                 "the node's kernel cannot identify socketpair peers (CONFIG_UNIX_DIAG); sockets with a name \
                  (bind, connect) can be passed"
             }
-            Self::Alone => "cannot pass a socketpair end to home: its peer is closed and an error is pending",
-            Self::Elsewhere => "cannot pass a socketpair to home: the holder of the other end is unknown",
+            Self::Disconnected => {
+                "cannot pass a socketpair end to home: its peer is closed and an error is pending"
+            }
+            Self::UnknownPeerHolder => {
+                "cannot pass a socketpair to home: the holder of the other end is unknown"
+            }
             Self::Bound => {
                 "cannot pass a socketpair to home: one end has a packet filter or a name (which SO_PASSCRED assigns)"
             }
@@ -138,7 +142,7 @@ impl fmt::Display for Refusal {
                 "cannot pass a socketpair to home while it holds out-of-band data (MSG_OOB); receive it \
                  first"
             }
-            Self::Unseen => {
+            Self::HiddenMessages => {
                 "cannot pass a socketpair to home: the node's kernel does not expose all queued messages; \
                  receive them first"
             }

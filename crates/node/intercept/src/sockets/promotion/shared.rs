@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{Restart, TAKE_DESCRIPTORS};
 use afield_link::migration;
-use afield_mount::facts::Concern;
-use afield_trace::Waiting;
+use afield_mount::facts::CacheEffect;
+use afield_trace::BlockedThread;
 
-use super::{Moved, Open, Private, Refusal, begin, begin_files};
-use crate::Doors;
-use crate::calls::settle;
-use crate::forwarded::{Call, Reply, Then};
+use super::{LocalObject, Promoted, Refusal, SharedFile, begin, begin_files};
+use crate::SupervisorState;
+use crate::calls::complete_call;
+use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// The descriptors that a guest shares with other guests.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Common {
+pub struct SharedDescriptors {
     /// Files of home's tree, as descriptor number and file service inode id.
     pub files: Vec<(u32, u64)>,
     /// Descriptor numbers of node-local objects.
@@ -23,15 +23,15 @@ pub struct Common {
 }
 
 /// Callback that receives the result of moving shared objects to home.
-pub type OnGiven = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
+pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
 
 /// Moves a guest's shared objects to home while one of its threads [waits in an injected
-/// call](afield_trace::ForcedCall::take), then resumes that thread.
-pub fn give_home(
-    doors: &Arc<Doors>,
-    (pid, waiting): (u32, Waiting),
-    Common { files, own }: Common,
-    then: OnGiven,
+/// call](afield_trace::InjectedCall::take), then resumes that thread.
+pub fn promote_shared(
+    doors: &Arc<SupervisorState>,
+    (pid, waiting): (u32, BlockedThread),
+    SharedDescriptors { files, own }: SharedDescriptors,
+    then: OnSharedPromoted,
 ) {
     let call = Call {
         pid,
@@ -39,46 +39,51 @@ pub fn give_home(
         listener: waiting.listener,
         notification: waiting.notification,
         outputs: Vec::new(),
-        measured: None,
-        then: Then::Answer,
+        sized_output: None,
+        then: ReplyAction::Answer,
         number: TAKE_DESCRIPTORS,
         restart: Restart::Always,
         cancelled: false,
         object: None,
-        concern: Concern::None,
+        cache_effect: CacheEffect::None,
     };
-    let done = move |doors: &Arc<Doors>, call: Call, moved: Result<Moved, Refusal>| {
+    let done = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
         let nothing = Reply {
             result: 0,
             notes: 0,
             data: Vec::new(),
             lease: None,
         };
-        settle(doors, call, &nothing);
+        complete_call(doors, call, &nothing);
         then(moved.map(drop).map_err(|refusal| migration::Refusal {
             why: refusal.to_string(),
             is_temporary: refusal.is_temporary(),
         }));
     };
-    let own: Vec<Private> = own
+    let own: Vec<LocalObject> = own
         .into_iter()
         .enumerate()
-        .map(|(index, number)| Private {
+        .map(|(index, number)| LocalObject {
             index,
             number,
             // The descriptor is not part of a message, so it has no placeholder.
-            promise: 0,
+            placeholder: 0,
         })
         .collect();
     if files.is_empty() {
         return begin(doors, call, own, Box::new(done));
     }
-    let files: Vec<Open> = files
+    let files: Vec<SharedFile> = files
         .into_iter()
         .enumerate()
-        .map(|(index, (number, node))| Open { index, number, node })
+        .map(|(index, (number, node))| SharedFile {
+            index,
+            number,
+            inode: node,
+        })
         .collect();
-    let go_on = move |doors: &Arc<Doors>, call: Call, moved: Result<Moved, Refusal>| match moved {
+    let go_on = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved
+    {
         Ok(_) if !own.is_empty() => begin(doors, call, own, Box::new(done)),
         moved => done(doors, call, moved),
     };

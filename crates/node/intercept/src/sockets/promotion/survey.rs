@@ -8,17 +8,17 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
-use afield_guests::descriptors::{Descriptor, have_descriptors_come, limit_of_files, look_up};
+use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit};
 use afield_link::open_files::{Info, links};
 use afield_link::sys::compare::{self, other_open_file, same_open_file};
 
 use super::Refusal;
-use super::cpu_snapshot::Repose;
-use crate::Doors;
+use super::cpu_snapshot::CpuSnapshot;
+use crate::SupervisorState;
 
 /// An object whose descriptors are to be replaced, usually to move it to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Thing {
+pub(super) enum Object {
     /// A pipe, identified by inode.
     Pipe(u64),
     /// An eventfd, identified by the sender's descriptor.
@@ -31,7 +31,7 @@ pub(super) enum Thing {
     File(u32, u64),
 }
 
-impl Thing {
+impl Object {
     /// Identifies the pipe or eventfd behind the sender's descriptor from its link target.
     pub(super) fn of(link: &[u8], number: u32) -> Result<Self, Refusal> {
         if let Some(inode) = inode_in(link, b"pipe:[") {
@@ -61,7 +61,7 @@ fn inode_in(link: &[u8], prefix: &[u8]) -> Option<u64> {
 
 /// A guest's descriptor for an object that is being replaced.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Holding {
+pub(super) struct DescriptorRef {
     pub(super) pid: u32,
     pub(super) leader: i32,
     pub(super) number: u32,
@@ -69,7 +69,7 @@ pub(super) struct Holding {
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
     /// Index of the object, and of the end within that object.
-    pub(super) thing: usize,
+    pub(super) object: usize,
     pub(super) end: usize,
 }
 
@@ -89,7 +89,7 @@ pub(super) struct Watch {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mapping {
     pub(super) pid: u32,
-    pub(super) thing: usize,
+    pub(super) object: usize,
     pub(super) start: u64,
     pub(super) length: u64,
     /// File offset of the mapping.
@@ -100,8 +100,8 @@ pub(super) struct Mapping {
 
 /// All references that guests hold to a set of objects.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
-    pub(super) holdings: Vec<Holding>,
+pub(super) struct References {
+    pub(super) holdings: Vec<DescriptorRef>,
     pub(super) watches: Vec<Watch>,
     pub(super) mappings: Vec<Mapping>,
     /// Guests that could observe the replacement and must be quiesced.
@@ -111,14 +111,14 @@ pub(super) struct Survey {
 /// Finds all guests' references to `things`. A reference that cannot be replaced is an error only in a guest
 /// that is already quiesced (`still`); in other guests it may be transient. A guest that ran during the scan
 /// may have renumbered or passed on a descriptor, so it must be quiesced before it can be ruled out.
-pub(super) fn survey(
-    doors: &Doors,
+pub(super) fn find_references(
+    doors: &SupervisorState,
     sender: i32,
-    (things, own_promises): (&[Thing], &[u64]),
+    (things, own_promises): (&[Object], &[u64]),
     still: &BTreeSet<u32>,
-) -> Result<Survey, Refusal> {
+) -> Result<References, Refusal> {
     let guests = guests(doors);
-    let asleep = Repose::of(guests.iter().filter(|guest| !still.contains(&guest.pid)));
+    let asleep = CpuSnapshot::of(guests.iter().filter(|guest| !still.contains(&guest.pid)));
     let mut found = Vec::new();
     let mut epolls = Vec::new();
     let mut unclear = BTreeSet::new();
@@ -126,7 +126,7 @@ pub(super) fn survey(
     if !things.is_empty() {
         for thread in guests.iter().flat_map(Guest::one_of_each_table) {
             for (number, link) in descriptors(thread) {
-                if link.starts_with(b"socket:[") && have_descriptors_come(thread, number) {
+                if link.starts_with(b"socket:[") && has_queued_descriptors(thread, number) {
                     return Err(Refusal::InFlight);
                 }
             }
@@ -134,17 +134,17 @@ pub(super) fn survey(
         doors.in_flight.check(own_promises, |file, link| {
             // Use the thread id: the main thread may have a different descriptor table.
             let own = (rustix::thread::gettid().as_raw_nonzero().get(), file);
-            if link.starts_with(b"socket:[") && have_descriptors_come(own.0, own.1) || link == EPOLL {
+            if link.starts_with(b"socket:[") && has_queued_descriptors(own.0, own.1) || link == EPOLL {
                 return Err(Refusal::InFlight);
             }
-            match things.iter().any(|thing| is_of(*thing, sender, own, link)) {
+            match things.iter().any(|thing| refers_to(*thing, sender, own, link)) {
                 true => Err(Refusal::InFlight),
                 false => Ok(()),
             }
         })?;
     }
     for guest in &guests {
-        match look_at(sender, guest, things, (&mut found, &mut epolls)) {
+        match scan_guest(sender, guest, things, (&mut found, &mut epolls)) {
             Err(refusal) if still.contains(&guest.pid) => return Err(refusal),
             Err(_) => {
                 unclear.insert(guest.pid);
@@ -153,13 +153,13 @@ pub(super) fn survey(
         }
     }
     let mut mappings = Vec::new();
-    if things.iter().any(|thing| matches!(thing, Thing::Memory(_))) {
+    if things.iter().any(|thing| matches!(thing, Object::Memory(_))) {
         for guest in &guests {
             let text = std::fs::read_to_string(format!("/proc/{}/maps", guest.leader)).unwrap_or_default();
             mappings.extend(mapped(&text, guest.pid, things));
         }
     }
-    unclear.extend(asleep.disturbed());
+    unclear.extend(asleep.ran_since());
     // Include guests created during the scan.
     let known: BTreeSet<u32> = guests.iter().map(|guest| guest.pid).collect();
     let now = doors.mount.guests.leaders().into_iter().map(|(pid, _)| pid);
@@ -181,7 +181,7 @@ pub(super) fn survey(
             Err((_, refusal)) => return Err(refusal),
         }
     }
-    Ok(Survey {
+    Ok(References {
         pids,
         holdings: found,
         watches,
@@ -199,7 +199,7 @@ pub(super) struct Guest {
     shares: bool,
 }
 
-fn guests(doors: &Doors) -> Vec<Guest> {
+fn guests(doors: &SupervisorState) -> Vec<Guest> {
     let register = doors.mount.guests.lock();
     let pids = register.pids().into_iter();
     pids.filter_map(|pid| {
@@ -215,15 +215,15 @@ fn guests(doors: &Doors) -> Vec<Guest> {
 }
 
 /// Collects a guest's descriptors for `things`, and its epoll instances.
-fn look_at(
+fn scan_guest(
     sender: i32,
     guest: &Guest,
-    things: &[Thing],
-    (found, epolls): (&mut Vec<Holding>, &mut Vec<(u32, i32, u32)>),
+    things: &[Object],
+    (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(u32, i32, u32)>),
 ) -> Result<(), Refusal> {
     for (index, thread) in guest.one_of_each_table().enumerate() {
         let before = (found.len(), epolls.len());
-        look(sender, (guest.pid, thread), things, (found, epolls))?;
+        scan_table(sender, (guest.pid, thread), things, (found, epolls))?;
         let (has, watches) = (found.len() > before.0, epolls.len() > before.1);
         if has && guest.shares || index > 0 && (has || watches) {
             return Err(Refusal::SharedTable);
@@ -247,13 +247,13 @@ impl Guest {
 }
 
 /// Collects the descriptors for `things`, and the epoll instances, in one descriptor table.
-fn look(
+fn scan_table(
     sender: i32,
     (pid, leader): (u32, i32),
-    things: &[Thing],
-    (found, epolls): (&mut Vec<Holding>, &mut Vec<(u32, i32, u32)>),
+    things: &[Object],
+    (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(u32, i32, u32)>),
 ) -> Result<(), Refusal> {
-    let limit = limit_of_files(leader).unwrap_or(u64::MAX);
+    let limit = open_file_limit(leader).unwrap_or(u64::MAX);
     for (number, link) in descriptors(leader) {
         if link == EPOLL {
             epolls.push((pid, leader, number));
@@ -261,12 +261,12 @@ fn look(
         }
         let thing = things
             .iter()
-            .position(|thing| is_of(*thing, sender, (leader, number), &link));
+            .position(|thing| refers_to(*thing, sender, (leader, number), &link));
         let Some((thing, descriptor)) = thing.zip(look_up(leader, number)) else {
             continue;
         };
         let flags = descriptor.flags as u32;
-        let is_made = matches!(things[thing], Thing::Pipe(_) | Thing::Pair(_));
+        let is_made = matches!(things[thing], Object::Pipe(_) | Object::Pair(_));
         if flags & libc::O_ASYNC as u32 != 0 && !is_made {
             return Err(Refusal::Signals);
         }
@@ -274,19 +274,19 @@ fn look(
             return Err(Refusal::BeyondLimit);
         }
         let end = match (things[thing], flags as i32 & libc::O_ACCMODE) {
-            (Thing::Pipe(_), libc::O_RDONLY)
-            | (Thing::Counter(_) | Thing::Memory(_) | Thing::File(..), _) => 0,
-            (Thing::Pipe(_), libc::O_WRONLY) => 1,
-            (Thing::Pair([first, _]), _) => usize::from(socket_in(&link) != Some(first)),
+            (Object::Pipe(_), libc::O_RDONLY)
+            | (Object::Counter(_) | Object::Memory(_) | Object::File(..), _) => 0,
+            (Object::Pipe(_), libc::O_WRONLY) => 1,
+            (Object::Pair([first, _]), _) => usize::from(socket_in(&link) != Some(first)),
             _ => return Err(Refusal::Reopened),
         };
-        found.push(Holding {
+        found.push(DescriptorRef {
             pid,
             leader,
             number,
             cloexec: flags & libc::O_CLOEXEC as u32 != 0,
             flags: flags & !(libc::O_CLOEXEC as u32),
-            thing,
+            object: thing,
             end,
         });
     }
@@ -294,9 +294,9 @@ fn look(
 }
 
 /// Checks that all descriptors for each end share one open file description.
-fn one_file_each(found: &[Holding]) -> Result<(), Refusal> {
+fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
     for (index, holding) in found.iter().enumerate() {
-        let same_end = |other: &&Holding| (other.thing, other.end) == (holding.thing, holding.end);
+        let same_end = |other: &&DescriptorRef| (other.object, other.end) == (holding.object, holding.end);
         if let Some(first) = found[..index].iter().find(same_end)
             && other_open_file((first.leader, first.number), (holding.leader, holding.number))
         {
@@ -307,17 +307,17 @@ fn one_file_each(found: &[Holding]) -> Result<(), Refusal> {
 }
 
 /// Returns whether a descriptor refers to `thing`.
-fn is_of(thing: Thing, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool {
+fn refers_to(thing: Object, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool {
     match thing {
-        Thing::Pipe(inode) => inode_in(link, b"pipe:[") == Some(inode),
-        Thing::Counter(number) => link == EVENT_COUNTER && same_open_file((sender, number), descriptor),
-        Thing::Pair(ends) => socket_in(link).is_some_and(|socket| ends.contains(&socket)),
-        Thing::File(number, _) => {
+        Object::Pipe(inode) => inode_in(link, b"pipe:[") == Some(inode),
+        Object::Counter(number) => link == EVENT_COUNTER && same_open_file((sender, number), descriptor),
+        Object::Pair(ends) => socket_in(link).is_some_and(|socket| ends.contains(&socket)),
+        Object::File(number, _) => {
             link.starts_with(b"/")
                 && !link.starts_with(MEMORY)
                 && same_open_file((sender, number), descriptor)
         }
-        Thing::Memory(inode) => {
+        Object::Memory(inode) => {
             let is_it = |found: Descriptor| found.inode == inode;
             link.starts_with(MEMORY) && look_up(descriptor.0, descriptor.1).is_some_and(is_it)
         }
@@ -325,14 +325,14 @@ fn is_of(thing: Thing, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool
 }
 
 /// Parses `/proc/PID/maps` for shared mappings of the memfds in `things`.
-fn mapped(maps: &str, pid: u32, things: &[Thing]) -> Vec<Mapping> {
+fn mapped(maps: &str, pid: u32, things: &[Object]) -> Vec<Mapping> {
     let mapping = |line: &str| {
         let mut words = line.splitn(6, ' ');
         let (range, rights, offset) = (words.next()?, words.next()?, words.next()?);
         let inode = words.nth(1)?.parse().ok()?;
         let name = words.next()?.trim_start();
         let is_shared = rights.ends_with('s') && name.as_bytes().starts_with(MEMORY);
-        let is_it = |thing: &Thing| is_shared && *thing == Thing::Memory(inode);
+        let is_it = |thing: &Object| is_shared && *thing == Object::Memory(inode);
         let thing = things.iter().position(is_it)?;
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
         let (start, end) = range.split_once('-')?;
@@ -344,7 +344,7 @@ fn mapped(maps: &str, pid: u32, things: &[Thing]) -> Vec<Mapping> {
             .filter(|(right, _)| *right != b'-');
         Some(Mapping {
             pid,
-            thing,
+            object: thing,
             start,
             length: number(end)?.checked_sub(start)?,
             offset: number(offset)?,
@@ -369,13 +369,13 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
 /// that is impossible.
 fn watches(
     epolls: &[(u32, i32, u32)],
-    holdings: &[Holding],
+    holdings: &[DescriptorRef],
 ) -> Result<(Vec<Watch>, Vec<u32>), (u32, Refusal)> {
-    let mut ends: Vec<&Holding> = Vec::new();
+    let mut ends: Vec<&DescriptorRef> = Vec::new();
     for holding in holdings {
         if !ends
             .iter()
-            .any(|end| (end.thing, end.end) == (holding.thing, holding.end))
+            .any(|end| (end.object, end.end) == (holding.object, holding.end))
         {
             ends.push(holding);
         }
@@ -384,7 +384,7 @@ fn watches(
     let mut pids = Vec::new();
     for &(pid, leader, epoll) in epolls {
         for (number, which, events, data) in targets(leader, epoll) {
-            let is_watched = |end: &&&Holding| {
+            let is_watched = |end: &&&DescriptorRef| {
                 compare::is_watched((end.leader, end.number), (leader, epoll), (number, which))
             };
             let Some(end) = ends.iter().find(is_watched) else {
@@ -397,7 +397,7 @@ fn watches(
             }
             let has = holdings.iter().any(|holding| {
                 (holding.pid, holding.number) == (pid, number)
-                    && (holding.thing, holding.end) == (end.thing, end.end)
+                    && (holding.object, holding.end) == (end.object, end.end)
             });
             let watch = Watch {
                 pid,
@@ -482,14 +482,14 @@ mod tests {
                     7f0000005000-7f0000006000 r--s 00000000 00:01 78                         /memfd:a name (deleted)\n\
                     7f0000006000-7f0000007000 r--s 00000000 fe:00 77                         /file\n\
                     7f0000008000-7f0000009000 rw-p 00000000 00:00 0\n";
-        let found = mapped(maps, 5, &[Thing::Pipe(77), Thing::Memory(77)]);
+        let found = mapped(maps, 5, &[Object::Pipe(77), Object::Memory(77)]);
         let [
             Mapping {
                 start,
                 length,
                 offset,
                 protection,
-                thing,
+                object: thing,
                 ..
             },
         ] = found[..]
@@ -505,15 +505,15 @@ mod tests {
 
     #[test]
     fn things_have_names() {
-        assert_eq!(Thing::of(b"pipe:[123]", 4), Ok(Thing::Pipe(123)));
-        assert_eq!(Thing::of(b"anon_inode:[eventfd]", 4), Ok(Thing::Counter(4)));
+        assert_eq!(Object::of(b"pipe:[123]", 4), Ok(Object::Pipe(123)));
+        assert_eq!(Object::of(b"anon_inode:[eventfd]", 4), Ok(Object::Counter(4)));
         for other in [
             &b"pipe:[x]"[..],
             b"socket:[1]",
             b"anon_inode:[timerfd]",
             b"anything",
         ] {
-            assert!(matches!(Thing::of(other, 4), Err(Refusal::Kind(_))));
+            assert!(matches!(Object::of(other, 4), Err(Refusal::Kind(_))));
         }
     }
 }

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use afield_guests::sys::seccomp::{Answer, Listener};
-use afield_trace::{ForcedCall, OnForced, Order, Task, Waiting};
+use afield_trace::{BlockedThread, InjectedCall, OnInjected, Order, Task};
 use tracing::debug;
 
 use crate::forwarded::Call;
-use crate::{Doors, MemoryTask};
+use crate::{MemoryTask, SupervisorState};
 
 /// A queue that serializes promotions and other operations that quiesce guests.
 #[derive(Default)]
@@ -41,18 +41,18 @@ impl Promotions {
     /// Queues a promotion, and runs `begin` with `call` when earlier operations have finished.
     pub(super) fn enter(
         &self,
-        doors: &Doors,
+        doors: &SupervisorState,
         call: Call,
-        begin: impl FnOnce(&Arc<Doors>, Call) + Send + 'static,
+        begin: impl FnOnce(&Arc<SupervisorState>, Call) + Send + 'static,
     ) {
         let way = (call.pid, Arc::clone(&call.listener), call.notification);
         self.state().senders.insert(call.tid, way);
         self.queue(doors, Box::new(move |doors| begin(doors, call)));
     }
 
-    /// Runs `begin` when earlier operations have finished. The new operation lasts until its [`Turn`] is
+    /// Runs `begin` when earlier operations have finished. The new operation lasts until its [`QuiesceGuard`] is
     /// dropped.
-    pub(super) fn queue(&self, doors: &Doors, begin: MemoryTask) {
+    pub(super) fn queue(&self, doors: &SupervisorState, begin: MemoryTask) {
         let mut state = self.state();
         match std::mem::replace(&mut state.taken, true) {
             true => state.waiting.push_back(begin),
@@ -60,8 +60,8 @@ impl Promotions {
         }
     }
 
-    fn leave(&self, doors: &Doors, tid: i32) {
-        doors.tracer.expect_nobody();
+    fn leave(&self, doors: &SupervisorState, tid: i32) {
+        doors.tracer.clear_expected();
         let mut state = self.state();
         state.senders.remove(&tid);
         match state.waiting.pop_front() {
@@ -88,17 +88,17 @@ impl Promotions {
     }
 }
 
-impl Doors {
+impl SupervisorState {
     /// Quiesces the guests in `pids`, except for the blocked thread `sender`. `later` delays the first check.
     /// Then calls `then` with whether the sender still exists.
-    pub(super) fn keep_still(
+    pub(super) fn quiesce(
         self: &Arc<Self>,
         pids: Vec<u32>,
         (sender, later): (Option<i32>, bool),
         then: impl FnOnce(&Arc<Self>, bool) + Send + 'static,
     ) {
         let doors = Arc::clone(self);
-        self.tracer.give(Order::KeepStill {
+        self.tracer.send(Order::Quiesce {
             pids,
             sender,
             later,
@@ -108,30 +108,30 @@ impl Doors {
 
     /// Injects calls into one thread of each quiesced guest. Then calls `then` with the threads that are
     /// blocked in such a call.
-    pub(super) fn force(
+    pub(super) fn inject_calls(
         self: &Arc<Self>,
-        calls: Vec<(u32, Vec<ForcedCall>)>,
-        then: impl FnOnce(&Arc<Self>, Vec<Waiting>) + Send + 'static,
+        calls: Vec<(u32, Vec<InjectedCall>)>,
+        then: impl FnOnce(&Arc<Self>, Vec<BlockedThread>) + Send + 'static,
     ) {
         let doors = Arc::clone(self);
-        let then = Task(Box::new(move |waiting| then(&doors, waiting)) as OnForced);
-        self.tracer.give(Order::Force { calls, then });
+        let then = Task(Box::new(move |waiting| then(&doors, waiting)) as OnInjected);
+        self.tracer.send(Order::InjectCalls { calls, then });
     }
 }
 
 /// Waits up to `limit` for the exclusive right to quiesce guests.
-pub fn take_turn(doors: &Arc<Doors>, limit: Duration) -> Option<Turn> {
+pub fn acquire_guard(doors: &Arc<SupervisorState>, limit: Duration) -> Option<QuiesceGuard> {
     let (sender, turns) = channel();
     // If the caller has timed out, the guard is dropped immediately.
-    let begin = move |doors: &Arc<Doors>| drop(sender.send(Turn::of_nobody(doors)));
+    let begin = move |doors: &Arc<SupervisorState>| drop(sender.send(QuiesceGuard::without_sender(doors)));
     doors.promotions.queue(doors, Box::new(begin));
     turns.recv_timeout(limit).ok()
 }
 
 /// Guard for the exclusive right to quiesce guests. Dropping it resumes them and closes any home objects that
 /// were created but not installed.
-pub struct Turn {
-    pub(super) doors: Arc<Doors>,
+pub struct QuiesceGuard {
+    pub(super) doors: Arc<SupervisorState>,
     pub(super) pid: u32,
     pub(super) tid: i32,
     /// Handles of new objects that only the sender's deputy holds so far.
@@ -139,12 +139,12 @@ pub struct Turn {
     /// Handles of new objects for which the agent holds a duplicate.
     pub(super) copied: Vec<u64>,
     /// Threads blocked in an injected call to receive descriptors.
-    pub(super) waiting: Vec<Waiting>,
+    pub(super) waiting: Vec<BlockedThread>,
 }
 
-impl Turn {
+impl QuiesceGuard {
     /// Creates a guard for an operation that no guest's call triggered.
-    pub(super) fn of_nobody(doors: &Arc<Doors>) -> Self {
+    pub(super) fn without_sender(doors: &Arc<SupervisorState>) -> Self {
         Self {
             doors: Arc::clone(doors),
             pid: 0,
@@ -157,9 +157,9 @@ impl Turn {
 
     /// Quiesces a guest until this guard is dropped. Blocks until its threads have stopped, or returns false
     /// after `limit`.
-    pub fn keep_still(&self, pid: u32, limit: Duration) -> bool {
+    pub fn quiesce(&self, pid: u32, limit: Duration) -> bool {
         let (sender, still) = channel();
-        self.doors.keep_still(vec![pid], (None, false), move |_, _| {
+        self.doors.quiesce(vec![pid], (None, false), move |_, _| {
             // The caller may have timed out.
             let _ = sender.send(());
         });
@@ -167,7 +167,7 @@ impl Turn {
     }
 
     /// Completes the injected calls in which threads wait for descriptors.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn release_waiters(&mut self) {
         for waiting in self.waiting.drain(..) {
             if let Err(error) = waiting.listener.answer(waiting.notification, Answer::Result(0)) {
                 debug!("answering {}: {error}", waiting.tid);
@@ -176,7 +176,7 @@ impl Turn {
     }
 }
 
-impl Turn {
+impl QuiesceGuard {
     /// Closes the objects created at home that no guest has received.
     pub(super) fn undo(&mut self) {
         for handle in self.made.drain(..) {
@@ -191,11 +191,11 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for QuiesceGuard {
     fn drop(&mut self) {
-        self.let_go();
+        self.release_waiters();
         self.undo();
-        self.doors.tracer.give(Order::EndStillness);
+        self.doors.tracer.send(Order::EndQuiesce);
         self.doors.promotions.leave(&self.doors, self.tid);
     }
 }

@@ -2,17 +2,17 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use afield_guests::descriptors::{have_descriptors_come, look_up};
+use afield_guests::descriptors::{has_queued_descriptors, look_up};
 use afield_guests::sys::seccomp::descriptor_of;
-use afield_link::promotion::{self, Kind as Made, Making};
+use afield_link::promotion::{self, Kind as Made, ObjectSpec};
 use afield_link::sys::compare::same_open_file;
 use afield_link::wire;
 use zerocopy::IntoBytes;
 
-use super::peers::Peers;
+use super::peers::SockDiag;
 use super::survey::{EPOLL, socket_in};
 use super::{Refusal, contents, pairs, recreate};
-use crate::Doors;
+use crate::SupervisorState;
 
 /// The type of a node-local object, derived from its link in `/proc/PID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Kind {
     /// A signalfd.
     Signals,
     /// An `epoll` instance.
-    Watches,
+    Epoll,
 }
 
 impl Kind {
@@ -38,7 +38,7 @@ impl Kind {
             b"anon_inode:[eventfd]" => Self::Counter,
             recreate::TIMER => Self::Timer,
             recreate::SIGNALS => Self::Signals,
-            EPOLL => Self::Watches,
+            EPOLL => Self::Epoll,
             _ if link.starts_with(b"pipe:[") => Self::Pipe,
             _ if socket_in(link).is_some() => Self::Pair,
             _ => return None,
@@ -48,27 +48,32 @@ impl Kind {
 
 /// Inspects the node-local objects of a stopped guest, identified by its leader thread.
 #[derive(Debug, Clone, Copy)]
-pub struct Apart<'a> {
-    pub doors: &'a Doors,
+pub struct UnsharedObjects<'a> {
+    pub doors: &'a SupervisorState,
     pub leader: i32,
 }
 
-impl Apart<'_> {
+impl UnsharedObjects<'_> {
     /// Returns the inodes of both ends of a socket pair, with 0 for a closed end.
     pub fn ends_of(&self, link: &[u8]) -> Result<[u64; 2], String> {
         let socket = socket_in(link).ok_or("no socket")?;
-        let peers = Peers::of_world(&self.doors.installer).map_err(|refusal| refusal.to_string())?;
+        let peers = SockDiag::of_sandbox(&self.doors.installer).map_err(|refusal| refusal.to_string())?;
         pairs::ends_of(&peers, socket).map_err(|refusal| refusal.to_string())
     }
 
-    /// Serializes an object as a [`Making`] followed by its contents, so that another kernel can recreate it.
+    /// Serializes an object as a [`ObjectSpec`] followed by its contents, so that another kernel can recreate it.
     /// `ends` are the guest's descriptors for it.
-    pub fn making(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, String> {
-        self.look(kind, ends, sockets)
+    pub fn serialize(
+        &self,
+        kind: Kind,
+        ends: [Option<u32>; 2],
+        sockets: [u64; 2],
+    ) -> Result<Vec<u8>, String> {
+        self.capture(kind, ends, sockets)
             .map_err(|refusal| refusal.to_string())
     }
 
-    fn look(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, Refusal> {
+    fn capture(&self, kind: Kind, ends: [Option<u32>; 2], sockets: [u64; 2]) -> Result<Vec<u8>, Refusal> {
         let copy = |end: Option<u32>| -> Result<Option<OwnedFd>, Refusal> {
             let copied = end.map(|number| descriptor_of(self.leader, number as i32));
             copied
@@ -80,7 +85,7 @@ impl Apart<'_> {
             file.map_or(0, |file| file.flags as u32)
         });
         let files = [copy(ends[0])?, copy(ends[1])?];
-        let mut making = Making {
+        let mut making = ObjectSpec {
             kind: 0.into(),
             flags: flags.map(Into::into),
             padding: 0.into(),
@@ -96,10 +101,10 @@ impl Apart<'_> {
                 let seen = match &files {
                     [Some(reads), _] => contents::of_pipe(reads.as_fd(), packets)?,
                     // Without a read end, the contents can never be read.
-                    [None, Some(writes)] => contents::InPipe {
+                    [None, Some(writes)] => contents::PipeContents {
                         capacity: rustix::pipe::fcntl_getpipe_size(writes)
                             .map_err(|errno| Refusal::Failed(errno.raw_os_error()))?,
-                        ..contents::InPipe::default()
+                        ..contents::PipeContents::default()
                     },
                     [None, None] => return Err(Refusal::Failed(libc::EBADF)),
                 };
@@ -109,26 +114,27 @@ impl Apart<'_> {
                 (Made::Pipe, seen.capacity as u64)
             }
             Kind::Pair => {
-                let have_come = |end: &u32| have_descriptors_come(self.leader, *end);
+                let have_come = |end: &u32| has_queued_descriptors(self.leader, *end);
                 if ends.iter().flatten().any(have_come) {
                     return Err(Refusal::InFlight);
                 }
-                let (kind, pair) = pairs::look(&Peers::of_world(&self.doors.installer)?, sockets, &files)?;
-                rest = wire::encode(&pair).map_err(|_| Refusal::TooMuch)?;
+                let (kind, pair) =
+                    pairs::capture(&SockDiag::of_sandbox(&self.doors.installer)?, sockets, &files)?;
+                rest = wire::encode(&pair).map_err(|_| Refusal::TooLarge)?;
                 (Made::Pair, u64::from(kind))
             }
             Kind::Counter => {
                 let (count, semaphore) = contents::of_counter(self.leader, number)?;
                 let own = if semaphore { libc::EFD_SEMAPHORE as u32 } else { 0 };
                 making.flags[0] = (flags[0] & !(libc::O_ACCMODE | libc::EFD_SEMAPHORE) as u32 | own).into();
-                (Made::Counter, count)
+                (Made::Eventfd, count)
             }
             Kind::Timer => {
                 rest = recreate::setting_of(first()?)?;
                 (Made::Timer, 0)
             }
             Kind::Signals => (Made::Signals, recreate::signals_of(first()?)?),
-            Kind::Watches => return Err(Refusal::Watched),
+            Kind::Epoll => return Err(Refusal::Watched),
         };
         making.kind = (what as u32).into();
         making.value = value.into();

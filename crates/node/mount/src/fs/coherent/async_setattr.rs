@@ -14,8 +14,8 @@ use afield_abi::fuse::{Attributes, Opcode, RequestHeader, SetAttributesRequest, 
 use zerocopy::IntoBytes;
 
 use super::state::State;
-use super::touched::Touched;
-use super::{Coherent, early_answers, lock};
+use super::touched::Modifications;
+use super::{Coherence, early_answers, lock};
 use crate::fs::Request;
 use crate::session::Shared;
 
@@ -40,14 +40,14 @@ const SPECIAL_BITS: u32 = 0o7000;
 
 /// The uid and gid pairs to which a `chown` has succeeded at home, so that root can use them again without
 /// waiting.
-pub(super) type Given = std::collections::HashSet<(u32, u32)>;
+pub(super) type AcceptedOwners = std::collections::HashSet<(u32, u32)>;
 
 /// Predicts a file's attributes after `set`. Returns `None` unless the change is certain to succeed.
-fn after(
+fn attributes_after(
     caller: &RequestHeader,
     before: &Attributes,
     set: &SetAttributesRequest,
-    given: &Given,
+    given: &AcceptedOwners,
 ) -> Option<Attributes> {
     let has = |flag| set.valid & flag != 0;
     let is_file = before.mode & libc::S_IFMT == libc::S_IFREG;
@@ -88,34 +88,41 @@ fn after(
 }
 
 /// Returns whether a request sets a file's owner or group.
-pub(super) fn gives(set: &SetAttributesRequest) -> bool {
+pub(super) fn sets_owner(set: &SetAttributesRequest) -> bool {
     set.valid & OWNER != 0
 }
 
 impl State {
     /// Records the owner and group of a successful `chown` at home.
-    pub(super) fn given(&mut self, attributes: &Attributes) {
-        if self.given.len() >= OWNERS_MAX {
-            self.given.clear();
+    pub(super) fn record_owner(&mut self, attributes: &Attributes) {
+        if self.accepted_owners.len() >= OWNERS_MAX {
+            self.accepted_owners.clear();
         }
-        self.given.insert((attributes.uid, attributes.gid));
+        self.accepted_owners.insert((attributes.uid, attributes.gid));
     }
 
-    fn will_be(&self, request: &Request<'_>) -> Option<Attributes> {
+    fn predict_attributes(&self, request: &Request<'_>) -> Option<Attributes> {
         // The kernel takes the size from the reply, so it has to be right.
-        let before = self.settled.of_pages(request.header.node, Instant::now())?;
-        after(&request.header, &before, &request.record().ok()?, &self.given)
+        let before = self
+            .attributes
+            .for_page_cache(request.header.node, Instant::now())?;
+        attributes_after(
+            &request.header,
+            &before,
+            &request.record().ok()?,
+            &self.accepted_owners,
+        )
     }
 }
 
-impl Coherent {
+impl Coherence {
     /// Predicts the attributes that result from a `SETATTR` request. Returns `None` unless it is certain to
     /// succeed.
-    pub fn will_be(&self, request: &Request<'_>) -> Option<Attributes> {
-        if request.opcode != Opcode::SetAttributes || !self.is_common(&request.header) {
+    pub fn predict_attributes(&self, request: &Request<'_>) -> Option<Attributes> {
+        if request.opcode != Opcode::SetAttributes || !self.has_service_credentials(&request.header) {
             return None;
         }
-        lock(&self.state).will_be(request)
+        lock(&self.state).predict_attributes(request)
     }
 
     /// Updates the caches after an asynchronous `SETATTR` request has been sent. Home's earlier replies do
@@ -126,19 +133,19 @@ impl Coherent {
             let mut state = lock(&self.state);
             // Home may have invalidated the attributes since they were predicted.
             let holds = state
-                .will_be(request)
+                .predict_attributes(request)
                 .is_some_and(|now| now.as_bytes() == attributes.as_bytes());
-            let closings = state.opens.doubt(node);
-            state.answers.change_by(Opcode::SetAttributes, node);
-            let back = state.touch(&Touched::set(node));
+            let closings = state.opens.invalidate(node);
+            state.answers.invalidate_for(Opcode::SetAttributes, node);
+            let back = state.touch(&Modifications::set(node));
             if holds {
-                state.settled.set(node, attributes, Instant::now());
+                state.attributes.set(node, attributes, Instant::now());
             }
-            state.kept.looked_at(node, false);
+            state.kernel_cache.set_watched(node, false);
             (closings, back)
         };
         self.close(shared, closings);
-        early_answers::give_back(shared, back);
+        early_answers::release(shared, back);
     }
 }
 
@@ -171,17 +178,22 @@ mod tests {
         }
     }
 
-    fn by(uid: u32, before: &Attributes, set: &SetAttributesRequest, given: &Given) -> Option<Attributes> {
+    fn by(
+        uid: u32,
+        before: &Attributes,
+        set: &SetAttributesRequest,
+        given: &AcceptedOwners,
+    ) -> Option<Attributes> {
         let caller = RequestHeader {
             uid,
             ..RequestHeader::default()
         };
-        after(&caller, before, set, given)
+        attributes_after(&caller, before, set, given)
     }
 
     #[test]
     fn owners_and_root_set_modes_and_times() {
-        let none = Given::new();
+        let none = AcceptedOwners::new();
         let both = set(set_flag::MODE | set_flag::MODIFY_TIME);
         for caller in [0, USER] {
             let after = by(caller, &file(USER), &both, &none).unwrap();
@@ -205,7 +217,7 @@ mod tests {
 
     #[test]
     fn files_are_given_to_whom_home_has_given_some() {
-        let mut given = Given::new();
+        let mut given = AcceptedOwners::new();
         let owner = set(set_flag::UID | set_flag::GID);
         // The owner is unchanged.
         assert!(by(USER, &file(USER), &owner, &given).is_some());

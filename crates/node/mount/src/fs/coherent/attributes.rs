@@ -4,9 +4,9 @@
 //! access time; for a directory, after a guest has created or removed an entry; for a file, after a guest has
 //! written to it. In these cases, cached attributes remain valid as follows.
 //!
-//! | [`Holds`] | valid until home reports a change, a guest makes one, or |
+//! | [`Validity`] | valid until home reports a change, a guest makes one, or |
 //! |---|---|
-//! | `UntilTold` | (no further condition: home guarantees that reads do not change them, [`ATTRIBUTES_SETTLED`]) |
+//! | `UntilInvalidated` | (no further condition: home guarantees that reads do not change them, [`ATTRIBUTES_ATIME_STABLE`]) |
 //! | `UntilRead` | a read is sent to home |
 //! | `Size` | (no further condition, but a guest has written since: only the size, which is tracked here, is accurate) |
 //!
@@ -22,36 +22,36 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use afield_abi::fuse::{ATTRIBUTES_SETTLED, Attributes};
+use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
 
 /// Maximum number of inodes with cached attributes. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
 /// Lifetime of cached attributes; shorter than the hour for which home guarantees them.
-const HOLDS: Duration = Duration::from_secs(50 * 60);
+const LIFETIME: Duration = Duration::from_secs(50 * 60);
 
 /// The validity of an inode's cached attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holds {
-    UntilTold,
+enum Validity {
+    UntilInvalidated,
     UntilRead,
     Size,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Known {
+struct CachedAttributes {
     attributes: Attributes,
-    holds: Holds,
+    validity: Validity,
     since: Instant,
 }
 
 /// The attribute cache, by inode.
 #[derive(Debug, Default)]
-pub struct Settled {
-    of: HashMap<u64, Known>,
+pub struct AttributeCache {
+    of: HashMap<u64, CachedAttributes>,
 }
 
-impl Settled {
+impl AttributeCache {
     /// Caches attributes received from home if `lasting` (home reports their changes); otherwise drops the
     /// inode's entry.
     pub fn learn(&mut self, node: u64, attributes: &Attributes, lasting: bool, now: Instant) {
@@ -60,25 +60,25 @@ impl Settled {
             self.of.remove(&node);
             return;
         }
-        let holds = match flags & ATTRIBUTES_SETTLED {
-            0 => Holds::UntilRead,
-            _ => Holds::UntilTold,
+        let holds = match flags & ATTRIBUTES_ATIME_STABLE {
+            0 => Validity::UntilRead,
+            _ => Validity::UntilInvalidated,
         };
         self.insert(node, attributes, holds, now);
     }
 
-    fn insert(&mut self, node: u64, attributes: &Attributes, holds: Holds, since: Instant) {
+    fn insert(&mut self, node: u64, attributes: &Attributes, holds: Validity, since: Instant) {
         if self.of.len() >= NODES_MAX && !self.of.contains_key(&node) {
             self.of.clear();
         }
         let Attributes { flags, .. } = *attributes;
         let attributes = Attributes {
-            flags: flags & !ATTRIBUTES_SETTLED,
+            flags: flags & !ATTRIBUTES_ATIME_STABLE,
             ..*attributes
         };
-        let known = Known {
+        let known = CachedAttributes {
             attributes,
-            holds,
+            validity: holds,
             since,
         };
         self.of.insert(node, known);
@@ -87,21 +87,21 @@ impl Settled {
     /// Returns an inode's attributes if they are cached and fully valid.
     pub fn get(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
-        let holds = known.holds != Holds::Size && now.saturating_duration_since(known.since) < HOLDS;
+        let holds = known.validity != Validity::Size && now.saturating_duration_since(known.since) < LIFETIME;
         holds.then_some(known.attributes)
     }
 
     /// Returns attributes that suffice for the kernel to validate its page cache: the last ones received,
     /// with the current size.
-    pub fn of_pages(&self, node: u64, now: Instant) -> Option<Attributes> {
+    pub fn for_page_cache(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
-        (now.saturating_duration_since(known.since) < HOLDS).then_some(known.attributes)
+        (now.saturating_duration_since(known.since) < LIFETIME).then_some(known.attributes)
     }
 
     /// Records a read sent to home, dropping cached attributes whose access time it may change.
     pub fn read(&mut self, node: u64) {
-        if let Some(Known {
-            holds: Holds::UntilRead,
+        if let Some(CachedAttributes {
+            validity: Validity::UntilRead,
             ..
         }) = self.of.get(&node)
         {
@@ -113,7 +113,7 @@ impl Settled {
     /// replies.
     pub fn written(&mut self, node: u64, end: u64) {
         if let Some(known) = self.of.get_mut(&node) {
-            known.holds = Holds::Size;
+            known.validity = Validity::Size;
             known.attributes.size = end.max(known.attributes.size);
         }
     }
@@ -121,7 +121,7 @@ impl Settled {
     /// Caches attributes that may differ from home's because a guest has set attributes or read the file.
     /// Only the size is trusted, as after [`written`](Self::written).
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
-        self.insert(node, attributes, Holds::Size, now);
+        self.insert(node, attributes, Validity::Size, now);
     }
 
     /// Invalidates the cached attributes of an inode.
@@ -155,25 +155,25 @@ mod tests {
         gid: 0,
         device: 0,
         block_size: 0,
-        flags: ATTRIBUTES_SETTLED | 2,
+        flags: ATTRIBUTES_ATIME_STABLE | 2,
     };
 
     #[test]
     fn what_reading_changes_is_known_until_then() {
-        let mut settled = Settled::default();
+        let mut settled = AttributeCache::default();
         let now = Instant::now();
         settled.learn(7, &SETTLED, false, now);
         assert_eq!(settled.get(7, now), None);
         settled.learn(7, &SETTLED, true, now);
-        let known = settled.get(7, now + HOLDS / 2).unwrap();
+        let known = settled.get(7, now + LIFETIME / 2).unwrap();
         assert_eq!((known.size, known.flags), (5, 2));
-        assert_eq!(settled.get(7, now + HOLDS), None);
+        assert_eq!(settled.get(7, now + LIFETIME), None);
         settled.read(7);
         assert!(settled.get(7, now).is_some());
         settled.forget(7);
         assert_eq!(settled.get(7, now), None);
         settled.learn(7, &SETTLED, true, now);
-        // This time home does not set `ATTRIBUTES_SETTLED`.
+        // This time home does not set `ATTRIBUTES_ATIME_STABLE`.
         settled.learn(7, &Attributes { flags: 0, ..SETTLED }, true, now);
         assert!(settled.get(7, now).is_some());
         settled.read(7);
@@ -188,24 +188,25 @@ mod tests {
 
     #[test]
     fn what_a_change_has_left_is_known_until_it_is_read() {
-        let mut settled = Settled::default();
+        let mut settled = AttributeCache::default();
         let now = Instant::now();
         let attributes = Attributes { flags: 0, ..SETTLED };
         settled.learn(7, &attributes, true, now);
         assert_eq!(settled.get(7, now), Some(attributes));
         settled.read(7);
         assert_eq!(settled.get(7, now), None);
-        assert_eq!(settled.of_pages(7, now), None);
+        assert_eq!(settled.for_page_cache(7, now), None);
     }
 
     #[test]
     fn the_size_of_what_is_written_is_known() {
-        let mut settled = Settled::default();
+        let mut settled = AttributeCache::default();
         let now = Instant::now();
         settled.written(7, 10);
-        assert_eq!(settled.of_pages(7, now), None);
+        assert_eq!(settled.for_page_cache(7, now), None);
         settled.learn(7, &SETTLED, true, now);
-        let size = |settled: &Settled| settled.of_pages(7, now).map(|attributes| attributes.size);
+        let size =
+            |settled: &AttributeCache| settled.for_page_cache(7, now).map(|attributes| attributes.size);
         assert_eq!(size(&settled), Some(5));
         settled.written(7, 3);
         assert_eq!((settled.get(7, now), size(&settled)), (None, Some(5)));

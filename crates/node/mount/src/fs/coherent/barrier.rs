@@ -15,9 +15,9 @@ use afield_link::frame::Frame;
 use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
 
-use super::kernel_cache::Notice;
+use super::kernel_cache::Invalidation;
 use crate::fs::lock;
-use crate::session::{Order, Shared};
+use crate::session::{Shared, TracerCommand};
 
 /// How long frame delivery blocks on an invalidation before the gate closes and frames are queued instead.
 const WAIT: Duration = Duration::from_micros(500);
@@ -31,7 +31,7 @@ pub struct Gate {
     closed: bool,
     waiting: VecDeque<Frame>,
     /// Further invalidations to apply before the gate opens.
-    more: Vec<Notice>,
+    invalidations: Vec<Invalidation>,
 }
 
 impl Gate {
@@ -44,7 +44,7 @@ impl Gate {
     ///
     /// # Errors
     /// Fails if the queue is full.
-    pub fn keep(&mut self, frame: Frame) -> Result<(), LinkError> {
+    pub fn enqueue(&mut self, frame: Frame) -> Result<(), LinkError> {
         if self.waiting.len() >= WAITING_MAX {
             return Err(WireError::Malformed("number of frames").into());
         }
@@ -53,13 +53,13 @@ impl Gate {
     }
 
     /// Adds invalidations that must be applied before the gate opens.
-    pub fn tell_more(&mut self, notices: Vec<Notice>) {
-        self.more.extend(notices);
+    pub fn queue_invalidations(&mut self, notices: Vec<Invalidation>) {
+        self.invalidations.extend(notices);
     }
 
     /// Takes the invalidations that were added while the gate was closed.
-    pub fn take_more(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.more)
+    pub fn take_invalidations(&mut self) -> Vec<Invalidation> {
+        std::mem::take(&mut self.invalidations)
     }
 
     /// Dequeues the next frame, or opens the gate if the queue is empty.
@@ -80,7 +80,7 @@ struct Progress {
     /// The last batch of invalidations has been applied.
     done: bool,
     /// The submitter has stopped waiting, so the gate must be reopened on completion.
-    left: bool,
+    detached: bool,
 }
 
 /// Orders frame delivery after the kernel invalidations that precede it.
@@ -89,8 +89,8 @@ pub struct Barrier {
     gate: Mutex<Gate>,
     progress: Mutex<Progress>,
     changed: Condvar,
-    work: Mutex<Sender<Vec<Notice>>>,
-    works: Mutex<Option<Receiver<Vec<Notice>>>>,
+    work: Mutex<Sender<Vec<Invalidation>>>,
+    works: Mutex<Option<Receiver<Vec<Invalidation>>>>,
 }
 
 impl Default for Barrier {
@@ -118,10 +118,10 @@ impl Barrier {
     /// The caller must hold the gate's lock. The gate must be open, or all invalidations that it was closed
     /// for must have completed.
     #[must_use]
-    pub fn apply(&self, notices: Vec<Notice>, waits: bool) -> bool {
+    pub fn apply(&self, notices: Vec<Invalidation>, waits: bool) -> bool {
         *lock(&self.progress) = Progress {
             done: false,
-            left: !waits,
+            detached: !waits,
         };
         // The receiver lives as long as the session.
         let _ = lock(&self.work).send(notices);
@@ -133,7 +133,7 @@ impl Barrier {
         while !progress.done {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                progress.left = true;
+                progress.detached = true;
                 return false;
             }
             (progress, _) = self
@@ -146,7 +146,7 @@ impl Barrier {
 
     /// Runs the notifier thread for the lifetime of the session. Calls `tell` for each invalidation, and
     /// `open` when a closed gate is to be reopened.
-    pub fn run(&self, mut tell: impl FnMut(Notice), mut open: impl FnMut()) {
+    pub fn run(&self, mut tell: impl FnMut(Invalidation), mut open: impl FnMut()) {
         let Some(works) = lock(&self.works).take() else {
             return;
         };
@@ -155,7 +155,7 @@ impl Barrier {
             let left = {
                 let mut progress = lock(&self.progress);
                 progress.done = true;
-                progress.left
+                progress.detached
             };
             if left {
                 open();
@@ -167,36 +167,36 @@ impl Barrier {
 }
 
 /// Applies invalidations to the kernel in link order, closing the gate if they do not complete promptly.
-pub fn tell_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Notice>, at_once: bool) {
+pub fn invalidate_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Invalidation>, at_once: bool) {
     if at_once {
-        shared.files.tell_at_once(&mut notices);
+        shared.files.invalidate_nonblocking(&mut notices);
     }
     if notices.is_empty() {
         return;
     }
     if gate.is_closed() {
-        return gate.tell_more(notices);
+        return gate.queue_invalidations(notices);
     }
     if !shared.files.coherent.barrier.apply(notices, at_once) {
         gate.close();
-        shared.session.order(Order::Hush);
+        shared.session.order(TracerCommand::HoldStopped);
     }
 }
 
 /// Invalidates the kernel's cached pages of the given files.
-pub fn forget_pages(shared: &Shared, nodes: Vec<u64>) {
+pub fn invalidate_pages(shared: &Shared, nodes: Vec<u64>) {
     if nodes.is_empty() {
         return;
     }
     let mut gate = shared.files.coherent.barrier.gate();
-    tell_kernel(shared, &mut gate, forget_contents(nodes), true);
+    invalidate_kernel(shared, &mut gate, page_invalidations(nodes), true);
 }
 
 /// Builds the invalidations that drop the kernel's cached pages of the given files.
-pub fn forget_contents(nodes: Vec<u64>) -> Vec<Notice> {
-    let notice = |node| Notice::Contents {
+pub fn page_invalidations(nodes: Vec<u64>) -> Vec<Invalidation> {
+    let notice = |node| Invalidation::Contents {
         node,
-        places: Vec::new(),
+        parents: Vec::new(),
     };
     nodes.into_iter().map(notice).collect()
 }
@@ -211,8 +211,8 @@ mod tests {
 
     use super::*;
 
-    fn name() -> Vec<Notice> {
-        vec![Notice::Name {
+    fn name() -> Vec<Invalidation> {
+        vec![Invalidation::Name {
             directory: 1,
             name: (*b"n").into(),
         }]
@@ -246,7 +246,7 @@ mod tests {
                 id: 1,
                 payload: Vec::new(),
             };
-            gate.keep(frame).unwrap();
+            gate.enqueue(frame).unwrap();
         }
         assert!(opens.try_recv().is_err());
         release.send(()).unwrap();

@@ -1,22 +1,22 @@
 //! Classifies requests by their effect on the caches, and records what their replies let the kernel cache.
 
 use afield_abi::fuse::{
-    ATTRIBUTES_SETTLED, Attributes, CreateRequest, DirectoryEntryPlus, EntryReply, LinkRequest,
+    ATTRIBUTES_ATIME_STABLE, Attributes, CreateRequest, DirectoryEntryPlus, EntryReply, LinkRequest,
     MakeDirectoryRequest, MakeNodeRequest, Opcode, Rename2Request, RenameRequest, SetAttributesRequest,
     SetExtendedRequest, entry_bytes, set_flag,
 };
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::async_setattr;
-use super::kernel_cache::{Contents, Kept};
-use super::opens::Way;
-use super::query_cache::{Asked, Question};
+use super::kernel_cache::{Contents, KernelCache};
+use super::opens::OpenKey;
+use super::query_cache::{InodeQuery, QueryGeneration};
 use super::state::State;
-use crate::fs::{OWN, Request, dev};
+use crate::fs::{RESERVED_BITS, Request, dev};
 
 /// The effect that the reply to a request has on the caches.
 #[derive(Debug)]
-pub(super) enum Means {
+pub(super) enum ReplyEffect {
     Nothing,
     /// The reply carries an inode with the given name, if it has a name.
     Entry(Option<Box<[u8]>>),
@@ -34,26 +34,26 @@ pub(super) enum Means {
     Statx,
     Opened(Contents),
     /// The inode's permissions may have changed; `given` is set if the request sets its owner or group.
-    Rights {
-        given: bool,
+    Permissions {
+        sets_owner: bool,
     },
     /// The reply answers the given cacheable query.
-    Answer(Question, Asked),
+    Answer(InodeQuery, QueryGeneration),
     /// Home has closed an open file at the session's own request.
     Closed,
     /// The reply says whether home has suspended the given idle file handle.
-    Rested(u64),
+    Suspended(u64),
     /// The reply carries an unshared home handle for the given local handle, as needed for locks.
-    Own(u64, Way),
+    ExclusiveOpen(u64, OpenKey),
 }
 
-pub(super) fn means(request: &Request<'_>) -> Means {
+pub(super) fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     let after = |record: usize| {
         let name = request
             .body()
             .get(record..)
             .and_then(|rest| rest.strip_suffix(&[0]));
-        Means::Entry(name.map(Into::into))
+        ReplyEffect::Entry(name.map(Into::into))
     };
     let moved = |record: usize, to: u64, exchanged: bool| {
         let mut names = request
@@ -62,13 +62,13 @@ pub(super) fn means(request: &Request<'_>) -> Means {
             .unwrap_or_default()
             .split(|byte| *byte == 0);
         match (names.next(), names.next()) {
-            (Some(old), Some(new)) => Means::Moved {
+            (Some(old), Some(new)) => ReplyEffect::Moved {
                 old: old.into(),
                 to,
                 new: new.into(),
                 exchanged,
             },
-            _ => Means::Nothing,
+            _ => ReplyEffect::Nothing,
         }
     };
     match request.opcode {
@@ -79,16 +79,16 @@ pub(super) fn means(request: &Request<'_>) -> Means {
         Opcode::Create => after(size_of::<CreateRequest>()),
         Opcode::SymbolicLink => {
             let name = request.body().split(|byte| *byte == 0).next();
-            Means::Entry(name.map(Into::into))
+            ReplyEffect::Entry(name.map(Into::into))
         }
-        Opcode::TemporaryFile => Means::Entry(None),
+        Opcode::TemporaryFile => ReplyEffect::Entry(None),
         Opcode::Unlink | Opcode::RemoveDirectory => match request.name() {
-            Ok(name) => Means::Removed(name.into()),
-            Err(_) => Means::Nothing,
+            Ok(name) => ReplyEffect::Removed(name.into()),
+            Err(_) => ReplyEffect::Nothing,
         },
         Opcode::Rename => match request.record::<RenameRequest>() {
             Ok(record) => moved(size_of::<RenameRequest>(), record.new_directory, false),
-            Err(_) => Means::Nothing,
+            Err(_) => ReplyEffect::Nothing,
         },
         Opcode::Rename2 => match request.record::<Rename2Request>() {
             Ok(record) => moved(
@@ -96,21 +96,21 @@ pub(super) fn means(request: &Request<'_>) -> Means {
                 record.new_directory,
                 record.flags & libc::RENAME_EXCHANGE != 0,
             ),
-            Err(_) => Means::Nothing,
+            Err(_) => ReplyEffect::Nothing,
         },
-        Opcode::ReadLink => Means::Link,
-        Opcode::ReadDirectoryPlus => Means::Listing,
-        Opcode::GetAttributes => Means::Attributes,
-        Opcode::Statx => Means::Statx,
-        Opcode::Open => Means::Opened(Contents::Pages),
-        Opcode::OpenDirectory => Means::Opened(Contents::Listing),
+        Opcode::ReadLink => ReplyEffect::Link,
+        Opcode::ReadDirectoryPlus => ReplyEffect::Listing,
+        Opcode::GetAttributes => ReplyEffect::Attributes,
+        Opcode::Statx => ReplyEffect::Statx,
+        Opcode::Open => ReplyEffect::Opened(Contents::Pages),
+        Opcode::OpenDirectory => ReplyEffect::Opened(Contents::Listing),
         Opcode::SetAttributes => {
             let rights = set_flag::MODE | set_flag::UID | set_flag::GID;
             match request.record::<SetAttributesRequest>() {
-                Ok(record) if record.valid & rights != 0 => Means::Rights {
-                    given: async_setattr::gives(&record),
+                Ok(record) if record.valid & rights != 0 => ReplyEffect::Permissions {
+                    sets_owner: async_setattr::sets_owner(&record),
                 },
-                _ => Means::Attributes,
+                _ => ReplyEffect::Attributes,
             }
         }
         Opcode::SetExtended | Opcode::RemoveExtended => {
@@ -120,28 +120,28 @@ pub(super) fn means(request: &Request<'_>) -> Means {
             };
             let name = request.body().get(record..).unwrap_or_default();
             match name.starts_with(b"system.") {
-                true => Means::Rights { given: false },
-                false => Means::Nothing,
+                true => ReplyEffect::Permissions { sets_owner: false },
+                false => ReplyEffect::Nothing,
             }
         }
-        _ => Means::Nothing,
+        _ => ReplyEffect::Nothing,
     }
 }
 
 /// Records a directory entry that is passed to the kernel. If `passing` (the reply overtakes an
 /// invalidation), makes the entry uncacheable.
 pub(super) fn note_entry(
-    kept: &mut Kept,
+    kept: &mut KernelCache,
     directory: u64,
     name: Option<&[u8]>,
     entry: &mut EntryReply,
     passing: bool,
 ) {
-    if entry.node & OWN != 0 {
+    if entry.node & RESERVED_BITS != 0 {
         return;
     }
     let Attributes { mode, .. } = entry.attributes;
-    entry.attributes.flags &= !ATTRIBUTES_SETTLED;
+    entry.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
     // If it cached FIFOs and devices, the kernel would open them itself.
     let special = entry.node != 0 && dev::is_special(mode);
     if passing || special {
@@ -153,7 +153,7 @@ pub(super) fn note_entry(
     }
     let named = name.filter(|name| !matches!(*name, b"." | b".."));
     if (entry.entry_valid, entry.entry_valid_nanoseconds) != (0, 0)
-        && !named.is_some_and(|name| kept.rely(directory, name, entry.node))
+        && !named.is_some_and(|name| kept.cache_entry(directory, name, entry.node))
     {
         (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);
     }
@@ -180,8 +180,14 @@ pub(super) fn note_listing(
         } = record.entry
         {
             state.learn(node, attributes, !passing && attributes_valid > 0, changes);
-            note_entry(&mut state.kept, directory, Some(name), &mut record.entry, passing);
-            state.kept.reach(node, connection);
+            note_entry(
+                &mut state.kernel_cache,
+                directory,
+                Some(name),
+                &mut record.entry,
+                passing,
+            );
+            state.kernel_cache.add_connection(node, connection);
             rest[..size_of::<DirectoryEntryPlus>()].copy_from_slice(record.as_bytes());
         }
         let Some(after) = rest.get_mut(entry_bytes(size_of::<DirectoryEntryPlus>(), length)..) else {

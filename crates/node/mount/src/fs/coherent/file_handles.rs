@@ -5,7 +5,7 @@ use afield_abi::fuse::{
 };
 use zerocopy::IntoBytes;
 
-use super::opens::{LOCAL, Way};
+use super::opens::{LOCAL, OpenKey};
 use super::state::State;
 use crate::fs::Request;
 
@@ -26,7 +26,7 @@ pub(super) fn own_request(
     [header.as_bytes(), record].concat()
 }
 
-pub(super) fn open_request(of: &RequestHeader, unique: u64, way: Way, open_flags: u32) -> Vec<u8> {
+pub(super) fn open_request(of: &RequestHeader, unique: u64, way: OpenKey, open_flags: u32) -> Vec<u8> {
     let record = OpenRequest {
         flags: way.flags,
         open_flags,
@@ -74,7 +74,7 @@ pub(super) fn put_handle(request: &mut Request<'_>, at: usize, handle: u64) -> R
 }
 
 /// Returns the session-local file handle in a request, if it has one that must be translated for home.
-pub(super) fn number_in(request: &Request<'_>) -> Option<u64> {
+pub(super) fn local_handle_in(request: &Request<'_>) -> Option<u64> {
     let at = match request.opcode {
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => 0,
         _ => handle_at(request)?,
@@ -85,7 +85,7 @@ pub(super) fn number_in(request: &Request<'_>) -> Option<u64> {
 
 /// Translates a request's session-local file handle into home's.
 pub(super) fn translate(state: &State, request: &mut Request<'_>) -> Result<(), i32> {
-    let (Some(at), Some(number)) = (handle_at(request), number_in(request)) else {
+    let (Some(at), Some(number)) = (handle_at(request), local_handle_in(request)) else {
         return Ok(());
     };
     put_handle(request, at, state.opens.home(number).ok_or(libc::EBADF)?)

@@ -6,8 +6,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use afield_abi::fuse::{Attributes, ROOT_NODE};
-use afield_link::invalidation::{Change, Now};
+use afield_abi::fuse::{Attributes, ROOT_INODE};
+use afield_link::invalidation::{Change, FreshAttributes};
 
 use crate::fs::HANDLE;
 use crate::fs::connections::ConnectionSet;
@@ -17,21 +17,21 @@ const NAMES_MAX: usize = 1 << 20;
 
 /// Maximum number of parent directories tracked per inode. Beyond this, every directory counts as a possible
 /// parent.
-const PLACES_MAX: usize = 8;
+const PARENTS_MAX: usize = 8;
 
 /// Maximum number of entries in a directory that is scanned for a second name of the same inode.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Notice {
+pub enum Invalidation {
     /// Invalidates an inode's attributes. `places` lists the directories in which a concurrent lookup may be
     /// instantiating the inode.
-    Attributes { node: u64, places: Vec<u64> },
+    Attributes { node: u64, parents: Vec<u64> },
     /// Invalidates an inode's attributes and cached pages.
-    Contents { node: u64, places: Vec<u64> },
+    Contents { node: u64, parents: Vec<u64> },
     /// Invalidates a directory's attributes and cached listing.
-    Listing { node: u64, places: Vec<u64> },
+    Listing { node: u64, parents: Vec<u64> },
     /// Invalidates a directory entry.
     Name { directory: u64, name: Box<[u8]> },
     /// Expires a directory entry with a mount on or below it. The entry must not be dropped unless it
@@ -39,17 +39,17 @@ pub enum Notice {
     Anchor { directory: u64, name: Box<[u8]> },
     /// Supplies a file's current attributes. The kernel accepts attributes only in a reply, so a lookup is
     /// triggered.
-    Look { node: u64, attributes: Attributes },
+    Revalidate { node: u64, attributes: Attributes },
 }
 
-impl Notice {
+impl Invalidation {
     /// Returns the inode that the kernel must have cached for this invalidation to have an effect.
     pub fn node(&self) -> u64 {
         match self {
             Self::Attributes { node, .. }
             | Self::Contents { node, .. }
             | Self::Listing { node, .. }
-            | Self::Look { node, .. } => *node,
+            | Self::Revalidate { node, .. } => *node,
             Self::Name { directory, .. } | Self::Anchor { directory, .. } => *directory,
         }
     }
@@ -57,33 +57,33 @@ impl Notice {
 
 /// The tracked state of an inode in home's tree.
 #[derive(Debug, Default)]
-struct Node {
+struct Inode {
     /// The kernel's FUSE lookup count for the inode.
     lookups: u64,
     /// The part of `lookups` that the session answered itself, which home does not count.
     own_lookups: u64,
     /// Whether the kernel's cached file size is current.
-    length: Length,
+    length: SizeState,
     /// The directories in which the inode was looked up.
-    places: Vec<u64>,
+    parents: Vec<u64>,
     /// The kind of contents that the kernel may have cached for the inode.
     contents: Contents,
     /// Home sends an invalidation when the inode changes.
-    lasting: bool,
+    watched: bool,
     /// The FUSE connections on which the kernel has received the inode.
     connections: ConnectionSet,
 }
 
 /// The state of the kernel's cached file size, relative to the last invalidation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Length {
+enum SizeState {
     /// The cached size is at least as recent as the last invalidation.
     #[default]
-    Right,
+    Current,
     /// The cached size predates only the invalidation in progress.
     Changed,
     /// The cached size may predate an earlier invalidation.
-    Doubtful,
+    Stale,
 }
 
 /// The kind of contents that the kernel may have cached for an inode.
@@ -109,8 +109,8 @@ struct Directory {
 
 /// The record of the inodes and directory entries that the kernel caches.
 #[derive(Debug, Default)]
-pub struct Kept {
-    nodes: HashMap<u64, Node>,
+pub struct KernelCache {
+    nodes: HashMap<u64, Inode>,
     directories: HashMap<u64, Directory>,
     /// Total number of cached entries in all directories.
     count: usize,
@@ -120,11 +120,11 @@ pub struct Kept {
     /// The kernel can expire an entry without dropping it. Otherwise, entries on paths to mount points are
     /// never cached.
     expires: bool,
-    /// Inodes whose contents have changed since the last call to [`Self::looks`].
+    /// Inodes whose contents have changed since the last call to [`Self::revalidations`].
     changed: Vec<u64>,
 }
 
-impl Kept {
+impl KernelCache {
     /// Records that the sandbox has a mount on or below this directory entry.
     pub fn anchor(&mut self, directory: u64, name: &[u8]) {
         self.anchored.insert((directory, name.into()));
@@ -136,7 +136,7 @@ impl Kept {
     }
 
     /// Records that the kernel receives an inode on the given FUSE connection.
-    pub fn reach(&mut self, node: u64, connection: usize) {
+    pub fn add_connection(&mut self, node: u64, connection: usize) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.connections.add(connection);
         }
@@ -145,7 +145,7 @@ impl Kept {
     /// Returns the FUSE connections on which the kernel may have cached an inode.
     pub fn connections(&self, node: u64) -> ConnectionSet {
         match self.nodes.get(&node) {
-            _ if node == ROOT_NODE || node & HANDLE != 0 => ConnectionSet::ROOT,
+            _ if node == ROOT_INODE || node & HANDLE != 0 => ConnectionSet::ROOT,
             Some(known) => known.connections,
             None => ConnectionSet::ALL,
         }
@@ -156,12 +156,12 @@ impl Kept {
     pub fn count(&mut self, node: u64, directory: Option<u64>, lasting: bool) {
         let known = self.nodes.entry(node).or_default();
         known.lookups += 1;
-        known.lasting = lasting;
+        known.watched = lasting;
         if let Some(directory) = directory
-            && !known.places.contains(&directory)
-            && known.places.len() <= PLACES_MAX
+            && !known.parents.contains(&directory)
+            && known.parents.len() <= PARENTS_MAX
         {
-            known.places.push(directory);
+            known.parents.push(directory);
         }
     }
 
@@ -180,11 +180,11 @@ impl Kept {
     /// Records that the kernel will cache `name` as `node` (zero for a negative entry). Returns false if the
     /// entry must not be cached.
     #[must_use]
-    pub fn rely(&mut self, directory: u64, name: &[u8], node: u64) -> bool {
+    pub fn cache_entry(&mut self, directory: u64, name: &[u8], node: u64) -> bool {
         if self.count >= NAMES_MAX || !self.expires && self.is_anchored(directory, name) {
             return false;
         }
-        if directory != ROOT_NODE && !self.nodes.contains_key(&directory) {
+        if directory != ROOT_INODE && !self.nodes.contains_key(&directory) {
             return false;
         }
         let names = &mut self.directories.entry(directory).or_default().names;
@@ -199,15 +199,15 @@ impl Kept {
     }
 
     /// Builds the invalidation for a directory entry.
-    fn notice(&self, directory: u64, name: Box<[u8]>) -> Notice {
+    fn notice(&self, directory: u64, name: Box<[u8]>) -> Invalidation {
         match self.is_anchored(directory, &name) {
-            true => Notice::Anchor { directory, name },
-            false => Notice::Name { directory, name },
+            true => Invalidation::Anchor { directory, name },
+            false => Invalidation::Name { directory, name },
         }
     }
 
     /// Returns the inode that the kernel has cached for a name, or zero for a negative entry.
-    pub fn meaning(&self, directory: u64, name: &[u8]) -> Option<u64> {
+    pub fn cached_entry(&self, directory: u64, name: &[u8]) -> Option<u64> {
         self.directories.get(&directory)?.names.get(name).copied()
     }
 
@@ -221,7 +221,7 @@ impl Kept {
             .filter(|name| !matches!(*name, b"" | b"."));
         names.try_fold(from, |at, name| match name {
             b".." => None,
-            name => self.meaning(at, name).filter(|meaning| *meaning != 0),
+            name => self.cached_entry(at, name).filter(|meaning| *meaning != 0),
         })
     }
 
@@ -231,7 +231,7 @@ impl Kept {
         let Some(names) = path.strip_prefix(b"/") else {
             return false;
         };
-        let mut at = ROOT_NODE;
+        let mut at = ROOT_INODE;
         for name in names.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let Some(directory) = self.directories.get(&at) else {
                 return false;
@@ -239,7 +239,7 @@ impl Kept {
             let Some(meaning) = directory.names.get(name).copied().filter(|meaning| *meaning != 0) else {
                 return false;
             };
-            let places = self.nodes.get(&meaning).map_or(0, |known| known.places.len());
+            let places = self.nodes.get(&meaning).map_or(0, |known| known.parents.len());
             let is_only = || {
                 directory
                     .names
@@ -257,8 +257,8 @@ impl Kept {
     }
 
     /// Returns a parent directory and a name under which the kernel has cached an inode.
-    pub fn place_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
-        self.places(node).into_iter().find_map(|place| {
+    pub fn entry_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
+        self.parents(node).into_iter().find_map(|place| {
             let names = &self.directories.get(&place)?.names;
             let (name, _) = names.iter().find(|(_, meaning)| **meaning == node)?;
             Some((place, name.clone()))
@@ -276,8 +276,8 @@ impl Kept {
 
     /// Records a rename by a guest. The kernel's cached entry stays valid under the new name.
     pub fn moved(&mut self, (from, old): (u64, &[u8]), (to, new): (u64, &[u8]), exchanged: bool) {
-        let moved = self.meaning(from, old);
-        let replaced = self.meaning(to, new);
+        let moved = self.cached_entry(from, old);
+        let replaced = self.cached_entry(to, new);
         self.removed(from, old);
         if self.anchored.remove(&(from, old.into())) {
             self.anchor(to, new);
@@ -290,10 +290,10 @@ impl Kept {
                 self.count += 1;
             }
             if let Some(known) = self.nodes.get_mut(&node)
-                && !known.places.contains(&directory)
-                && known.places.len() <= PLACES_MAX
+                && !known.parents.contains(&directory)
+                && known.parents.len() <= PARENTS_MAX
             {
-                known.places.push(directory);
+                known.parents.push(directory);
             }
         }
     }
@@ -307,9 +307,9 @@ impl Kept {
 
     /// Records whether the attributes just received for an inode stay valid until home invalidates them
     /// (`lasting`).
-    pub fn looked_at(&mut self, node: u64, lasting: bool) {
+    pub fn set_watched(&mut self, node: u64, lasting: bool) {
         if let Some(known) = self.nodes.get_mut(&node) {
-            known.lasting = lasting;
+            known.watched = lasting;
         }
     }
 
@@ -319,8 +319,8 @@ impl Kept {
     }
 
     /// Returns whether home sends an invalidation when the inode changes.
-    pub fn is_lasting(&self, node: u64) -> bool {
-        self.nodes.get(&node).is_some_and(|known| known.lasting)
+    pub fn is_watched(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|known| known.watched)
     }
 
     /// Subtracts `lookups` from an inode's lookup count. Returns whether the count has reached zero, and how
@@ -338,7 +338,7 @@ impl Kept {
         }
         let gone = self.nodes.remove(&node);
         // An evicted inode has no cached names, and an evicted directory has no cached entries.
-        for place in gone.into_iter().flat_map(|gone| gone.places) {
+        for place in gone.into_iter().flat_map(|gone| gone.parents) {
             if let Some(directory) = self.directories.get_mut(&place) {
                 let before = directory.names.len();
                 if before <= 64 {
@@ -358,16 +358,16 @@ impl Kept {
         (self.count, self.nodes.len())
     }
 
-    fn places(&self, node: u64) -> Vec<u64> {
+    fn parents(&self, node: u64) -> Vec<u64> {
         match self.nodes.get(&node) {
-            Some(known) if known.places.len() > PLACES_MAX => self.directories.keys().copied().collect(),
-            Some(known) => known.places.clone(),
+            Some(known) if known.parents.len() > PARENTS_MAX => self.directories.keys().copied().collect(),
+            Some(known) => known.parents.clone(),
             None => Vec::new(),
         }
     }
 
     /// Drops all cached entries of a directory and appends their invalidations to `notices`.
-    pub fn drop_names(&mut self, node: u64, notices: &mut Vec<Notice>) {
+    pub fn drop_names(&mut self, node: u64, notices: &mut Vec<Invalidation>) {
         if let Some(directory) = self.directories.remove(&node) {
             self.count -= directory.names.len();
             notices.extend(directory.names.into_keys().map(|name| self.notice(node, name)));
@@ -375,17 +375,17 @@ impl Kept {
     }
 
     fn knows(&self, node: u64) -> bool {
-        node == ROOT_NODE || self.nodes.contains_key(&node)
+        node == ROOT_INODE || self.nodes.contains_key(&node)
     }
 
-    fn node_changed(&mut self, node: u64, contents: bool, notices: &mut Vec<Notice>) {
+    fn node_changed(&mut self, node: u64, contents: bool, notices: &mut Vec<Invalidation>) {
         if !self.knows(node) {
             return;
         }
         // This may be the last invalidation that home sends for the inode; the next reply says whether it is
         // still watched.
-        self.looked_at(node, false);
-        let places = self.places(node);
+        self.set_watched(node, false);
+        let places = self.parents(node);
         let kept = match self.nodes.get(&node) {
             // A link's target is immutable. But where home's kernel reports no birth time, this may be a new
             // link with the same inode number.
@@ -395,15 +395,24 @@ impl Kept {
             _ => Contents::Listing,
         };
         if contents && let Some(known) = self.nodes.get_mut(&node) {
-            if known.length == Length::Right {
-                known.length = Length::Changed;
+            if known.length == SizeState::Current {
+                known.length = SizeState::Changed;
             }
             self.changed.push(node);
         }
         notices.push(match kept {
-            Contents::Nothing => Notice::Attributes { node, places },
-            Contents::Pages | Contents::Target => Notice::Contents { node, places },
-            Contents::Listing => Notice::Listing { node, places },
+            Contents::Nothing => Invalidation::Attributes {
+                node,
+                parents: places,
+            },
+            Contents::Pages | Contents::Target => Invalidation::Contents {
+                node,
+                parents: places,
+            },
+            Contents::Listing => Invalidation::Listing {
+                node,
+                parents: places,
+            },
         });
     }
 
@@ -413,57 +422,61 @@ impl Kept {
     /// Revalidating afterwards gives the kernel a file's size before any guest can learn of the change.
     /// Revalidating beforehand is needed if the size may be stale from an earlier change, because the
     /// invalidation makes the kernel discard attribute replies in flight.
-    pub fn looks(&mut self, now: Vec<Now>) -> (Vec<Notice>, Vec<Notice>) {
+    pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
-        for Now { node, attributes } in now {
+        for FreshAttributes {
+            inode: node,
+            attributes,
+        } in now
+        {
             let Some(known) = self.nodes.get_mut(&node) else {
                 continue;
             };
-            let look = Notice::Look { node, attributes };
+            let look = Invalidation::Revalidate { node, attributes };
             match std::mem::take(&mut known.length) {
-                Length::Right => continue,
-                Length::Changed => {}
-                Length::Doubtful => before.push(look.clone()),
+                SizeState::Current => continue,
+                SizeState::Changed => {}
+                SizeState::Stale => before.push(look.clone()),
             }
             after.push(look);
         }
         for node in std::mem::take(&mut self.changed) {
             if let Some(known) = self.nodes.get_mut(&node)
-                && known.length == Length::Changed
+                && known.length == SizeState::Changed
             {
-                known.length = Length::Doubtful;
+                known.length = SizeState::Stale;
             }
         }
         (before, after)
     }
 
     /// Applies a change reported by home and appends the resulting kernel invalidations to `notices`.
-    pub fn changed(&mut self, change: Change<'_>, notices: &mut Vec<Notice>) {
+    pub fn changed(&mut self, change: Change<'_>, notices: &mut Vec<Invalidation>) {
         match change {
             Change::Everything => {
                 let directories: Vec<u64> = self.directories.keys().copied().collect();
                 for directory in directories {
                     self.drop_names(directory, notices);
                 }
-                self.node_changed(ROOT_NODE, true, notices);
+                self.node_changed(ROOT_INODE, true, notices);
                 let nodes: Vec<u64> = self.nodes.keys().copied().collect();
                 for node in nodes {
                     self.node_changed(node, true, notices);
                 }
             }
             Change::Name { directory, name } => {
-                if self.meaning(directory, name).is_some() {
+                if self.cached_entry(directory, name).is_some() {
                     self.removed(directory, name);
                     notices.push(self.notice(directory, name.into()));
                 }
                 self.node_changed(directory, true, notices);
             }
-            Change::Attributes { node } => {
+            Change::Attributes { inode: node } => {
                 // A directory's attributes include its search permission.
                 self.drop_names(node, notices);
                 self.node_changed(node, false, notices);
             }
-            Change::Contents { node } => {
+            Change::Contents { inode: node } => {
                 self.drop_names(node, notices);
                 self.node_changed(node, true, notices);
             }
@@ -475,14 +488,14 @@ impl Kept {
 mod tests {
     use super::*;
 
-    fn changed(kept: &mut Kept, change: Change<'_>) -> Vec<Notice> {
+    fn changed(kept: &mut KernelCache, change: Change<'_>) -> Vec<Invalidation> {
         let mut notices = Vec::new();
         kept.changed(change, &mut notices);
         notices
     }
 
-    fn name(directory: u64, name: &[u8]) -> Notice {
-        Notice::Name {
+    fn name(directory: u64, name: &[u8]) -> Invalidation {
+        Invalidation::Name {
             directory,
             name: name.into(),
         }
@@ -490,102 +503,102 @@ mod tests {
 
     #[test]
     fn what_nobody_knows_is_told_nobody() {
-        let mut kept = Kept::default();
-        assert!(changed(&mut kept, Change::Attributes { node: 7 }).is_empty());
+        let mut kept = KernelCache::default();
+        assert!(changed(&mut kept, Change::Attributes { inode: 7 }).is_empty());
         let change = Change::Name {
             directory: 7,
             name: b"n",
         };
         assert!(changed(&mut kept, change).is_empty());
-        kept.count(7, Some(ROOT_NODE), true);
+        kept.count(7, Some(ROOT_INODE), true);
         kept.opened(7, Contents::Listing);
         // The listing is invalidated whether or not the name is cached.
-        let listing = Notice::Listing {
+        let listing = Invalidation::Listing {
             node: 7,
-            places: vec![ROOT_NODE],
+            parents: vec![ROOT_INODE],
         };
         assert_eq!(changed(&mut kept, change), vec![listing.clone()]);
-        assert!(kept.rely(7, b"n", 0));
+        assert!(kept.cache_entry(7, b"n", 0));
         assert_eq!(changed(&mut kept, change), [name(7, b"n"), listing]);
         assert_eq!(kept.counts(), (0, 1));
     }
 
     #[test]
     fn a_link_that_changes_is_read_again() {
-        let mut kept = Kept::default();
+        let mut kept = KernelCache::default();
         for (node, contents) in [(7, Contents::Pages), (8, Contents::Target)] {
-            kept.count(node, Some(ROOT_NODE), true);
+            kept.count(node, Some(ROOT_INODE), true);
             kept.opened(node, contents);
         }
-        let places = || vec![ROOT_NODE];
-        let (file, link) = (Change::Attributes { node: 7 }, Change::Attributes { node: 8 });
+        let places = || vec![ROOT_INODE];
+        let (file, link) = (Change::Attributes { inode: 7 }, Change::Attributes { inode: 8 });
         assert_eq!(
             changed(&mut kept, file),
-            [Notice::Attributes {
+            [Invalidation::Attributes {
                 node: 7,
-                places: places()
+                parents: places()
             }]
         );
         assert_eq!(
             changed(&mut kept, link),
-            [Notice::Contents {
+            [Invalidation::Contents {
                 node: 8,
-                places: places()
+                parents: places()
             }]
         );
     }
 
     #[test]
     fn names_that_mounts_are_on_are_not_given_up() {
-        let mut kept = Kept::default();
-        kept.count(5, Some(ROOT_NODE), true);
-        kept.anchor(ROOT_NODE, b"mnt");
+        let mut kept = KernelCache::default();
+        kept.count(5, Some(ROOT_INODE), true);
+        kept.anchor(ROOT_INODE, b"mnt");
         // Not every kernel can expire an entry without dropping it.
-        assert!(!kept.rely(ROOT_NODE, b"mnt", 5));
+        assert!(!kept.cache_entry(ROOT_INODE, b"mnt", 5));
         kept.set_expires();
-        assert!(kept.rely(ROOT_NODE, b"mnt", 5));
-        assert_eq!(kept.place_of(5), Some((ROOT_NODE, (*b"mnt").into())));
+        assert!(kept.cache_entry(ROOT_INODE, b"mnt", 5));
+        assert_eq!(kept.entry_of(5), Some((ROOT_INODE, (*b"mnt").into())));
         let change = Change::Name {
-            directory: ROOT_NODE,
+            directory: ROOT_INODE,
             name: b"mnt",
         };
-        let anchor = |name: &[u8]| Notice::Anchor {
-            directory: ROOT_NODE,
+        let anchor = |name: &[u8]| Invalidation::Anchor {
+            directory: ROOT_INODE,
             name: name.into(),
         };
         assert_eq!(changed(&mut kept, change)[0], anchor(b"mnt"));
         // A renamed entry keeps its mounts.
-        assert!(kept.rely(ROOT_NODE, b"mnt", 5));
-        kept.moved((ROOT_NODE, b"mnt"), (ROOT_NODE, b"other"), false);
-        let change = Change::Attributes { node: ROOT_NODE };
+        assert!(kept.cache_entry(ROOT_INODE, b"mnt", 5));
+        kept.moved((ROOT_INODE, b"mnt"), (ROOT_INODE, b"other"), false);
+        let change = Change::Attributes { inode: ROOT_INODE };
         assert_eq!(changed(&mut kept, change)[0], anchor(b"other"));
-        assert_eq!(kept.place_of(5), None);
+        assert_eq!(kept.entry_of(5), None);
     }
 
     #[test]
     fn those_are_told_who_may_know() {
-        let mut kept = Kept::default();
-        assert_eq!(kept.connections(ROOT_NODE), ConnectionSet::ROOT);
+        let mut kept = KernelCache::default();
+        assert_eq!(kept.connections(ROOT_INODE), ConnectionSet::ROOT);
         assert_eq!(kept.connections(5), ConnectionSet::ALL);
-        kept.count(5, Some(ROOT_NODE), true);
-        kept.reach(5, 0);
+        kept.count(5, Some(ROOT_INODE), true);
+        kept.add_connection(5, 0);
         assert_eq!(kept.connections(5), ConnectionSet::ROOT);
         // A mount point is known on two connections.
         kept.count(5, None, true);
-        kept.reach(5, 3);
+        kept.add_connection(5, 3);
         assert_eq!(kept.forget(5, 1), (false, 1));
         assert!(kept.connections(5).has(0) && kept.connections(5).has(3) && !kept.connections(5).has(1));
     }
 
     #[test]
     fn names_live_as_long_as_their_directory() {
-        let mut kept = Kept::default();
-        assert!(!kept.rely(5, b"early", 0));
-        kept.count(5, Some(ROOT_NODE), true);
-        kept.count(5, Some(ROOT_NODE), true);
+        let mut kept = KernelCache::default();
+        assert!(!kept.cache_entry(5, b"early", 0));
+        kept.count(5, Some(ROOT_INODE), true);
+        kept.count(5, Some(ROOT_INODE), true);
         kept.count(6, Some(5), true);
-        assert!(kept.rely(5, b"a", 6));
-        assert!(kept.rely(5, b"b", 0));
+        assert!(kept.cache_entry(5, b"a", 6));
+        assert!(kept.cache_entry(5, b"b", 0));
         assert_eq!(kept.forget(5, 1), (false, 1));
         assert_eq!(kept.counts().0, 2);
         assert_eq!(kept.forget(6, 1), (true, 1));
@@ -597,75 +610,84 @@ mod tests {
 
     #[test]
     fn a_moved_name_is_relied_on_where_it_is() {
-        let mut kept = Kept::default();
+        let mut kept = KernelCache::default();
         for node in [2, 3] {
-            kept.count(node, Some(ROOT_NODE), true);
+            kept.count(node, Some(ROOT_INODE), true);
         }
         kept.count(9, Some(2), true);
-        assert!(kept.rely(2, b"x", 9));
+        assert!(kept.cache_entry(2, b"x", 9));
         kept.moved((2, b"x"), (3, b"y"), false);
-        assert_eq!((kept.meaning(2, b"x"), kept.meaning(3, b"y")), (None, Some(9)));
+        assert_eq!(
+            (kept.cached_entry(2, b"x"), kept.cached_entry(3, b"y")),
+            (None, Some(9))
+        );
         kept.count(8, Some(2), true);
-        assert!(kept.rely(2, b"z", 8));
+        assert!(kept.cache_entry(2, b"z", 8));
         kept.moved((2, b"z"), (3, b"y"), true);
-        assert_eq!((kept.meaning(2, b"z"), kept.meaning(3, b"y")), (Some(9), Some(8)));
-        let notices = changed(&mut kept, Change::Attributes { node: 9 });
+        assert_eq!(
+            (kept.cached_entry(2, b"z"), kept.cached_entry(3, b"y")),
+            (Some(9), Some(8))
+        );
+        let notices = changed(&mut kept, Change::Attributes { inode: 9 });
         assert_eq!(
             notices,
-            [Notice::Attributes {
+            [Invalidation::Attributes {
                 node: 9,
-                places: vec![2, 3]
+                parents: vec![2, 3]
             }]
         );
     }
 
     #[test]
     fn everything_is_everything_but_what_holds_mounts() {
-        let mut kept = Kept::default();
-        kept.anchor(ROOT_NODE, b"dev");
-        assert!(!kept.rely(ROOT_NODE, b"dev", 4));
-        kept.count(4, Some(ROOT_NODE), true);
-        kept.count(5, Some(ROOT_NODE), true);
-        assert!(kept.rely(ROOT_NODE, b"etc", 5));
+        let mut kept = KernelCache::default();
+        kept.anchor(ROOT_INODE, b"dev");
+        assert!(!kept.cache_entry(ROOT_INODE, b"dev", 4));
+        kept.count(4, Some(ROOT_INODE), true);
+        kept.count(5, Some(ROOT_INODE), true);
+        assert!(kept.cache_entry(ROOT_INODE, b"etc", 5));
         let notices = changed(&mut kept, Change::Everything);
-        assert!(notices.contains(&name(ROOT_NODE, b"etc")));
-        assert!(!notices.contains(&name(ROOT_NODE, b"dev")));
+        assert!(notices.contains(&name(ROOT_INODE, b"etc")));
+        assert!(!notices.contains(&name(ROOT_INODE, b"dev")));
         assert_eq!(notices.len(), 4);
         // The directory's search permission may have changed.
-        assert!(kept.rely(5, b"hosts", 0));
-        let notices = changed(&mut kept, Change::Attributes { node: 5 });
+        assert!(kept.cache_entry(5, b"hosts", 0));
+        let notices = changed(&mut kept, Change::Attributes { inode: 5 });
         assert_eq!(notices[0], name(5, b"hosts"));
         assert_eq!(kept.counts().0, 0);
     }
 
     #[test]
     fn a_file_that_has_changed_is_looked_at() {
-        let mut kept = Kept::default();
-        kept.count(5, Some(ROOT_NODE), true);
+        let mut kept = KernelCache::default();
+        kept.count(5, Some(ROOT_INODE), true);
         let now = |size| {
             let attributes = Attributes {
                 size,
                 ..Attributes::default()
             };
-            vec![Now { node: 5, attributes }]
+            vec![FreshAttributes { inode: 5, attributes }]
         };
         let look = |size| {
-            let Now { node, attributes } = now(size)[0];
-            vec![Notice::Look { node, attributes }]
+            let FreshAttributes {
+                inode: node,
+                attributes,
+            } = now(size)[0];
+            vec![Invalidation::Revalidate { node, attributes }]
         };
         let none = Vec::new;
         // An attribute change leaves the kernel's cached size valid.
-        changed(&mut kept, Change::Attributes { node: 5 });
-        assert_eq!(kept.looks(now(1)), (none(), none()));
-        changed(&mut kept, Change::Contents { node: 5 });
-        assert_eq!(kept.looks(now(2)), (none(), look(2)));
+        changed(&mut kept, Change::Attributes { inode: 5 });
+        assert_eq!(kept.revalidations(now(1)), (none(), none()));
+        changed(&mut kept, Change::Contents { inode: 5 });
+        assert_eq!(kept.revalidations(now(2)), (none(), look(2)));
         // Home sent no attributes, so the next invalidation must be preceded by a revalidation.
-        changed(&mut kept, Change::Contents { node: 5 });
-        assert_eq!(kept.looks(Vec::new()), (none(), none()));
-        changed(&mut kept, Change::Attributes { node: 5 });
-        assert_eq!(kept.looks(now(3)), (look(3), look(3)));
-        changed(&mut kept, Change::Attributes { node: 5 });
-        assert_eq!(kept.looks(now(3)), (none(), none()));
+        changed(&mut kept, Change::Contents { inode: 5 });
+        assert_eq!(kept.revalidations(Vec::new()), (none(), none()));
+        changed(&mut kept, Change::Attributes { inode: 5 });
+        assert_eq!(kept.revalidations(now(3)), (look(3), look(3)));
+        changed(&mut kept, Change::Attributes { inode: 5 });
+        assert_eq!(kept.revalidations(now(3)), (none(), none()));
         // Home counts neither revalidation lookups nor their forgets.
         assert!(kept.count_own(5, 0) && kept.count_own(5, 0) && !kept.count_own(6, 0));
         assert_eq!(kept.forget(5, 1), (false, 0));

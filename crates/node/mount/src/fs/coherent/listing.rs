@@ -6,7 +6,7 @@ use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, entry_byt
 use afield_link::invalidation::FOREVER_SECONDS;
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::fs::{OWN, dev};
+use crate::fs::{RESERVED_BITS, dev};
 
 /// Maximum length of a file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
@@ -33,7 +33,7 @@ pub struct Listing {
 
 impl Listing {
     /// Creates the listing of an empty directory.
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self {
             entries: Vec::new(),
             names: HashMap::new(),
@@ -51,7 +51,7 @@ impl Listing {
             full,
             changed: false,
             bytes: 2 * rest.len(),
-            ..Self::nothing()
+            ..Self::empty()
         };
         while !rest.is_empty() {
             let (record, head) = match full {
@@ -82,7 +82,8 @@ impl Listing {
             let lasts = entry_valid == FOREVER_SECONDS && attributes_valid == FOREVER_SECONDS;
             let is_own = matches!(&*name, b"." | b"..");
             if !is_name
-                || node != 0 && (!lasts || is_own || node & OWN != 0 || dev::is_special(attributes.mode))
+                || node != 0
+                    && (!lasts || is_own || node & RESERVED_BITS != 0 || dev::is_special(attributes.mode))
             {
                 return None;
             }
@@ -124,7 +125,7 @@ impl Listing {
     }
 
     /// Invalidates all entries of an inode. Returns the number of lookup references to release.
-    pub fn doubt(&mut self, node: u64) -> usize {
+    pub fn invalidate(&mut self, node: u64) -> usize {
         let mut count = 0;
         for entry in &mut self.entries {
             if entry.record.entry.node == node {
@@ -137,7 +138,7 @@ impl Listing {
 
     /// Invalidates a name, which may be newly created. Returns the inode whose lookup reference must be
     /// released, if any.
-    pub fn doubt_name(&mut self, name: &[u8]) -> Option<u64> {
+    pub fn invalidate_name(&mut self, name: &[u8]) -> Option<u64> {
         self.changed = true;
         let Some(at) = self.names.get(name) else {
             let record = DirectoryEntryPlus::default();
@@ -154,7 +155,7 @@ impl Listing {
     /// Builds a `readdir` reply of at most `size` bytes from cookie `offset`, with attributes if `plus`. Also
     /// returns the inodes whose lookup references pass to the caller. Returns `None` if the listing cannot
     /// answer the request.
-    pub fn give(&mut self, offset: u64, size: usize, plus: bool) -> Option<(Vec<u8>, Vec<u64>)> {
+    pub fn read_entries(&mut self, offset: u64, size: usize, plus: bool) -> Option<(Vec<u8>, Vec<u64>)> {
         if plus && !self.full || self.changed {
             return None;
         }
@@ -231,7 +232,7 @@ pub(super) mod tests {
         assert_eq!((listing.take(b"."), listing.take(b"..")), (None, None));
         let nothing = listing.take(b"c").unwrap();
         assert_eq!((nothing.node, nothing.entry_valid), (0, FOREVER_SECONDS));
-        assert_eq!(listing.doubt(8), 1);
+        assert_eq!(listing.invalidate(8), 1);
         assert_eq!(listing.nodes().count(), 0);
     }
 
@@ -239,25 +240,31 @@ pub(super) mod tests {
     fn names_that_change_are_not_known_and_others_are() {
         let mut listing = Listing::parse(&said(&[("a", 7), ("b", 8)]), true).unwrap();
         let before = listing.bytes();
-        assert_eq!(listing.doubt_name(b"new"), None);
+        assert_eq!(listing.invalidate_name(b"new"), None);
         assert!(listing.bytes() > before);
         assert_eq!(listing.take(b"new"), None);
         assert_eq!(listing.take(b"other").map(|entry| entry.node), Some(0));
-        assert_eq!(listing.doubt_name(b"a"), Some(7));
-        assert_eq!((listing.doubt_name(b"a"), listing.take(b"a")), (None, None));
+        assert_eq!(listing.invalidate_name(b"a"), Some(7));
+        assert_eq!((listing.invalidate_name(b"a"), listing.take(b"a")), (None, None));
         assert_eq!(listing.take(b"b").map(|entry| entry.node), Some(8));
         assert_eq!(
-            (listing.give(0, 4096, false), listing.give(0, 4096, true)),
+            (
+                listing.read_entries(0, 4096, false),
+                listing.read_entries(0, 4096, true)
+            ),
             (None, None)
         );
     }
 
     #[test]
     fn in_a_new_directory_there_is_no_name() {
-        let mut listing = Listing::nothing();
+        let mut listing = Listing::empty();
         assert_eq!(listing.take(b"a").map(|entry| entry.node), Some(0));
-        assert_eq!((listing.take(b"."), listing.give(0, 4096, true)), (None, None));
-        assert_eq!((listing.doubt_name(b"a"), listing.take(b"a")), (None, None));
+        assert_eq!(
+            (listing.take(b"."), listing.read_entries(0, 4096, true)),
+            (None, None)
+        );
+        assert_eq!((listing.invalidate_name(b"a"), listing.take(b"a")), (None, None));
         assert!(listing.take(b"b").is_some());
     }
 
@@ -266,25 +273,30 @@ pub(super) mod tests {
         let body = said(&[("a", 7), ("bb", 8), ("c", 9)]);
         let mut listing = Listing::parse(&body, true).unwrap();
         let each = entry_bytes(size_of::<DirectoryEntryPlus>(), 2);
-        let (first, given) = listing.give(0, 2 * each, true).unwrap();
+        let (first, given) = listing.read_entries(0, 2 * each, true).unwrap();
         assert_eq!((&first[..], &given[..]), (&body[..2 * each], &[7, 8][..]));
-        let (last, given) = listing.give(101, 4096, true).unwrap();
+        let (last, given) = listing.read_entries(101, 4096, true).unwrap();
         assert_eq!((&last[..], &given[..]), (&body[2 * each..], &[9][..]));
-        assert_eq!(listing.give(102, 4096, true).unwrap(), (vec![], vec![]));
-        assert_eq!(listing.give(0, 10, true), None);
-        assert_eq!(listing.give(55, 4096, true), None);
-        let (plain, given) = listing.give(0, 4096, false).unwrap();
+        assert_eq!(listing.read_entries(102, 4096, true).unwrap(), (vec![], vec![]));
+        assert_eq!(listing.read_entries(0, 10, true), None);
+        assert_eq!(listing.read_entries(55, 4096, true), None);
+        let (plain, given) = listing.read_entries(0, 4096, false).unwrap();
         assert!(given.is_empty());
         let mut names = Listing::parse(&plain, false).unwrap();
-        assert_eq!(names.give(0, 4096, false).unwrap().0, plain);
-        assert_eq!(names.give(0, 4096, true), None);
+        assert_eq!(names.read_entries(0, 4096, false).unwrap().0, plain);
+        assert_eq!(names.read_entries(0, 4096, true), None);
         assert_eq!(names.take(b"a"), None);
         assert!(names.take(b"x").is_some());
     }
 
     #[test]
     fn nonsense_is_refused() {
-        for entries in [&[("a/b", 0)][..], &[("", 0)], &[(".", 7)], &[("a", OWN)]] {
+        for entries in [
+            &[("a/b", 0)][..],
+            &[("", 0)],
+            &[(".", 7)],
+            &[("a", RESERVED_BITS)],
+        ] {
             assert!(Listing::parse(&said(entries), true).is_none());
         }
         let good = said(&[("a", 7)]);

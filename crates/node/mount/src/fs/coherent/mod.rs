@@ -53,9 +53,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, LOCK_DESCRIPTION, LOCK_FLOCK, LockRequest,
-    OPEN_PROMISED, Opcode, OpenReply, OpenRequest, ReadRequest, ReleaseRequest, RequestHeader,
-    open_reply_flag, release_flag,
+    Attributes, AttributesReply, GET_HANDLE, GetAttributesRequest, LOCK_FLOCK, LOCK_OFD, LockRequest,
+    OPEN_ASYNC, Opcode, OpenReply, OpenRequest, ReadRequest, ReleaseRequest, RequestHeader, open_reply_flag,
+    release_flag,
 };
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::invalidation::FOREVER_SECONDS;
@@ -65,18 +65,18 @@ use zerocopy::IntoBytes;
 use super::connections::{self, ConnectionSet};
 use super::owners::Owner;
 use super::{Files, Outcome, Request, data_reply, error_reply, lock, prefetch as early_answers};
-use crate::fs::revalidator::Looker;
+use crate::fs::revalidator::Revalidator;
 use crate::session::Shared;
-use effects::{Means, means};
+use effects::{ReplyEffect, reply_effect};
 pub(super) use file_handles::handle_at;
-use file_handles::{number_in, open_request, own_request, put_handle, translate};
-use kernel_cache::Notice;
-use notifier::{Kernel, Notices};
-use opens::{Closing, LOCAL, Own, Way};
-use prefetch::{Answer, Brought};
-use query_cache::Question;
-use state::{Sent, State};
-use touched::Touched;
+use file_handles::{local_handle_in, open_request, own_request, put_handle, translate};
+use kernel_cache::Invalidation;
+use notifier::{KernelNotifier, NotifierDescriptors};
+use opens::{ExclusiveHandle, HandleToClose, LOCAL, OpenKey};
+use prefetch::{Answer, HomeResource};
+use query_cache::InodeQuery;
+use state::{InFlightRequest, State};
+use touched::Modifications;
 
 /// Request ID bit that marks requests issued by the session rather than the kernel.
 const OWN_REQUEST: u64 = 1 << 62;
@@ -90,11 +90,11 @@ const EXECUTION: u32 = afield_abi::fuse::OPEN_FOR_EXECUTION;
 
 /// Number of one-second ticks for which an unused file stays open at home. A watcher at home sees the close
 /// event that much later.
-const IDLE_LOOKS_MAX: u64 = 5;
+const IDLE_TICKS_MAX: u64 = 5;
 
 /// A session's caches of home's file tree, and the state that keeps them coherent.
 #[derive(Debug)]
-pub struct Coherent {
+pub struct Coherence {
     state: Mutex<State>,
     next: AtomicU64,
     /// The home user's uid and gid.
@@ -104,7 +104,7 @@ pub struct Coherent {
     /// Orders frame delivery after kernel invalidations.
     pub barrier: barrier::Barrier,
     /// State of the lookups that force the kernel to refresh a file's attributes.
-    pub looks: revalidate::Revalidation,
+    pub revalidation: revalidate::Revalidation,
 }
 
 fn is_reading(opcode: Opcode) -> bool {
@@ -118,14 +118,14 @@ fn is_reading(opcode: Opcode) -> bool {
 #[derive(Debug)]
 pub enum Delivery {
     /// Deliver the reply to the thread with this ID in the sandbox's pid namespace.
-    Give(u32),
+    Deliver(u32),
     /// Deliver the reply to the given thread, then apply these invalidations before delivering anything else.
-    GiveAndTell(u32, Vec<Notice>),
+    DeliverAndInvalidate(u32, Vec<Invalidation>),
     /// Discard the reply: the request did not come from the kernel.
     Drop,
 }
 
-impl Coherent {
+impl Coherence {
     /// Creates empty caches. `owner` is the home user.
     pub fn new(owner: Owner) -> Self {
         Self {
@@ -134,59 +134,60 @@ impl Coherent {
             owner,
             rights_differ: AtomicBool::new(false),
             barrier: barrier::Barrier::default(),
-            looks: revalidate::Revalidation::default(),
+            revalidation: revalidate::Revalidation::default(),
         }
     }
 
     /// Returns the numbers of directory entries and inodes that the kernel caches.
     pub fn counts(&self) -> (usize, usize) {
-        lock(&self.state).kept.counts()
+        lock(&self.state).kernel_cache.counts()
     }
 
     /// Records that the kernel can expire a directory entry without dropping it.
     pub fn set_expires(&self) {
-        lock(&self.state).kept.set_expires();
+        lock(&self.state).kernel_cache.set_expires();
     }
 
     /// Returns a parent directory and a name under which the kernel has cached an inode.
-    pub fn place_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
-        lock(&self.state).kept.place_of(node)
+    pub fn entry_of(&self, node: u64) -> Option<(u64, Box<[u8]>)> {
+        lock(&self.state).kernel_cache.entry_of(node)
     }
 
     /// Returns whether there may be a mount on or below a directory entry.
     pub fn is_anchored(&self, directory: u64, name: &[u8]) -> bool {
-        lock(&self.state).kept.is_anchored(directory, name)
+        lock(&self.state).kernel_cache.is_anchored(directory, name)
     }
 
     /// Returns whether `path` is the only known path to directory `node`, and home reports changes to it.
     /// Returns false while a guest's rename or `rmdir` is in flight, since it may affect the path.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let state = lock(&self.state);
-        let moves =
-            |sent: &Sent| sent.opcode == Opcode::RemoveDirectory || matches!(sent.means, Means::Moved { .. });
-        state.kept.leads_to(path, node) && !state.sent.values().any(moves)
+        let moves = |sent: &InFlightRequest| {
+            sent.opcode == Opcode::RemoveDirectory || matches!(sent.effect, ReplyEffect::Moved { .. })
+        };
+        state.kernel_cache.leads_to(path, node) && !state.sent.values().any(moves)
     }
 
     /// Resolves the path `way` from directory `from` using only cached entries. Fails on `..`.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
-        lock(&self.state).kept.follow(from, way)
+        lock(&self.state).kernel_cache.follow(from, way)
     }
 
     /// Returns the inode of a cached positive directory entry.
-    pub fn meaning(&self, directory: u64, name: &[u8]) -> Option<u64> {
-        let meaning = lock(&self.state).kept.meaning(directory, name);
+    pub fn cached_entry(&self, directory: u64, name: &[u8]) -> Option<u64> {
+        let meaning = lock(&self.state).kernel_cache.cached_entry(directory, name);
         meaning.filter(|node| *node != 0)
     }
 
     /// Returns the cached errno for an extended attribute that is known to be absent.
-    pub fn absence(&self, node: u64, name: &[u8]) -> Option<i32> {
+    pub fn absent_xattr_errno(&self, node: u64, name: &[u8]) -> Option<i32> {
         let mut state = lock(&self.state);
-        let question = Question::Extended(name.into());
+        let question = InodeQuery::Extended(name.into());
         if let Some(errno) = state.answers.get(node, &question) {
             return Some(errno);
         }
-        let told = prefetch::Question::Of(node, question.clone());
-        let errno = state.early.take(&told)?.err()?;
+        let told = prefetch::PrefetchKey::Query(node, question.clone());
+        let errno = state.prefetched.take(&told)?.err()?;
         let now = state.answers.now();
         state.answers.learn(node, question, errno, now);
         Some(errno)
@@ -195,17 +196,20 @@ impl Coherent {
     /// Returns the FUSE connections on which the kernel may have cached any of these inodes.
     pub fn connections_of(&self, nodes: &[u64]) -> ConnectionSet {
         let state = lock(&self.state);
-        nodes.iter().map(|node| state.kept.connections(*node)).collect()
+        nodes
+            .iter()
+            .map(|node| state.kernel_cache.connections(*node))
+            .collect()
     }
 
     /// Returns the FUSE connections to which an invalidation applies.
-    fn connections(&self, notice: &Notice) -> ConnectionSet {
-        lock(&self.state).kept.connections(notice.node())
+    fn connections(&self, notice: &Invalidation) -> ConnectionSet {
+        lock(&self.state).kernel_cache.connections(notice.node())
     }
 
     /// Returns whether the caller has the same privileges as home's file service. All such callers get the
     /// same replies and can share cached ones.
-    fn is_common(&self, header: &RequestHeader) -> bool {
+    fn has_service_credentials(&self, header: &RequestHeader) -> bool {
         let is_owners =
             || (header.uid, header.gid) == self.owner && !self.rights_differ.load(Ordering::Relaxed);
         self.owner.0 != 0 || is_owners()
@@ -222,13 +226,13 @@ impl Coherent {
             return Some(handle);
         }
         match lock(&self.state).opens.own(handle)? {
-            Own::Ready(home) => Some(home),
-            Own::Wanted(_) => None,
+            ExclusiveHandle::Ready(home) => Some(home),
+            ExclusiveHandle::NeedsReopen(_) => None,
         }
     }
 
     /// Returns the cache key for an open request whose home handle can be shared with other openers.
-    pub fn way(&self, request: &Request<'_>) -> Option<Way> {
+    pub fn open_key(&self, request: &Request<'_>) -> Option<OpenKey> {
         let directory = match request.opcode {
             Opcode::Open => false,
             Opcode::OpenDirectory => true,
@@ -236,7 +240,7 @@ impl Coherent {
         };
         let OpenRequest { flags, .. } = request.record().ok()?;
         let plain = flags & !PLAIN_FLAGS == libc::O_RDONLY as u32;
-        (plain && self.is_common(&request.header)).then_some(Way {
+        (plain && self.has_service_credentials(&request.header)).then_some(OpenKey {
             node: request.header.node,
             // The other flags concern only the guest's own descriptor.
             flags: flags & EXECUTION,
@@ -246,7 +250,7 @@ impl Coherent {
 
     /// Caches home's handle for a file whose contents are cacheable. Returns the session-local handle for the
     /// guest.
-    pub fn hold(&self, way: Way, home: u64) -> Option<u64> {
+    pub fn hold(&self, way: OpenKey, home: u64) -> Option<u64> {
         lock(&self.state).opens.hold(way, home)
     }
 
@@ -263,22 +267,24 @@ impl Coherent {
             let mut state = lock(&self.state);
             let outcome = self.serve(&mut state, request, &mut closings)?;
             if outcome.is_none() {
-                let question = Question::of(request).filter(|_| self.is_common(&header));
+                let question = InodeQuery::of(request).filter(|_| self.has_service_credentials(&header));
                 let asked = state.answers.now();
-                let means =
-                    question.map_or_else(|| means(request), |question| Means::Answer(question, asked));
-                let touched = Touched::by(request, &means, &state.kept);
+                let means = question.map_or_else(
+                    || reply_effect(request),
+                    |question| ReplyEffect::Answer(question, asked),
+                );
+                let touched = Modifications::by(request, &means, &state.kernel_cache);
                 back = state.touch(&touched);
                 let opcode = match request.opcode {
                     // A directory lock; see `serve`.
                     Opcode::Ioctl if request.header.opcode != Opcode::Ioctl as u32 => Opcode::SetLockWait,
                     opcode => opcode,
                 };
-                let sent = Sent {
+                let sent = InFlightRequest {
                     inner: header.pid,
                     opcode,
                     node: header.node,
-                    means,
+                    effect: means,
                     touched,
                     changes: state.changes,
                 };
@@ -287,7 +293,7 @@ impl Coherent {
             outcome
         };
         self.close(shared, closings);
-        early_answers::give_back(shared, back);
+        early_answers::release(shared, back);
         Ok(outcome)
     }
 
@@ -295,15 +301,15 @@ impl Coherent {
         &self,
         state: &mut State,
         request: &mut Request<'_>,
-        closings: &mut Vec<Closing>,
+        closings: &mut Vec<HandleToClose>,
     ) -> Result<Option<Outcome>, i32> {
         let RequestHeader { unique, node, .. } = request.header;
         let is_known = match request.opcode {
-            Opcode::Read => state.drafts.has(node),
-            Opcode::GetAttributes => state.settled.of_pages(node, Instant::now()).is_some(),
+            Opcode::Read => state.new_files.has(node),
+            Opcode::GetAttributes => state.attributes.for_page_cache(node, Instant::now()).is_some(),
             _ => false,
         };
-        if let Some(number) = number_in(request).filter(|_| !is_known)
+        if let Some(number) = local_handle_in(request).filter(|_| !is_known)
             && state.opens.is_promised(number)
         {
             let waiting = state.waiting.entry(number).or_default();
@@ -312,15 +318,15 @@ impl Coherent {
         }
         match request.opcode {
             Opcode::Open | Opcode::OpenDirectory => {
-                let Some(way) = self.way(request) else {
+                let Some(way) = self.open_key(request) else {
                     return Ok(None);
                 };
                 let Some(handle) = state.opens.open(way) else {
-                    return Ok(self.open_own(state, request, way));
+                    return Ok(self.open_async(state, request, way));
                 };
                 let reply = OpenReply {
                     handle,
-                    open_flags: kept_flags(way.directory),
+                    open_flags: cache_flags(way.directory),
                     backing: 0,
                 };
                 return Ok(Some(Outcome::Reply(data_reply(unique, &[reply.as_bytes()]))));
@@ -343,8 +349,8 @@ impl Coherent {
                 let record: GetAttributesRequest = request.record()?;
                 let now = Instant::now();
                 if record.flags & GET_HANDLE != 0
-                    && let None = state.settled.get(node, now)
-                    && let Some(attributes) = state.settled.of_pages(node, now)
+                    && let None = state.attributes.get(node, now)
+                    && let Some(attributes) = state.attributes.for_page_cache(node, now)
                 {
                     // The kernel passes a file handle only when it validates its pages or needs the file
                     // size.
@@ -356,7 +362,7 @@ impl Coherent {
                     };
                     return Ok(Some(Outcome::Reply(data_reply(unique, &[reply.as_bytes()]))));
                 }
-                if let Some(attributes) = state.settled.get(node, now) {
+                if let Some(attributes) = state.attributes.get(node, now) {
                     let reply = AttributesReply {
                         valid: FOREVER_SECONDS,
                         valid_nanoseconds: 0,
@@ -368,7 +374,7 @@ impl Coherent {
                 translate(state, request)?;
             }
             Opcode::Statx if status::is_plain(request) => {
-                let attributes = state.settled.get(node, Instant::now());
+                let attributes = state.attributes.get(node, Instant::now());
                 let reply = attributes.and_then(|attributes| state.births.reply(node, &attributes));
                 if let Some(reply) = reply {
                     return Ok(Some(Outcome::Reply(data_reply(unique, &[reply.as_bytes()]))));
@@ -376,13 +382,13 @@ impl Coherent {
                 translate(state, request)?;
             }
             Opcode::ReadLink => {
-                state.kept.opened(node, kernel_cache::Contents::Target);
+                state.kernel_cache.opened(node, kernel_cache::Contents::Target);
                 if let Some(target) = state.links.get(&node) {
                     return Ok(Some(Outcome::Reply(data_reply(unique, &[target]))));
                 }
             }
-            Opcode::Access | Opcode::GetExtended if self.is_common(&request.header) => {
-                let known = Question::of(request).and_then(|question| state.answers.get(node, &question));
+            Opcode::Access | Opcode::GetExtended if self.has_service_credentials(&request.header) => {
+                let known = InodeQuery::of(request).and_then(|question| state.answers.get(node, &question));
                 if let Some(errno) = known {
                     return Ok(Some(Outcome::Reply(error_reply(unique, errno))));
                 }
@@ -390,7 +396,7 @@ impl Coherent {
             Opcode::Read | Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => {
                 if let (Opcode::Read, Ok(ReadRequest { offset, size, .. })) =
                     (request.opcode, request.record())
-                    && let Some(bytes) = state.drafts.read(node, offset, size as usize)
+                    && let Some(bytes) = state.new_files.read(node, offset, size as usize)
                 {
                     return Ok(Some(Outcome::Reply(data_reply(unique, &[bytes]))));
                 }
@@ -405,31 +411,33 @@ impl Coherent {
                     return Ok(None);
                 }
                 // Process-associated locks belong to the deputy, so a shared handle suffices.
-                if record.flags & (LOCK_FLOCK | LOCK_DESCRIPTION) == 0 {
+                if record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 {
                     put_handle(request, 0, state.opens.home(record.handle).ok_or(libc::EBADF)?)?;
                     return Ok(None);
                 }
                 match state.opens.own(record.handle).ok_or(libc::EBADF)? {
-                    Own::Ready(home) => put_handle(request, 0, home)?,
-                    Own::Wanted(way) => return self.lock_later(state, request, record.handle, way),
+                    ExclusiveHandle::Ready(home) => put_handle(request, 0, home)?,
+                    ExclusiveHandle::NeedsReopen(way) => {
+                        return self.lock_later(state, request, record.handle, way);
+                    }
                 }
             }
             Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended => {
-                closings.extend(state.opens.doubt(node));
-                state.answers.change_by(request.opcode, node);
+                closings.extend(state.opens.invalidate(node));
+                state.answers.invalidate_for(request.opcode, node);
                 translate(state, request)?;
             }
             Opcode::Unlink | Opcode::RemoveDirectory => {
                 let gone = request
                     .name()
                     .ok()
-                    .and_then(|name| state.kept.meaning(node, name));
-                closings.extend(gone.into_iter().flat_map(|gone| state.opens.doubt(gone)));
+                    .and_then(|name| state.kernel_cache.cached_entry(node, name));
+                closings.extend(gone.into_iter().flat_map(|gone| state.opens.invalidate(gone)));
             }
             Opcode::Rename | Opcode::Rename2 => {
-                if let Means::Moved { to, new, .. } = means(request) {
-                    let gone = state.kept.meaning(to, &new);
-                    closings.extend(gone.into_iter().flat_map(|gone| state.opens.doubt(gone)));
+                if let ReplyEffect::Moved { to, new, .. } = reply_effect(request) {
+                    let gone = state.kernel_cache.cached_entry(to, &new);
+                    closings.extend(gone.into_iter().flat_map(|gone| state.opens.invalidate(gone)));
                 }
             }
             _ => translate(state, request)?,
@@ -439,33 +447,33 @@ impl Coherent {
 
     /// Opens a file for reading without waiting for home, if guests wrote all its contents, these are cached,
     /// and the caller is known to have read permission. Home opens the file asynchronously.
-    fn open_own(&self, state: &mut State, request: &Request<'_>, way: Way) -> Option<Outcome> {
+    fn open_async(&self, state: &mut State, request: &Request<'_>, way: OpenKey) -> Option<Outcome> {
         let RequestHeader {
             unique, node, uid, ..
         } = request.header;
-        let Attributes { mode, uid: owner, .. } = state.settled.get(node, Instant::now())?;
+        let Attributes { mode, uid: owner, .. } = state.attributes.get(node, Instant::now())?;
         let may = mode & libc::S_IFMT == libc::S_IFREG && mode & libc::S_IRUSR != 0 && uid == owner;
-        if !may || !state.drafts.has(node) || way.flags & EXECUTION != 0 {
+        if !may || !state.new_files.has(node) || way.flags & EXECUTION != 0 {
             return None;
         }
         let handle = state.opens.promise();
-        let own = self.own_number();
-        let sent = Sent {
+        let own = self.new_request_id();
+        let sent = InFlightRequest {
             inner: 0,
             opcode: Opcode::Open,
             node,
-            means: Means::Own(handle, way),
-            touched: Touched::default(),
+            effect: ReplyEffect::ExclusiveOpen(handle, way),
+            touched: Modifications::default(),
             changes: state.changes,
         };
         state.sent.insert(own, sent);
         let reply = OpenReply {
             handle,
-            open_flags: kept_flags(false),
+            open_flags: cache_flags(false),
             backing: 0,
         };
         Some(Outcome::Promised {
-            request: open_request(&request.header, own, way, OPEN_PROMISED),
+            request: open_request(&request.header, own, way, OPEN_ASYNC),
             reply: data_reply(unique, &[reply.as_bytes()]),
         })
     }
@@ -477,20 +485,20 @@ impl Coherent {
         state: &mut State,
         request: &mut Request<'_>,
         handle: u64,
-        way: Way,
+        way: OpenKey,
     ) -> Result<Option<Outcome>, i32> {
         let waiting = state.waiting.entry(handle).or_default();
         waiting.push((request.opcode, request.bytes.to_vec()));
         if waiting.len() > 1 {
             return Ok(Some(Outcome::Later));
         }
-        let unique = self.own_number();
-        let sent = Sent {
+        let unique = self.new_request_id();
+        let sent = InFlightRequest {
             inner: 0,
             opcode: Opcode::Open,
             node: way.node,
-            means: Means::Own(handle, way),
-            touched: Touched::default(),
+            effect: ReplyEffect::ExclusiveOpen(handle, way),
+            touched: Modifications::default(),
             changes: state.changes,
         };
         state.sent.insert(unique, sent);
@@ -504,28 +512,28 @@ impl Coherent {
     }
 
     /// Closes file handles at home. Must not be called by a thread that is delivering frames from home.
-    pub fn close(&self, shared: &Shared, closings: Vec<Closing>) {
+    pub fn close(&self, shared: &Shared, closings: Vec<HandleToClose>) {
         self.release(shared, closings, 0);
     }
 
     /// Sends home a release request with `release_flags` for each handle.
-    fn release(&self, shared: &Shared, closings: Vec<Closing>, release_flags: u32) {
+    fn release(&self, shared: &Shared, closings: Vec<HandleToClose>, release_flags: u32) {
         for (handle, way) in closings {
-            shared.files.near.closed(handle);
-            let unique = self.own_number();
+            shared.files.local_home.closed(handle);
+            let unique = self.new_request_id();
             let opcode = match way.directory {
                 true => Opcode::ReleaseDirectory,
                 false => Opcode::Release,
             };
-            let sent = Sent {
+            let sent = InFlightRequest {
                 inner: 0,
                 opcode,
                 node: way.node,
-                means: match release_flags & release_flag::REST {
-                    0 => Means::Closed,
-                    _ => Means::Rested(handle),
+                effect: match release_flags & release_flag::SUSPEND {
+                    0 => ReplyEffect::Closed,
+                    _ => ReplyEffect::Suspended(handle),
                 },
-                touched: Touched::default(),
+                touched: Modifications::default(),
                 changes: 0,
             };
             lock(&self.state).sent.insert(unique, sent);
@@ -551,19 +559,19 @@ impl Coherent {
         }
     }
 
-    fn close_later(&self, shared: &Shared, closings: Vec<Closing>) {
+    fn close_later(&self, shared: &Shared, closings: Vec<HandleToClose>) {
         if !closings.is_empty() {
             shared.with_memory(Box::new(|shared| shared.files.coherent.close(shared, closings)));
         }
     }
 
     /// Allocates an ID for a request issued by the session, whose reply the kernel does not expect.
-    pub fn own_number(&self) -> u64 {
+    pub fn new_request_id(&self) -> u64 {
         OWN_REQUEST | self.next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Stops tracking a request as in flight, for example because it could not be sent.
-    pub fn unsent(&self, unique: u64) {
+    pub fn untrack(&self, unique: u64) {
         lock(&self.state).sent.remove(&unique);
     }
 
@@ -571,18 +579,18 @@ impl Coherent {
     pub fn trim(&self, shared: &Shared) {
         let (idle, back) = {
             let mut state = lock(&self.state);
-            (state.opens.trim(IDLE_LOOKS_MAX), state.early.trim())
+            (state.opens.trim(IDLE_TICKS_MAX), state.prefetched.trim())
         };
         self.close(shared, idle.closings);
-        self.release(shared, idle.resting, release_flag::REST);
-        early_answers::give_back(shared, back);
-        self.tell_opened(shared);
+        self.release(shared, idle.to_suspend, release_flag::SUSPEND);
+        early_answers::release(shared, back);
+        self.report_opened(shared);
     }
 
     /// Reports which prefetched files guests have opened, so that home prefetches them next time. Also call
     /// before reporting a guest's exit, which may end the session.
-    pub fn tell_opened(&self, shared: &Shared) {
-        let nodes = lock(&self.state).early.take_opened();
+    pub fn report_opened(&self, shared: &Shared) {
+        let nodes = lock(&self.state).prefetched.take_opened();
         if !nodes.is_empty()
             && let Err(error) = shared.home.opened(nodes)
         {
@@ -591,33 +599,38 @@ impl Coherent {
     }
 
     /// Returns whether the caller's credentials allow answering the request with a prefetched reply.
-    pub fn may_be_early(&self, request: &Request<'_>) -> bool {
-        self.is_common(&request.header)
+    pub fn may_use_prefetched(&self, request: &Request<'_>) -> bool {
+        self.has_service_credentials(&request.header)
     }
 
     /// Caches a prefetched reply. Returns the resources to release at home.
-    pub fn hold_early(&self, question: prefetch::Question, answer: Answer, brought: Brought) -> Vec<Brought> {
-        lock(&self.state).early.hold(question, answer, brought)
+    pub fn cache_prefetched(
+        &self,
+        question: prefetch::PrefetchKey,
+        answer: Answer,
+        brought: HomeResource,
+    ) -> Vec<HomeResource> {
+        lock(&self.state).prefetched.hold(question, answer, brought)
     }
 
     /// Caches a prefetched directory listing. Returns the resources to release at home.
-    pub fn hold_early_listing(&self, directory: u64, listing: listing::Listing) -> Vec<Brought> {
-        lock(&self.state).early.hold_listing(directory, listing)
+    pub fn cache_prefetched_listing(&self, directory: u64, listing: listing::Listing) -> Vec<HomeResource> {
+        lock(&self.state).prefetched.hold_listing(directory, listing)
     }
 
     /// Takes the prefetched reply to a query, if there is one.
-    pub fn take_early(&self, question: &prefetch::Question) -> Option<Answer> {
-        lock(&self.state).early.take(question)
+    pub fn take_prefetched(&self, question: &prefetch::PrefetchKey) -> Option<Answer> {
+        lock(&self.state).prefetched.take(question)
     }
 
     /// Builds a `readdir` reply from a prefetched listing, if there is one.
-    pub fn list_early(&self, node: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
-        lock(&self.state).early.list(node, offset, size, plus)
+    pub fn list_prefetched(&self, node: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
+        lock(&self.state).prefetched.list(node, offset, size, plus)
     }
 
     /// Returns home's handle for a file that home has opened speculatively.
-    pub fn open_early(&self, node: u64) -> Option<u64> {
-        lock(&self.state).early.open_file(node)
+    pub fn prefetched_handle(&self, node: u64) -> Option<u64> {
+        lock(&self.state).prefetched.open_file(node)
     }
 
     /// Subtracts `lookups` from an inode's lookup count, and drops its cached state at zero. Returns how many
@@ -625,17 +638,17 @@ impl Coherent {
     pub fn forget(&self, shared: &Shared, node: u64, lookups: u64) -> u64 {
         let (closings, lookups) = {
             let mut state = lock(&self.state);
-            let (gone, lookups) = state.kept.forget(node, lookups);
+            let (gone, lookups) = state.kernel_cache.forget(node, lookups);
             if !gone {
                 return lookups;
             }
             state.forget_link(node);
             state.answers.forget(node);
-            state.early.forgotten(node);
-            state.settled.forget(node);
-            state.drafts.forget(node);
+            state.prefetched.forgotten(node);
+            state.attributes.forget(node);
+            state.new_files.forget(node);
             state.births.forget(node);
-            (state.opens.doubt(node), lookups)
+            (state.opens.invalidate(node), lookups)
         };
         self.close(shared, closings);
         lookups
@@ -643,7 +656,7 @@ impl Coherent {
 
     /// Returns whether a reply may overtake an invalidation because its request may hold kernel locks. A
     /// blocking file lock request holds none and must not be disturbed.
-    pub fn may_pass(&self, unique: u64) -> bool {
+    pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
             .get(&unique)
@@ -666,7 +679,7 @@ impl Coherent {
     /// before a guest adds a watch; `reading` means that it includes open, read and close events.
     pub fn watches(&self, reading: bool) {
         let mut state = lock(&self.state);
-        state.drafts.end();
+        state.new_files.disable();
         if reading {
             state.opens.close_at_once();
         }
@@ -675,7 +688,7 @@ impl Coherent {
     /// Drops a file's cached contents on a synchronous write, whose order relative to other writes is
     /// unknown.
     pub fn written_at_home(&self, node: u64) {
-        lock(&self.state).drafts.forget(node);
+        lock(&self.state).new_files.forget(node);
     }
 
     /// Records a request sent to home if it is a read, which may change the access time.
@@ -688,27 +701,27 @@ impl Coherent {
     /// Invalidates an inode's cached attributes and the cached data that guests wrote to it.
     pub fn forget_attributes(&self, node: u64) {
         let mut state = lock(&self.state);
-        state.settled.forget(node);
-        state.drafts.forget(node);
+        state.attributes.forget(node);
+        state.new_files.forget(node);
     }
 }
 
 impl Files {
     /// Applies invalidations to the kernel through `by` for the lifetime of the session. Signals `open` when
     /// queued frames can be delivered again.
-    pub fn keep_true(&self, by: Notices, open: &Sender<()>) {
-        let Notices {
+    pub fn run_notifier(&self, by: NotifierDescriptors, open: &Sender<()>) {
+        let NotifierDescriptors {
             devices,
-            telling: _telling,
-            looker,
+            liveness: _telling,
+            revalidator: looker,
         } = by;
-        let mut looker = Looker::new(looker);
-        let tell = |notice: Notice| {
-            if let Notice::Look { node, attributes } = notice {
-                return self.coherent.look(&mut looker, node, attributes);
+        let mut looker = Revalidator::new(looker);
+        let tell = |notice: Invalidation| {
+            if let Invalidation::Revalidate { node, attributes } = notice {
+                return self.coherent.revalidate(&mut looker, node, attributes);
             }
-            for device in connections::some(&devices, self.coherent.connections(&notice)) {
-                Kernel(device).tell(&notice);
+            for device in connections::select(&devices, self.coherent.connections(&notice)) {
+                KernelNotifier(device).invalidate(&notice);
             }
         };
         // If the receiver is gone, the session is ending.
@@ -719,20 +732,20 @@ impl Files {
     }
 
     /// Applies the invalidations that cannot block, and leaves the rest in `notices`.
-    pub fn tell_at_once(&self, notices: &mut Vec<Notice>) {
-        if let Some(Notice::Look { .. }) = notices.first() {
+    pub fn invalidate_nonblocking(&self, notices: &mut Vec<Invalidation>) {
+        if let Some(Invalidation::Revalidate { .. }) = notices.first() {
             // A leading revalidation must run before all invalidations.
             return;
         }
         notices.retain(|notice| {
-            let mut devices = self.connections.some(self.coherent.connections(notice));
-            !devices.all(|device| Kernel(device).tell_now(notice))
+            let mut devices = self.connections.select(self.coherent.connections(notice));
+            !devices.all(|device| KernelNotifier(device).try_invalidate(notice))
         });
     }
 }
 
 /// Returns the FUSE open flags for a file or directory whose contents home has declared cacheable.
-pub fn kept_flags(directory: bool) -> u32 {
+pub fn cache_flags(directory: bool) -> u32 {
     open_reply_flag::KEEP_CACHE
         | if directory {
             open_reply_flag::CACHE_DIRECTORY

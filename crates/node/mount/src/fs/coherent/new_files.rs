@@ -24,37 +24,37 @@ const FILES_MAX: usize = 4096;
 
 /// The cached contents of newly written files, by inode.
 #[derive(Debug, Default)]
-pub struct Drafts {
-    of: HashMap<u64, Draft>,
+pub struct NewFileCache {
+    of: HashMap<u64, NewFile>,
     /// Inodes and sequence numbers in insertion order. May include entries that have since been removed or
     /// replaced.
     order: VecDeque<(u64, u64)>,
     /// The last sequence number assigned to a cached file.
-    begun: u64,
+    last_sequence: u64,
     bytes: usize,
     /// The cache is permanently disabled.
-    over: bool,
+    is_disabled: bool,
 }
 
 #[derive(Debug)]
-struct Draft {
+struct NewFile {
     /// Sequence number that distinguishes this entry from earlier ones for the same inode.
     number: u64,
     bytes: Vec<u8>,
 }
 
-impl Drafts {
+impl NewFileCache {
     /// Starts caching a file that is known to be empty.
     pub fn begin(&mut self, node: u64) {
         self.forget(node);
-        if self.over {
+        if self.is_disabled {
             return;
         }
-        self.begun += 1;
-        let number = self.begun;
+        self.last_sequence += 1;
+        let number = self.last_sequence;
         self.of.insert(
             node,
-            Draft {
+            NewFile {
                 number,
                 bytes: Vec::new(),
             },
@@ -106,15 +106,15 @@ impl Drafts {
     /// Drops the cached contents of all files.
     pub fn forget_all(&mut self) {
         *self = Self {
-            begun: self.begun,
-            over: self.over,
+            last_sequence: self.last_sequence,
+            is_disabled: self.is_disabled,
             ..Self::default()
         };
     }
 
     /// Disables the cache permanently, so that opens and reads reach home and generate `inotify` events.
-    pub fn end(&mut self) {
-        self.over = true;
+    pub fn disable(&mut self) {
+        self.is_disabled = true;
         self.forget_all();
     }
 
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn what_was_written_is_read() {
-        let mut drafts = Drafts::default();
+        let mut drafts = NewFileCache::default();
         assert_eq!(drafts.read(7, 0, 10), None);
         drafts.write(7, 0, b"unknown");
         assert_eq!(drafts.read(7, 0, 10), None);
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn what_is_kept_is_bounded() {
-        let mut drafts = Drafts::default();
+        let mut drafts = NewFileCache::default();
         drafts.begin(1);
         drafts.write(1, FILE_BYTES_MAX as u64 - 1, b"ab");
         assert_eq!(drafts.read(1, 0, 1), None);
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(drafts.read(last, 5, 2), Some(&[2, 2][..]));
         let sum: usize = drafts.of.values().map(|draft| draft.bytes.len()).sum();
         assert_eq!(drafts.bytes, sum);
-        drafts.end();
+        drafts.disable();
         drafts.begin(1);
         assert_eq!((drafts.bytes, drafts.read(1, 0, 1)), (0, None));
     }

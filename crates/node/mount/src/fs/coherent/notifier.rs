@@ -6,29 +6,31 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use afield_abi::fuse::{EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateNode, ReplyHeader};
+use afield_abi::fuse::{
+    EXPIRE_ONLY, Notification, NotifyInvalidateEntry, NotifyInvalidateInode, ReplyHeader,
+};
 use afield_guests::sys::namespaces;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::kernel_cache::Notice;
+use super::kernel_cache::Invalidation;
 
 /// The descriptors that the notifier thread uses to invalidate kernel caches.
 #[derive(Debug)]
-pub struct Notices {
+pub struct NotifierDescriptors {
     /// The devices of the sandbox's FUSE connections.
     pub devices: Vec<OwnedFd>,
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
-    pub telling: OwnedFd,
-    /// The channel to the revalidation helper ([`Looker`](crate::fs::revalidator::Looker)).
-    pub looker: OwnedFd,
+    pub liveness: OwnedFd,
+    /// The channel to the revalidation helper ([`Revalidator`](crate::fs::revalidator::Revalidator)).
+    pub revalidator: OwnedFd,
 }
 
-impl Notices {
-    /// Returns the raw descriptors, for [`Notices::keep_only`].
+impl NotifierDescriptors {
+    /// Returns the raw descriptors, for [`NotifierDescriptors::keep_only`].
     pub fn numbers(&self) -> Vec<RawFd> {
         let devices = self.devices.iter().map(AsRawFd::as_raw_fd);
-        let others = [self.telling.as_raw_fd(), self.looker.as_raw_fd()];
+        let others = [self.liveness.as_raw_fd(), self.revalidator.as_raw_fd()];
         others.into_iter().chain(devices).collect()
     }
 
@@ -40,8 +42,8 @@ impl Notices {
         let (telling, looker) = (next()?, next()?);
         Ok(Self {
             devices: kept.collect(),
-            telling,
-            looker,
+            liveness: telling,
+            revalidator: looker,
         })
     }
 }
@@ -51,9 +53,9 @@ const ANY_NAME: &[u8] = b"\x7f";
 
 /// Sends notifications to the node's kernel through one of the sandbox's FUSE devices.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Kernel<'a>(pub BorrowedFd<'a>);
+pub(super) struct KernelNotifier<'a>(pub BorrowedFd<'a>);
 
-impl Kernel<'_> {
+impl KernelNotifier<'_> {
     /// Writes a notification to the FUSE device. Returns false if the kernel has not cached its target or the
     /// write fails.
     fn notify(&self, what: Notification, parts: &[&[u8]]) -> bool {
@@ -77,12 +79,12 @@ impl Kernel<'_> {
     }
 
     fn invalidate_node(&self, node: u64, offset: i64) -> bool {
-        let record = NotifyInvalidateNode {
+        let record = NotifyInvalidateInode {
             node,
             offset,
             length: 0,
         };
-        self.notify(Notification::InvalidateNode, &[record.as_bytes()])
+        self.notify(Notification::InvalidateInode, &[record.as_bytes()])
     }
 
     fn invalidate_entry(&self, parent: u64, name: &[u8], flags: u32) {
@@ -100,28 +102,40 @@ impl Kernel<'_> {
     }
 
     /// Applies an invalidation if that cannot block. Returns whether it is complete.
-    pub(super) fn tell_now(&self, notice: &Notice) -> bool {
+    pub(super) fn try_invalidate(&self, notice: &Invalidation) -> bool {
         match notice {
             // An uncached inode may be in the middle of a lookup; finding out requires the parent directory's
             // lock.
-            Notice::Attributes { node, places } => self.invalidate_node(*node, -1) || places.is_empty(),
+            Invalidation::Attributes {
+                node,
+                parents: places,
+            } => self.invalidate_node(*node, -1) || places.is_empty(),
             _ => false,
         }
     }
 
     /// Applies an invalidation. May block on pending requests, so their replies must still be delivered
     /// meanwhile.
-    pub(super) fn tell(&self, notice: &Notice) {
+    pub(super) fn invalidate(&self, notice: &Invalidation) {
         let (node, places, offset) = match notice {
-            Notice::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),
-            Notice::Anchor { directory, name } => {
+            Invalidation::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),
+            Invalidation::Anchor { directory, name } => {
                 return self.invalidate_entry(*directory, name, EXPIRE_ONLY);
             }
             // Handled by the revalidation helper.
-            Notice::Look { .. } => return,
-            Notice::Attributes { node, places } => (*node, places, -1),
-            Notice::Contents { node, places } => (*node, places, 0),
-            Notice::Listing { node, places } => {
+            Invalidation::Revalidate { .. } => return,
+            Invalidation::Attributes {
+                node,
+                parents: places,
+            } => (*node, places, -1),
+            Invalidation::Contents {
+                node,
+                parents: places,
+            } => (*node, places, 0),
+            Invalidation::Listing {
+                node,
+                parents: places,
+            } => {
                 self.wait_for_lookups(*node);
                 (*node, places, 0)
             }

@@ -26,14 +26,14 @@ pub const LOCAL: u64 = 1 << 63;
 const PROMISED: u64 = u64::MAX;
 
 /// Maximum number of home file handles cached for reuse.
-const GRANTS_MAX: usize = 1 << 16;
+const CACHED_HANDLES_MAX: usize = 1 << 16;
 
 /// Maximum number of cached files that home keeps open.
-const AWAKE_MAX: usize = 4096;
+const ACTIVE_HANDLES_MAX: usize = 4096;
 
 /// The key of the open file cache: an inode and how it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Way {
+pub struct OpenKey {
     /// The inode that is opened.
     pub node: u64,
     /// Flags of `open`.
@@ -43,20 +43,20 @@ pub struct Way {
 }
 
 /// A home file handle that can be closed, and how it was opened.
-pub type Closing = (u64, Way);
+pub type HandleToClose = (u64, OpenKey);
 
 #[derive(Debug)]
-struct Held {
-    way: Way,
+struct CachedHandle {
+    way: OpenKey,
     users: u32,
     /// The handle has been invalidated and is not given to new openers.
     ended: bool,
-    /// Time of last use, counted in calls to [`Opens::trim`].
+    /// Time of last use, counted in calls to [`OpenFileCache::trim`].
     used: u64,
 }
 
 #[derive(Debug)]
-struct Local {
+struct LocalHandle {
     home: u64,
     /// The home handle belongs exclusively to this local handle.
     own: bool,
@@ -64,66 +64,66 @@ struct Local {
 
 /// The unshared home handle on which a lock is to be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Own {
+pub enum ExclusiveHandle {
     /// This home handle is unshared and can be locked.
     Ready(u64),
     /// Home must first reopen the file with these parameters.
-    Wanted(Way),
+    NeedsReopen(OpenKey),
 }
 
 /// Cached file handles that have become idle.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
     /// Handles that home may suspend (close until their next use). Its reply says whether it did.
-    pub resting: Vec<Closing>,
+    pub to_suspend: Vec<HandleToClose>,
     /// Handles evicted from the cache, to be closed at home.
-    pub closings: Vec<Closing>,
+    pub closings: Vec<HandleToClose>,
 }
 
 /// The session-local file handles and the cached home handles behind them.
 #[derive(Debug, Default)]
-pub struct Opens {
-    ways: HashMap<Way, u64>,
-    held: HashMap<u64, Held>,
+pub struct OpenFileCache {
+    by_key: HashMap<OpenKey, u64>,
+    held: HashMap<u64, CachedHandle>,
     /// The cached home handles, by inode.
     nodes: HashMap<u64, Vec<u64>>,
     /// The cached home handles that are not suspended.
-    awake: HashSet<u64>,
-    local: HashMap<u64, Local>,
+    active: HashSet<u64>,
+    local: HashMap<u64, LocalHandle>,
     last: u64,
     now: u64,
     /// Files are closed with their last user, rather than staying open for the next one.
     at_once: bool,
 }
 
-impl Opens {
+impl OpenFileCache {
     fn add(&mut self, home: u64, own: bool) -> u64 {
         self.last += 1;
         let number = LOCAL | self.last;
-        self.local.insert(number, Local { home, own });
+        self.local.insert(number, LocalHandle { home, own });
         number
     }
 
     /// Returns a new local handle if a matching home handle is cached.
-    pub fn open(&mut self, way: Way) -> Option<u64> {
-        let home = *self.ways.get(&way)?;
+    pub fn open(&mut self, way: OpenKey) -> Option<u64> {
+        let home = *self.by_key.get(&way)?;
         let held = self.held.get_mut(&home)?;
         held.users += 1;
         held.used = self.now;
         // If the handle is suspended, home reopens the file on the next read.
-        self.awake.insert(home);
+        self.active.insert(home);
         Some(self.add(home, false))
     }
 
     /// Caches a shareable home handle. Returns the local handle for the guest, or `None` if home's handle is
     /// to be used directly.
-    pub fn hold(&mut self, way: Way, home: u64) -> Option<u64> {
-        let is_full = self.held.len() >= GRANTS_MAX || self.awake.len() >= AWAKE_MAX;
-        if is_full || self.ways.contains_key(&way) || self.held.contains_key(&home) {
+    pub fn hold(&mut self, way: OpenKey, home: u64) -> Option<u64> {
+        let is_full = self.held.len() >= CACHED_HANDLES_MAX || self.active.len() >= ACTIVE_HANDLES_MAX;
+        if is_full || self.by_key.contains_key(&way) || self.held.contains_key(&home) {
             return None;
         }
-        self.ways.insert(way, home);
-        let held = Held {
+        self.by_key.insert(way, home);
+        let held = CachedHandle {
             way,
             users: 1,
             ended: false,
@@ -131,7 +131,7 @@ impl Opens {
         };
         self.held.insert(home, held);
         self.nodes.entry(way.node).or_default().push(home);
-        self.awake.insert(home);
+        self.active.insert(home);
         Some(self.add(home, false))
     }
 
@@ -150,7 +150,7 @@ impl Opens {
     }
 
     /// Records that an asynchronous open has failed at home.
-    pub fn break_promise(&mut self, number: u64) {
+    pub fn fail_async_open(&mut self, number: u64) {
         if let Some(local) = self.local.get_mut(&number).filter(|local| local.home == PROMISED) {
             local.own = true;
         }
@@ -164,40 +164,40 @@ impl Opens {
 
     /// Returns an unshared home handle on which a local handle can take locks, or the parameters for opening
     /// one.
-    pub fn own(&mut self, number: u64) -> Option<Own> {
+    pub fn own(&mut self, number: u64) -> Option<ExclusiveHandle> {
         let local = self.local.get_mut(&number)?;
         if local.home == PROMISED {
             return None;
         }
         if local.own {
-            return Some(Own::Ready(local.home));
+            return Some(ExclusiveHandle::Ready(local.home));
         }
         let held = self.held.get_mut(&local.home)?;
         if held.users > 1 {
-            return Some(Own::Wanted(held.way));
+            return Some(ExclusiveHandle::NeedsReopen(held.way));
         }
         // The only user takes over the home handle.
         let home = local.home;
         local.own = true;
         self.end(home);
         self.drop_held(home);
-        Some(Own::Ready(home))
+        Some(ExclusiveHandle::Ready(home))
     }
 
     /// Binds a local handle to a new, unshared home handle. Returns a home handle that can now be closed: the
     /// previous one, or the new one if the local handle is gone.
-    pub fn set_own(&mut self, number: u64, home: u64, way: Way) -> Option<Closing> {
+    pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
         };
         local.own = true;
         let before = std::mem::replace(&mut local.home, home);
-        self.leave(before)
+        self.drop_reference(before)
     }
 
-    fn drop_held(&mut self, home: u64) -> Option<Closing> {
+    fn drop_held(&mut self, home: u64) -> Option<HandleToClose> {
         let way = self.held.remove(&home)?.way;
-        self.awake.remove(&home);
+        self.active.remove(&home);
         if let Some(all) = self.nodes.get_mut(&way.node) {
             all.retain(|other| *other != home);
             if all.is_empty() {
@@ -213,7 +213,7 @@ impl Opens {
     }
 
     /// Drops one reference to a cached home handle, and returns the handle if it can now be closed.
-    fn leave(&mut self, home: u64) -> Option<Closing> {
+    fn drop_reference(&mut self, home: u64) -> Option<HandleToClose> {
         let held = self.held.get_mut(&home)?;
         held.users -= 1;
         held.used = self.now;
@@ -226,20 +226,20 @@ impl Opens {
 
     /// Releases a local handle. Returns `Err` with the home handle if the release must be forwarded, or else
     /// any cached handle that can now be closed.
-    pub fn release(&mut self, number: u64) -> Result<Option<Closing>, u64> {
+    pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
             Some(local) if local.own => Err(local.home),
-            Some(local) => Ok(self.leave(local.home)),
+            Some(local) => Ok(self.drop_reference(local.home)),
             None => Ok(None),
         }
     }
 
-    fn end(&mut self, home: u64) -> Option<Closing> {
+    fn end(&mut self, home: u64) -> Option<HandleToClose> {
         let held = self.held.get_mut(&home)?;
         held.ended = true;
-        if self.ways.get(&held.way) == Some(&home) {
-            self.ways.remove(&held.way);
+        if self.by_key.get(&held.way) == Some(&home) {
+            self.by_key.remove(&held.way);
         }
         if held.users > 0 {
             return None;
@@ -248,13 +248,13 @@ impl Opens {
     }
 
     /// Invalidates the cached handles of an inode. Returns those that can be closed now.
-    pub fn doubt(&mut self, node: u64) -> Vec<Closing> {
+    pub fn invalidate(&mut self, node: u64) -> Vec<HandleToClose> {
         let all = self.nodes.get(&node).cloned().unwrap_or_default();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
     /// Invalidates all cached handles. Returns those that can be closed now.
-    pub fn doubt_all(&mut self) -> Vec<Closing> {
+    pub fn invalidate_all(&mut self) -> Vec<HandleToClose> {
         let all: Vec<u64> = self.held.keys().copied().collect();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
@@ -264,26 +264,30 @@ impl Opens {
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
-        let most = if self.awake.len() > AWAKE_MAX / 2 { 0 } else { most };
-        let is_idle = |held: &Held| !held.ended && held.users == 0 && now - held.used > most;
+        let most = if self.active.len() > ACTIVE_HANDLES_MAX / 2 {
+            0
+        } else {
+            most
+        };
+        let is_idle = |held: &CachedHandle| !held.ended && held.users == 0 && now - held.used > most;
         let idle = self
-            .awake
+            .active
             .iter()
             .filter_map(|home| Some((*home, self.held.get(home)?)))
             .filter(|(_, held)| is_idle(held));
-        let resting: Vec<Closing> = idle.map(|(home, held)| (home, held.way)).collect();
+        let resting: Vec<HandleToClose> = idle.map(|(home, held)| (home, held.way)).collect();
         for (home, _) in &resting {
-            self.awake.remove(home);
+            self.active.remove(home);
         }
         let mut closings = Vec::new();
-        if self.held.len() > GRANTS_MAX / 8 * 7 {
+        if self.held.len() > CACHED_HANDLES_MAX / 8 * 7 {
             let mut all: Vec<(u64, u64)> = self
                 .held
                 .iter()
-                .filter(|(home, held)| held.users == 0 && !self.awake.contains(home))
+                .filter(|(home, held)| held.users == 0 && !self.active.contains(home))
                 .map(|(home, held)| (held.used, *home))
                 .collect();
-            let count = all.len().min(GRANTS_MAX / 8);
+            let count = all.len().min(CACHED_HANDLES_MAX / 8);
             if count > 0 {
                 all.select_nth_unstable(count - 1);
                 closings = all[..count]
@@ -294,11 +298,14 @@ impl Opens {
         }
         let mut resting = resting;
         resting.retain(|(home, _)| self.held.contains_key(home));
-        Idle { resting, closings }
+        Idle {
+            to_suspend: resting,
+            closings,
+        }
     }
 
     /// Evicts a handle that home has refused to suspend. Returns it if it can be closed now.
-    pub fn refused(&mut self, home: u64) -> Option<Closing> {
+    pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }
 }
@@ -307,7 +314,7 @@ impl Opens {
 mod tests {
     use super::*;
 
-    const WAY: Way = Way {
+    const WAY: OpenKey = OpenKey {
         node: 7,
         flags: 0,
         directory: false,
@@ -315,50 +322,50 @@ mod tests {
 
     #[test]
     fn while_somebody_watches_a_file_is_closed_with_its_last_user() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let first = opens.hold(WAY, 40).unwrap();
         opens.close_at_once();
         let second = opens.open(WAY).unwrap();
         assert_eq!(opens.release(first), Ok(None));
         assert_eq!(opens.release(second), Ok(Some((40, WAY))));
         assert_eq!(opens.open(WAY), None);
-        assert!(opens.held.is_empty() && opens.awake.is_empty());
+        assert!(opens.held.is_empty() && opens.active.is_empty());
     }
 
     #[test]
     fn a_held_file_is_lent_until_it_is_doubted() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         assert_eq!(opens.open(WAY), None);
         let first = opens.hold(WAY, 40).unwrap();
         let second = opens.open(WAY).unwrap();
         assert_ne!(first, second);
         assert_eq!((opens.home(first), opens.home(second)), (Some(40), Some(40)));
-        assert_eq!(opens.open(Way { flags: 1, ..WAY }), None);
+        assert_eq!(opens.open(OpenKey { flags: 1, ..WAY }), None);
         assert_eq!(opens.release(first), Ok(None));
-        assert!(opens.doubt(8).is_empty());
-        assert!(opens.doubt(7).is_empty());
+        assert!(opens.invalidate(8).is_empty());
+        assert!(opens.invalidate(7).is_empty());
         assert_eq!(opens.open(WAY), None);
         assert_eq!(opens.release(second), Ok(Some((40, WAY))));
         assert_eq!(opens.release(second), Ok(None));
-        assert!(opens.held.is_empty() && opens.ways.is_empty() && opens.local.is_empty());
+        assert!(opens.held.is_empty() && opens.by_key.is_empty() && opens.local.is_empty());
     }
 
     #[test]
     fn a_promise_is_kept_or_not() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let [kept, closed, broken] = [(); 3].map(|()| opens.promise());
         assert!(opens.is_promised(kept) && opens.home(kept).is_none() && opens.own(kept).is_none());
         assert_eq!(opens.set_own(kept, 40, WAY), None);
         assert!(!opens.is_promised(kept));
         assert_eq!(
             (opens.home(kept), opens.own(kept)),
-            (Some(40), Some(Own::Ready(40)))
+            (Some(40), Some(ExclusiveHandle::Ready(40)))
         );
         assert_eq!(opens.release(kept), Err(40));
         // A file released before home has opened it is closed when the reply arrives.
         assert_eq!(opens.release(closed), Ok(None));
         assert_eq!(opens.set_own(closed, 41, WAY), Some((41, WAY)));
-        opens.break_promise(broken);
+        opens.fail_async_open(broken);
         assert!(!opens.is_promised(broken) && opens.home(broken).is_none() && opens.own(broken).is_none());
         assert_eq!(opens.release(broken), Ok(None));
         assert!(opens.local.is_empty());
@@ -366,12 +373,12 @@ mod tests {
 
     #[test]
     fn what_nobody_uses_is_closed_after_a_while() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let open = opens.hold(WAY, 40).unwrap();
         assert_eq!(opens.trim(0), Idle::default());
         assert_eq!(opens.release(open), Ok(None));
         assert_eq!(opens.trim(1), Idle::default());
-        assert_eq!(opens.trim(1).resting, [(40, WAY)]);
+        assert_eq!(opens.trim(1).to_suspend, [(40, WAY)]);
         assert_eq!(opens.trim(1), Idle::default());
         // Home refuses to suspend the handle, which has gained a user in the meantime.
         let open = opens.open(WAY).unwrap();
@@ -380,12 +387,12 @@ mod tests {
         assert_eq!(opens.release(open), Ok(Some((40, WAY))));
         let open = opens.hold(WAY, 41).unwrap();
         opens.release(open).unwrap();
-        assert_eq!(opens.doubt_all(), [(41, WAY)]);
+        assert_eq!(opens.invalidate_all(), [(41, WAY)]);
     }
 
     #[test]
     fn what_rests_is_lent_until_it_is_doubted() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let open = opens.hold(WAY, 40).unwrap();
         opens.release(open).unwrap();
         opens.trim(0);
@@ -395,42 +402,42 @@ mod tests {
         opens.release(open).unwrap();
         opens.trim(0);
         assert_eq!(opens.trim(0), Idle::default());
-        assert_eq!(opens.doubt(7), [(40, WAY)]);
+        assert_eq!(opens.invalidate(7), [(40, WAY)]);
         assert_eq!(opens.open(WAY), None);
-        assert!(opens.nodes.is_empty() && opens.awake.is_empty());
+        assert!(opens.nodes.is_empty() && opens.active.is_empty());
     }
 
     #[test]
     fn what_is_held_is_bounded() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let mut closed = 0;
-        for node in 0..2 * GRANTS_MAX as u64 {
-            let way = Way { node, ..WAY };
+        for node in 0..2 * CACHED_HANDLES_MAX as u64 {
+            let way = OpenKey { node, ..WAY };
             match opens.hold(way, node + 1) {
                 Some(open) => assert_eq!(opens.release(open), Ok(None)),
                 None => {
                     let idle = opens.trim(5);
-                    assert!(!idle.resting.is_empty() || !idle.closings.is_empty());
+                    assert!(!idle.to_suspend.is_empty() || !idle.closings.is_empty());
                     closed += idle.closings.len();
                 }
             }
         }
-        assert!(opens.held.len() <= GRANTS_MAX && opens.awake.len() <= AWAKE_MAX);
-        assert!(closed >= GRANTS_MAX / 2);
+        assert!(opens.held.len() <= CACHED_HANDLES_MAX && opens.active.len() <= ACTIVE_HANDLES_MAX);
+        assert!(closed >= CACHED_HANDLES_MAX / 2);
         // The least recently used handles are evicted.
-        assert_eq!(opens.open(Way { node: 0, ..WAY }), None);
+        assert_eq!(opens.open(OpenKey { node: 0, ..WAY }), None);
     }
 
     #[test]
     fn locks_have_open_files_of_their_own() {
-        let mut opens = Opens::default();
+        let mut opens = OpenFileCache::default();
         let one = opens.hold(WAY, 40).unwrap();
         let two = opens.open(WAY).unwrap();
-        assert_eq!(opens.own(two), Some(Own::Wanted(WAY)));
+        assert_eq!(opens.own(two), Some(ExclusiveHandle::NeedsReopen(WAY)));
         assert_eq!(opens.set_own(two, 50, WAY), None);
-        assert_eq!(opens.own(two), Some(Own::Ready(50)));
+        assert_eq!(opens.own(two), Some(ExclusiveHandle::Ready(50)));
         // The last remaining user takes over the home handle.
-        assert_eq!(opens.own(one), Some(Own::Ready(40)));
+        assert_eq!(opens.own(one), Some(ExclusiveHandle::Ready(40)));
         assert_eq!(opens.open(WAY), None);
         assert_eq!(opens.release(two), Err(50));
         assert_eq!(opens.release(one), Err(40));

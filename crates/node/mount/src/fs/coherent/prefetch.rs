@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode};
-use afield_link::control::OPENED_TOLD;
+use afield_link::control::OPENED_REPORTED_MAX;
 use afield_link::invalidation::Change;
 use afield_link::prefetch;
 use afield_link::sharing::ALIAS_PREFIX;
 use zerocopy::IntoBytes;
 
 use super::listing::Listing;
-use super::opens::Way;
+use super::opens::OpenKey;
 use super::{query_cache, status};
 use crate::fs::Request;
 
@@ -28,11 +28,11 @@ const BYTES_MAX: usize = 16 << 20;
 const LISTING_BYTES_MAX: usize = 1 << 20;
 
 /// Number of one-second ticks after which an unused prefetched reply expires.
-const LOOKS_MAX: u64 = 30;
+const EXPIRY_TICKS: u64 = 30;
 
 /// The request that a prefetched reply answers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Question {
+pub enum PrefetchKey {
     /// A lookup of a name in a directory.
     Name(u64, Box<[u8]>),
     /// `statx` of an inode.
@@ -51,19 +51,19 @@ pub enum Question {
         directory: bool,
     },
     /// An access check or extended attribute lookup on an inode.
-    Of(u64, query_cache::Question),
+    Query(u64, query_cache::InodeQuery),
     /// A complete listing of a directory.
     Names(u64),
 }
 
-impl Question {
+impl PrefetchKey {
     /// Converts a query from its wire representation.
-    pub fn heard(question: &prefetch::Question<'_>) -> Self {
+    pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
         match *question {
-            prefetch::Question::Name { directory, name } => Self::Name(directory, name.into()),
-            prefetch::Question::Link { node } => Self::Link(node),
-            prefetch::Question::Open {
-                node,
+            prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
+            prefetch::PrefetchedRequest::Link { inode: node } => Self::Link(node),
+            prefetch::PrefetchedRequest::Open {
+                inode: node,
                 executes,
                 directory,
             } => Self::Open {
@@ -71,18 +71,20 @@ impl Question {
                 executes,
                 directory,
             },
-            prefetch::Question::Status { node } => Self::Status(node),
-            prefetch::Question::Attributes { node } => Self::Attributes(node),
-            prefetch::Question::Access { node, mask } => Self::Of(node, query_cache::Question::Access(mask)),
-            prefetch::Question::Extended { node, name } => {
-                Self::Of(node, query_cache::Question::Extended(name.into()))
+            prefetch::PrefetchedRequest::Status { inode: node } => Self::Status(node),
+            prefetch::PrefetchedRequest::Attributes { inode: node } => Self::Attributes(node),
+            prefetch::PrefetchedRequest::Access { inode: node, mask } => {
+                Self::Query(node, query_cache::InodeQuery::Access(mask))
+            }
+            prefetch::PrefetchedRequest::Xattr { inode: node, name } => {
+                Self::Query(node, query_cache::InodeQuery::Extended(name.into()))
             }
         }
     }
 
     /// Returns the query that a request makes, if its reply can be prefetched. `way` holds the parameters of
     /// a shareable open.
-    pub fn of(request: &Request<'_>, way: Option<Way>) -> Option<Self> {
+    pub fn of(request: &Request<'_>, way: Option<OpenKey>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
             // Aliases are in no listing.
@@ -96,7 +98,7 @@ impl Question {
                 executes: way.flags & OPEN_FOR_EXECUTION != 0,
                 directory: way.directory,
             }),
-            _ => query_cache::Question::of(request).map(|question| Self::Of(node, question)),
+            _ => query_cache::InodeQuery::of(request).map(|question| Self::Query(node, question)),
         }
     }
 
@@ -108,7 +110,7 @@ impl Question {
             | Self::Status(node)
             | Self::Attributes(node)
             | Self::Open { node, .. }
-            | Self::Of(node, _)
+            | Self::Query(node, _)
             | Self::Names(node) => *node,
         }
     }
@@ -124,7 +126,7 @@ impl Question {
 
 /// A resource at home that a prefetched reply holds, and that must be released if the reply goes unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Brought {
+pub enum HomeResource {
     /// The reply holds no resource.
     Nothing,
     /// One lookup reference to an inode.
@@ -140,7 +142,7 @@ pub enum Brought {
     },
 }
 
-impl Brought {
+impl HomeResource {
     fn node(self) -> Option<u64> {
         match self {
             Self::Node(node) => Some(node),
@@ -154,14 +156,14 @@ pub type Answer = Result<Vec<u8>, i32>;
 
 /// The payload of a prefetch cache entry.
 #[derive(Debug)]
-pub enum Said {
+pub enum Payload {
     /// The reply to a single request.
     Answer(Answer),
     /// A complete directory listing.
     Listing(Listing),
 }
 
-impl Said {
+impl Payload {
     fn bytes(&self) -> usize {
         match self {
             Self::Answer(answer) => answer.as_ref().map_or(0, Vec::len),
@@ -171,129 +173,137 @@ impl Said {
 }
 
 #[derive(Debug)]
-struct Held {
-    question: Question,
-    said: Said,
-    brought: Brought,
-    /// Arrival time, counted in calls to [`Early::trim`].
+struct CacheEntry {
+    question: PrefetchKey,
+    payload: Payload,
+    resource: HomeResource,
+    /// Arrival time, counted in calls to [`PrefetchCache::trim`].
     since: u64,
 }
 
-impl Held {
+impl CacheEntry {
     /// Returns the inodes under which this entry is indexed. For a lookup this is the inode found, not the
     /// directory, which may have any number of names.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
-        if !matches!(self.question, Question::Name(..)) {
+        if !matches!(self.question, PrefetchKey::Name(..)) {
             nodes.insert(self.question.node());
         }
-        nodes.extend(self.brought.node());
-        if let Said::Listing(listing) = &self.said {
+        nodes.extend(self.resource.node());
+        if let Payload::Listing(listing) = &self.payload {
             nodes.extend(listing.nodes());
         }
         nodes
     }
 
     /// Returns the entry's resources, which must be released at home.
-    fn into_brought(self) -> Vec<Brought> {
-        match &self.said {
-            Said::Answer(_) => vec![self.brought],
-            Said::Listing(listing) => listing.nodes().map(Brought::Node).collect(),
+    fn into_resources(self) -> Vec<HomeResource> {
+        match &self.payload {
+            Payload::Answer(_) => vec![self.resource],
+            Payload::Listing(listing) => listing.nodes().map(HomeResource::Node).collect(),
         }
     }
 
     fn bytes(&self) -> usize {
-        2 * self.question.bytes() + size_of::<Self>() + self.said.bytes()
+        2 * self.question.bytes() + size_of::<Self>() + self.payload.bytes()
     }
 }
 
 /// The cache of prefetched replies.
 #[derive(Debug, Default)]
-pub struct Early {
+pub struct PrefetchCache {
     /// The cache entries, by sequence number in order of arrival.
-    held: BTreeMap<u64, Held>,
-    numbers: HashMap<Question, u64>,
+    held: BTreeMap<u64, CacheEntry>,
+    numbers: HashMap<PrefetchKey, u64>,
     /// Sequence numbers of the entries that concern each inode.
-    about: HashMap<u64, BTreeSet<u64>>,
+    by_inode: HashMap<u64, BTreeSet<u64>>,
     /// Sequence numbers of the lookup replies, by directory.
     names: HashMap<u64, BTreeSet<u64>>,
     bytes: usize,
     /// Inodes that guests modify with requests that a prefetched reply may predate. Replies about them are
     /// rejected until the kernel forgets the inode.
-    own: HashSet<u64>,
+    modified: HashSet<u64>,
     /// Files that guests have opened using prefetched replies since the last report to home.
     opened: Vec<u64>,
     next: u64,
     now: u64,
 }
 
-impl Early {
+impl PrefetchCache {
     /// Caches a prefetched reply. Returns the resources to release at home.
-    pub fn hold(&mut self, question: Question, answer: Answer, brought: Brought) -> Vec<Brought> {
-        self.enter(Held {
+    pub fn hold(
+        &mut self,
+        question: PrefetchKey,
+        answer: Answer,
+        brought: HomeResource,
+    ) -> Vec<HomeResource> {
+        self.enter(CacheEntry {
             question,
-            said: Said::Answer(answer),
-            brought,
+            payload: Payload::Answer(answer),
+            resource: brought,
             since: self.now,
         })
     }
 
     /// Caches a prefetched directory listing. Returns the resources to release at home.
-    pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<Brought> {
-        let own: Vec<u64> = listing.nodes().filter(|node| self.own.contains(node)).collect();
+    pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<HomeResource> {
+        let own: Vec<u64> = listing
+            .nodes()
+            .filter(|node| self.modified.contains(node))
+            .collect();
         for node in &own {
-            listing.doubt(*node);
+            listing.invalidate(*node);
         }
-        let mut back = self.enter(Held {
-            question: Question::Names(directory),
-            said: Said::Listing(listing),
-            brought: Brought::Nothing,
+        let mut back = self.enter(CacheEntry {
+            question: PrefetchKey::Names(directory),
+            payload: Payload::Listing(listing),
+            resource: HomeResource::Nothing,
             since: self.now,
         });
-        back.extend(own.into_iter().map(Brought::Node));
+        back.extend(own.into_iter().map(HomeResource::Node));
         back
     }
 
-    fn enter(&mut self, held: Held) -> Vec<Brought> {
-        let is_own = |node: &u64| self.own.contains(node);
-        if is_own(&held.question.node()) || held.brought.node().as_ref().is_some_and(is_own) {
-            return held.into_brought();
+    fn enter(&mut self, held: CacheEntry) -> Vec<HomeResource> {
+        let is_own = |node: &u64| self.modified.contains(node);
+        if is_own(&held.question.node()) || held.resource.node().as_ref().is_some_and(is_own) {
+            return held.into_resources();
         }
         let mut back = Vec::new();
         if let Some(number) = self.numbers.get(&held.question) {
-            back.extend(self.give_back(*number));
+            back.extend(self.evict(*number));
         }
         self.insert(held);
         while (self.bytes > BYTES_MAX || self.held.len() > ANSWERS_MAX)
             && let Some((oldest, _)) = self.held.first_key_value()
         {
-            back.extend(self.give_back(*oldest));
+            back.extend(self.evict(*oldest));
         }
         back
     }
 
-    fn insert(&mut self, held: Held) {
+    fn insert(&mut self, held: CacheEntry) {
         self.next += 1;
         let number = self.next;
         self.numbers.insert(held.question.clone(), number);
         for node in held.nodes() {
-            self.about.entry(node).or_default().insert(number);
+            self.by_inode.entry(node).or_default().insert(number);
         }
-        if let Question::Name(directory, _) = held.question {
+        if let PrefetchKey::Name(directory, _) = held.question {
             self.names.entry(directory).or_default().insert(number);
         }
         self.bytes += held.bytes();
         self.held.insert(number, held);
     }
 
-    fn remove(&mut self, number: u64) -> Option<Held> {
+    fn remove(&mut self, number: u64) -> Option<CacheEntry> {
         let held = self.held.remove(&number)?;
         self.bytes -= held.bytes();
         self.numbers.remove(&held.question);
         for node in held.nodes() {
-            self.is_not_about(node, number);
+            self.unindex(node, number);
         }
-        if let Question::Name(directory, _) = held.question
+        if let PrefetchKey::Name(directory, _) = held.question
             && let Some(names) = self.names.get_mut(&directory)
         {
             names.remove(&number);
@@ -304,74 +314,75 @@ impl Early {
         Some(held)
     }
 
-    fn give_back(&mut self, number: u64) -> Vec<Brought> {
-        self.remove(number).map_or_else(Vec::new, Held::into_brought)
+    fn evict(&mut self, number: u64) -> Vec<HomeResource> {
+        self.remove(number)
+            .map_or_else(Vec::new, CacheEntry::into_resources)
     }
 
     /// Removes entry `number` from the index of an inode.
-    fn is_not_about(&mut self, node: u64, number: u64) {
-        if let Some(about) = self.about.get_mut(&node) {
+    fn unindex(&mut self, node: u64, number: u64) {
+        if let Some(about) = self.by_inode.get_mut(&node) {
             about.remove(&number);
             if about.is_empty() {
-                self.about.remove(&node);
+                self.by_inode.remove(&node);
             }
         }
     }
 
     /// Takes the prefetched reply to a query. Its resources pass to the caller.
-    pub fn take(&mut self, question: &Question) -> Option<Answer> {
+    pub fn take(&mut self, question: &PrefetchKey) -> Option<Answer> {
         let number = match (self.numbers.get(question), question) {
             (Some(number), _) => *number,
             // A file opened for execution and reading also satisfies a plain read-only open.
             (
                 None,
-                Question::Open {
+                PrefetchKey::Open {
                     node,
                     executes: false,
                     directory: false,
                 },
-            ) => *self.numbers.get(&Question::Open {
+            ) => *self.numbers.get(&PrefetchKey::Open {
                 node: *node,
                 executes: true,
                 directory: false,
             })?,
-            (None, Question::Name(directory, name)) => return self.take_listed(*directory, name),
+            (None, PrefetchKey::Name(directory, name)) => return self.take_listed(*directory, name),
             _ => return None,
         };
         let held = self.remove(number)?;
-        if let Brought::Open {
+        if let HomeResource::Open {
             node,
             directory: false,
             ..
-        } = held.brought
-            && self.opened.len() < OPENED_TOLD
+        } = held.resource
+            && self.opened.len() < OPENED_REPORTED_MAX
         {
             self.opened.push(node);
         }
-        match held.said {
-            Said::Answer(answer) => Some(answer),
-            Said::Listing(_) => None,
+        match held.payload {
+            Payload::Answer(answer) => Some(answer),
+            Payload::Listing(_) => None,
         }
     }
 
-    /// Returns the files opened using prefetched replies since the last call, at most `OPENED_TOLD`.
+    /// Returns the files opened using prefetched replies since the last call, at most `OPENED_REPORTED_MAX`.
     pub fn take_opened(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.opened)
     }
 
     /// Returns a directory's prefetched listing and restarts its expiry timer.
     fn listing(&mut self, directory: u64) -> Option<(u64, &mut Listing)> {
-        let number = *self.numbers.get(&Question::Names(directory))?;
+        let number = *self.numbers.get(&PrefetchKey::Names(directory))?;
         if self.held.get(&number)?.since != self.now
             && let Some(mut held) = self.remove(number)
         {
             held.since = self.now;
             self.insert(held);
         }
-        let number = *self.numbers.get(&Question::Names(directory))?;
-        match &mut self.held.get_mut(&number)?.said {
-            Said::Listing(listing) => Some((number, listing)),
-            Said::Answer(_) => None,
+        let number = *self.numbers.get(&PrefetchKey::Names(directory))?;
+        match &mut self.held.get_mut(&number)?.payload {
+            Payload::Listing(listing) => Some((number, listing)),
+            Payload::Answer(_) => None,
         }
     }
 
@@ -380,7 +391,7 @@ impl Early {
         let entry = listing.take(name)?;
         let others = listing.nodes().any(|node| node == entry.node);
         if entry.node != directory && !others {
-            self.is_not_about(entry.node, number);
+            self.unindex(entry.node, number);
         }
         Some(Ok(entry.as_bytes().to_vec()))
     }
@@ -389,11 +400,11 @@ impl Early {
     /// whose lookup references pass to the caller.
     pub fn list(&mut self, directory: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         let (number, listing) = self.listing(directory)?;
-        let (body, given) = listing.give(offset, size, plus)?;
+        let (body, given) = listing.read_entries(offset, size, plus)?;
         let left: HashSet<u64> = listing.nodes().collect();
         for node in given {
             if node != directory && !left.contains(&node) {
-                self.is_not_about(node, number);
+                self.unindex(node, number);
             }
         }
         Some(body)
@@ -401,11 +412,11 @@ impl Early {
 
     /// Returns home's handle for a file that home has opened speculatively.
     pub fn open_file(&self, node: u64) -> Option<u64> {
-        let numbers = self.about.get(&node)?;
+        let numbers = self.by_inode.get(&node)?;
         numbers
             .iter()
-            .find_map(|number| match self.held.get(number)?.brought {
-                Brought::Open {
+            .find_map(|number| match self.held.get(number)?.resource {
+                HomeResource::Open {
                     handle,
                     directory: false,
                     ..
@@ -414,8 +425,8 @@ impl Early {
             })
     }
 
-    fn drop_where(&mut self, node: u64, goes: impl Fn(&Question) -> bool) -> Vec<Brought> {
-        let Some(about) = self.about.get(&node) else {
+    fn drop_where(&mut self, node: u64, goes: impl Fn(&PrefetchKey) -> bool) -> Vec<HomeResource> {
+        let Some(about) = self.by_inode.get(&node) else {
             return Vec::new();
         };
         let held = &self.held;
@@ -427,102 +438,102 @@ impl Early {
         let mut back = Vec::new();
         for number in numbers {
             let held = self.held.get_mut(&number);
-            match held.map(|held| (held.question.node(), &mut held.said)) {
+            match held.map(|held| (held.question.node(), &mut held.payload)) {
                 // Drop only this inode's entries; the directory's names are unchanged.
-                Some((directory, Said::Listing(listing))) if directory != node => {
-                    let count = listing.doubt(node);
-                    back.extend(std::iter::repeat_n(Brought::Node(node), count));
-                    self.is_not_about(node, number);
+                Some((directory, Payload::Listing(listing))) if directory != node => {
+                    let count = listing.invalidate(node);
+                    back.extend(std::iter::repeat_n(HomeResource::Node(node), count));
+                    self.unindex(node, number);
                 }
-                _ => back.extend(self.give_back(number)),
+                _ => back.extend(self.evict(number)),
             }
         }
         back
     }
 
     /// Invalidates all prefetched replies about an inode. Returns the resources to release.
-    pub fn doubt(&mut self, node: u64) -> Vec<Brought> {
+    pub fn invalidate(&mut self, node: u64) -> Vec<HomeResource> {
         let mut back = self.drop_where(node, |_| true);
         for number in self.names.get(&node).cloned().unwrap_or_default() {
-            back.extend(self.give_back(number));
+            back.extend(self.evict(number));
         }
         back
     }
 
     /// Invalidates one name and its directory's attributes; other names stay cached. Returns the resources to
     /// release.
-    pub fn doubt_name(&mut self, directory: u64, name: &[u8]) -> Vec<Brought> {
-        let mut back = self.drop_where(directory, |question| *question != Question::Names(directory));
-        if let Some(number) = self.numbers.get(&Question::Name(directory, name.into())) {
-            back.extend(self.give_back(*number));
+    pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
+        let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
+        if let Some(number) = self.numbers.get(&PrefetchKey::Name(directory, name.into())) {
+            back.extend(self.evict(*number));
         }
-        let Some(number) = self.numbers.get(&Question::Names(directory)).copied() else {
+        let Some(number) = self.numbers.get(&PrefetchKey::Names(directory)).copied() else {
             return back;
         };
         let Some(held) = self.held.get_mut(&number) else {
             return back;
         };
         let before = held.bytes();
-        let Said::Listing(listing) = &mut held.said else {
+        let Payload::Listing(listing) = &mut held.payload else {
             return back;
         };
-        let node = listing.doubt_name(name);
+        let node = listing.invalidate_name(name);
         let is_left =
             node.is_some_and(|node| node == directory || listing.nodes().any(|other| other == node));
         let is_long = listing.bytes() > LISTING_BYTES_MAX;
         self.bytes += held.bytes().saturating_sub(before);
-        back.extend(node.map(Brought::Node));
+        back.extend(node.map(HomeResource::Node));
         if let Some(node) = node
             && !is_left
         {
-            self.is_not_about(node, number);
+            self.unindex(node, number);
         }
         if is_long {
-            back.extend(self.give_back(number));
+            back.extend(self.evict(number));
         }
         back
     }
 
     /// Invalidates all prefetched replies. Returns the resources to release.
-    pub fn doubt_all(&mut self) -> Vec<Brought> {
+    pub fn invalidate_all(&mut self) -> Vec<HomeResource> {
         self.numbers.clear();
-        self.about.clear();
+        self.by_inode.clear();
         self.names.clear();
         self.bytes = 0;
         let held = std::mem::take(&mut self.held);
-        held.into_values().flat_map(Held::into_brought).collect()
+        held.into_values().flat_map(CacheEntry::into_resources).collect()
     }
 
     /// Applies an invalidation from home. Returns the resources to release.
-    pub fn changed(&mut self, change: &Change<'_>) -> Vec<Brought> {
+    pub fn changed(&mut self, change: &Change<'_>) -> Vec<HomeResource> {
         match change {
-            Change::Everything => self.doubt_all(),
-            Change::Name { directory, name } => self.doubt_name(*directory, name),
-            Change::Attributes { node } | Change::Contents { node } => self.doubt(*node),
+            Change::Everything => self.invalidate_all(),
+            Change::Name { directory, name } => self.invalidate_name(*directory, name),
+            Change::Attributes { inode: node } | Change::Contents { inode: node } => self.invalidate(*node),
         }
     }
 
     /// Drops and from now on rejects prefetched replies about a file that guests modify without waiting for
     /// home.
-    pub fn own(&mut self, node: u64) -> Vec<Brought> {
-        self.own.insert(node);
-        self.doubt(node)
+    pub fn mark_modified(&mut self, node: u64) -> Vec<HomeResource> {
+        self.modified.insert(node);
+        self.invalidate(node)
     }
 
     /// Records that the kernel has forgotten an inode, so that prefetched replies about it are accepted
     /// again.
     pub fn forgotten(&mut self, node: u64) {
-        self.own.remove(&node);
+        self.modified.remove(&node);
     }
 
     /// Expires unused replies and returns their resources. Call once per second.
-    pub fn trim(&mut self) -> Vec<Brought> {
+    pub fn trim(&mut self) -> Vec<HomeResource> {
         self.now += 1;
         let mut back = Vec::new();
         while let Some((oldest, held)) = self.held.first_key_value()
-            && self.now - held.since > LOOKS_MAX
+            && self.now - held.since > EXPIRY_TICKS
         {
-            back.extend(self.give_back(*oldest));
+            back.extend(self.evict(*oldest));
         }
         back
     }
@@ -536,20 +547,20 @@ mod tests {
     use super::super::listing;
     use super::*;
 
-    fn name(directory: u64, name: &str) -> Question {
-        Question::Name(directory, name.as_bytes().into())
+    fn name(directory: u64, name: &str) -> PrefetchKey {
+        PrefetchKey::Name(directory, name.as_bytes().into())
     }
 
-    fn open(node: u64, executes: bool) -> Question {
-        Question::Open {
+    fn open(node: u64, executes: bool) -> PrefetchKey {
+        PrefetchKey::Open {
             node,
             executes,
             directory: false,
         }
     }
 
-    fn file(node: u64, handle: u64) -> Brought {
-        Brought::Open {
+    fn file(node: u64, handle: u64) -> HomeResource {
+        HomeResource::Open {
             handle,
             node,
             directory: false,
@@ -558,12 +569,16 @@ mod tests {
 
     #[test]
     fn an_answer_is_used_once() {
-        let mut early = Early::default();
-        assert!(early.hold(name(1, "a"), Ok(vec![1]), Brought::Node(7)).is_empty());
+        let mut early = PrefetchCache::default();
+        assert!(
+            early
+                .hold(name(1, "a"), Ok(vec![1]), HomeResource::Node(7))
+                .is_empty()
+        );
         assert_eq!(early.take(&name(1, "b")), None);
         assert_eq!(early.take(&name(1, "a")), Some(Ok(vec![1])));
         assert_eq!(early.take(&name(1, "a")), None);
-        assert!(early.about.is_empty() && early.names.is_empty() && early.bytes == 0);
+        assert!(early.by_inode.is_empty() && early.names.is_empty() && early.bytes == 0);
         // A duplicate reply releases the previous one.
         assert!(early.hold(open(7, true), Ok(vec![]), file(7, 40)).is_empty());
         assert_eq!(early.hold(open(7, true), Ok(vec![]), file(7, 41)), [file(7, 40)]);
@@ -576,36 +591,36 @@ mod tests {
     #[test]
     fn what_changes_is_not_believed() {
         let fill = || {
-            let mut early = Early::default();
-            early.hold(name(1, "a"), Ok(vec![]), Brought::Node(7));
-            early.hold(name(1, "b"), Ok(vec![]), Brought::Nothing);
-            early.hold(name(7, "c"), Ok(vec![]), Brought::Node(8));
+            let mut early = PrefetchCache::default();
+            early.hold(name(1, "a"), Ok(vec![]), HomeResource::Node(7));
+            early.hold(name(1, "b"), Ok(vec![]), HomeResource::Nothing);
+            early.hold(name(7, "c"), Ok(vec![]), HomeResource::Node(8));
             early.hold(open(8, false), Ok(vec![]), file(8, 40));
             early
         };
-        let left = |early: &Early| early.held.len();
+        let left = |early: &PrefetchCache| early.held.len();
         let mut one = fill();
         let change = Change::Name {
             directory: 1,
             name: b"b",
         };
-        assert_eq!(one.changed(&change), [Brought::Nothing]);
+        assert_eq!(one.changed(&change), [HomeResource::Nothing]);
         assert_eq!(left(&one), 3);
         // A lookup reply includes the inode's attributes, and a directory's attributes control access to its
         // names.
         assert_eq!(
-            one.changed(&Change::Attributes { node: 7 }),
-            [Brought::Node(7), Brought::Node(8)]
+            one.changed(&Change::Attributes { inode: 7 }),
+            [HomeResource::Node(7), HomeResource::Node(8)]
         );
-        assert_eq!(one.changed(&Change::Contents { node: 8 }), [file(8, 40)]);
+        assert_eq!(one.changed(&Change::Contents { inode: 8 }), [file(8, 40)]);
         assert_eq!(left(&one), 0);
         assert_eq!(fill().changed(&Change::Everything).len(), 4);
         let mut early = fill();
-        assert_eq!(early.own(8).len(), 2);
+        assert_eq!(early.mark_modified(8).len(), 2);
         assert_eq!(early.hold(open(8, false), Ok(vec![]), file(8, 41)), [file(8, 41)]);
         assert_eq!(
-            early.hold(name(7, "d"), Ok(vec![]), Brought::Node(8)),
-            [Brought::Node(8)]
+            early.hold(name(7, "d"), Ok(vec![]), HomeResource::Node(8)),
+            [HomeResource::Node(8)]
         );
         early.forgotten(8);
         assert!(early.hold(open(8, false), Ok(vec![]), file(8, 41)).is_empty());
@@ -613,18 +628,18 @@ mod tests {
 
     #[test]
     fn what_nobody_wants_is_given_back() {
-        let mut early = Early::default();
-        early.hold(name(1, "a"), Ok(vec![]), Brought::Node(7));
-        for _ in 0..LOOKS_MAX {
+        let mut early = PrefetchCache::default();
+        early.hold(name(1, "a"), Ok(vec![]), HomeResource::Node(7));
+        for _ in 0..EXPIRY_TICKS {
             assert!(early.trim().is_empty());
         }
-        early.hold(name(1, "b"), Ok(vec![]), Brought::Nothing);
-        assert_eq!(early.trim(), [Brought::Node(7)]);
+        early.hold(name(1, "b"), Ok(vec![]), HomeResource::Nothing);
+        assert_eq!(early.trim(), [HomeResource::Node(7)]);
         assert_eq!(early.held.len(), 1);
         let mut back = 0;
         for number in 0..ANSWERS_MAX {
             back += early
-                .hold(name(1, &number.to_string()), Ok(vec![]), Brought::Nothing)
+                .hold(name(1, &number.to_string()), Ok(vec![]), HomeResource::Nothing)
                 .len();
         }
         assert_eq!((early.held.len(), back), (ANSWERS_MAX, 1));
@@ -632,7 +647,7 @@ mod tests {
             early.hold(
                 name(2, &number.to_string()),
                 Ok(vec![0; 1 << 20]),
-                Brought::Nothing,
+                HomeResource::Nothing,
             );
         }
         assert!(early.bytes <= BYTES_MAX && early.held.len() < 17);
@@ -667,16 +682,16 @@ mod tests {
             self.random % below
         }
 
-        fn give(&mut self, seed: u64, back: Vec<Brought>) {
+        fn give(&mut self, seed: u64, back: Vec<HomeResource>) {
             for brought in back {
                 match brought {
-                    Brought::Nothing => {}
-                    Brought::Node(node) => {
+                    HomeResource::Nothing => {}
+                    HomeResource::Node(node) => {
                         let count = self.counted.entry(node).or_default();
                         *count -= 1;
                         assert!(*count >= 0, "seed {seed}: {node} given back too often");
                     }
-                    Brought::Open { handle, .. } => {
+                    HomeResource::Open { handle, .. } => {
                         assert!(self.open.remove(&handle), "seed {seed}: {handle} closed twice");
                     }
                 }
@@ -701,7 +716,7 @@ mod tests {
             open: HashSet::new(),
             handles: 0,
         };
-        let mut early = Early::default();
+        let mut early = PrefetchCache::default();
         // Each reply encodes the versions of its name, its directory's permissions and its inode.
         for _ in 0..400 {
             let directory = 1 + home.random(4);
@@ -719,7 +734,7 @@ mod tests {
                     let back = early.hold(
                         name(directory, &text),
                         Ok(said.as_bytes().to_vec()),
-                        Brought::Node(node),
+                        HomeResource::Node(node),
                     );
                     home.give(seed, back);
                 }
@@ -760,11 +775,11 @@ mod tests {
                             home.version(said[0]),
                         ];
                         assert_eq!(said, now, "seed {seed}");
-                        home.give(seed, vec![Brought::Node(said[0])]);
+                        home.give(seed, vec![HomeResource::Node(said[0])]);
                     }
                     Some(Ok(body)) => {
                         let entry = EntryReply::read_from_bytes(&body).unwrap();
-                        let given = (entry.node != 0).then_some(Brought::Node(entry.node));
+                        let given = (entry.node != 0).then_some(HomeResource::Node(entry.node));
                         home.give(seed, given.into_iter().collect());
                     }
                     Some(Err(_)) => unreachable!(),
@@ -784,15 +799,15 @@ mod tests {
                             directory,
                             name: text.as_bytes(),
                         },
-                        4 | 5 => Change::Contents { node },
-                        _ => Change::Attributes { node: directory },
+                        4 | 5 => Change::Contents { inode: node },
+                        _ => Change::Attributes { inode: directory },
                     };
                     match change {
                         Change::Everything => {
                             (1..=12).for_each(|node| *home.versions.entry(node).or_default() += 1);
                         }
                         Change::Name { .. } => *home.names.entry((directory, number)).or_default() += 1,
-                        Change::Contents { node } | Change::Attributes { node } => {
+                        Change::Contents { inode: node } | Change::Attributes { inode: node } => {
                             *home.versions.entry(node).or_default() += 1;
                         }
                     }
@@ -801,7 +816,7 @@ mod tests {
                 }
                 _ => {
                     let back = match home.random(3) {
-                        0 => early.own(node),
+                        0 => early.mark_modified(node),
                         1 => {
                             early.forgotten(node);
                             early.trim()
@@ -814,12 +829,15 @@ mod tests {
             let listed: u64 = early.held.values().map(|held| held.bytes() as u64).sum();
             assert_eq!(listed, early.bytes as u64, "seed {seed}");
         }
-        let back = early.doubt_all();
+        let back = early.invalidate_all();
         home.give(seed, back);
         assert!(home.open.is_empty(), "seed {seed}");
         assert!(home.counted.values().all(|count| *count == 0), "seed {seed}");
         assert!(
-            early.about.is_empty() && early.names.is_empty() && early.numbers.is_empty() && early.bytes == 0
+            early.by_inode.is_empty()
+                && early.names.is_empty()
+                && early.numbers.is_empty()
+                && early.bytes == 0
         );
     }
 }

@@ -24,14 +24,14 @@ const NAME_BYTES_MAX: usize = 64;
 
 /// A cacheable query about an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Question {
+pub enum InodeQuery {
     /// An access check with the given mask.
     Access(u32),
     /// A lookup of the named extended attribute.
     Extended(Box<[u8]>),
 }
 
-impl Question {
+impl InodeQuery {
     /// Returns the cacheable query that a FUSE request makes, if any.
     pub fn of(request: &Request<'_>) -> Option<Self> {
         match request.opcode {
@@ -49,12 +49,12 @@ impl Question {
     }
 
     /// Returns whether the query checks for write access.
-    pub fn is_of_writing(&self) -> bool {
+    pub fn checks_write_access(&self) -> bool {
         matches!(self, Self::Access(mask) if mask & libc::W_OK as u32 != 0)
     }
 
     /// Returns whether a result (an errno or zero) stays valid until home invalidates it.
-    pub fn is_settled_by(&self, errno: i32) -> bool {
+    pub fn is_cacheable_result(&self, errno: i32) -> bool {
         match self {
             Self::Access(_) => matches!(errno, 0 | libc::EACCES),
             Self::Extended(_) => matches!(errno, libc::ENODATA | libc::EOPNOTSUPP),
@@ -64,18 +64,18 @@ impl Question {
 
 /// Cached results of access checks and extended attribute lookups, by inode.
 #[derive(Debug, Default)]
-pub struct Answers {
-    of: HashMap<u64, Vec<(Question, i32)>>,
+pub struct QueryCache {
+    of: HashMap<u64, Vec<(InodeQuery, i32)>>,
     changes: u64,
 }
 
 /// The value of the change counter when a query was sent to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asked(u64);
+pub struct QueryGeneration(u64);
 
-impl Answers {
+impl QueryCache {
     /// Returns the cached result of a query: an errno, or zero for success.
-    pub fn get(&self, node: u64, question: &Question) -> Option<i32> {
+    pub fn get(&self, node: u64, question: &InodeQuery) -> Option<i32> {
         let of = self.of.get(&node)?;
         of.iter()
             .find(|(known, _)| known == question)
@@ -83,15 +83,15 @@ impl Answers {
     }
 
     /// Samples the change counter. Call before sending a query to home.
-    pub fn now(&self) -> Asked {
-        Asked(self.changes)
+    pub fn now(&self) -> QueryGeneration {
+        QueryGeneration(self.changes)
     }
 
     /// Caches home's reply to a query, unless it is transient or raced with a guest's change.
-    pub fn learn(&mut self, node: u64, question: Question, errno: i32, asked: Asked) {
+    pub fn learn(&mut self, node: u64, question: InodeQuery, errno: i32, asked: QueryGeneration) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.
-        if asked != self.now() || !question.is_settled_by(errno) {
+        if asked != self.now() || !question.is_cacheable_result(errno) {
             return;
         }
         if self.of.len() >= NODES_MAX && !self.of.contains_key(&node) {
@@ -106,7 +106,7 @@ impl Answers {
 
     /// Invalidates the results that a guest's request may change. Call both when the request is sent and when
     /// home replies.
-    pub fn change_by(&mut self, opcode: Opcode, node: u64) {
+    pub fn invalidate_for(&mut self, opcode: Opcode, node: u64) {
         match opcode {
             Opcode::SetExtended | Opcode::RemoveExtended => {
                 self.of.remove(&node);
@@ -114,7 +114,7 @@ impl Answers {
             // Owner and mode affect access checks, but changing them creates no extended attributes.
             Opcode::SetAttributes => {
                 if let Some(of) = self.of.get_mut(&node) {
-                    of.retain(|(question, _)| matches!(question, Question::Extended(_)));
+                    of.retain(|(question, _)| matches!(question, InodeQuery::Extended(_)));
                 }
             }
             _ => return,
@@ -137,14 +137,14 @@ impl Answers {
 mod tests {
     use super::*;
 
-    fn absent(name: &str) -> Question {
-        Question::Extended(name.as_bytes().into())
+    fn absent(name: &str) -> InodeQuery {
+        InodeQuery::Extended(name.as_bytes().into())
     }
 
     #[test]
     fn answers_hold_until_a_change() {
-        let mut answers = Answers::default();
-        let (readable, executable) = (Question::Access(4), Question::Access(1));
+        let mut answers = QueryCache::default();
+        let (readable, executable) = (InodeQuery::Access(4), InodeQuery::Access(1));
         let asked = answers.now();
         answers.learn(7, readable.clone(), 0, asked);
         answers.learn(7, executable.clone(), libc::EACCES, asked);
@@ -163,37 +163,37 @@ mod tests {
 
     #[test]
     fn what_was_asked_before_a_change_is_not_learned_after_it() {
-        let mut answers = Answers::default();
+        let mut answers = QueryCache::default();
         let asked = answers.now();
-        answers.change_by(Opcode::SetAttributes, 9);
-        answers.learn(7, Question::Access(4), 0, asked);
-        assert_eq!(answers.get(7, &Question::Access(4)), None);
+        answers.invalidate_for(Opcode::SetAttributes, 9);
+        answers.learn(7, InodeQuery::Access(4), 0, asked);
+        assert_eq!(answers.get(7, &InodeQuery::Access(4)), None);
         let asked = answers.now();
-        answers.learn(7, Question::Access(4), 0, asked);
-        answers.change_by(Opcode::SetExtended, 7);
-        assert_eq!(answers.get(7, &Question::Access(4)), None);
+        answers.learn(7, InodeQuery::Access(4), 0, asked);
+        answers.invalidate_for(Opcode::SetExtended, 7);
+        assert_eq!(answers.get(7, &InodeQuery::Access(4)), None);
     }
 
     #[test]
     fn what_a_change_has_to_do_with_is_forgotten() {
-        let mut answers = Answers::default();
+        let mut answers = QueryCache::default();
         let asked = answers.now();
-        answers.learn(7, Question::Access(4), 0, asked);
+        answers.learn(7, InodeQuery::Access(4), 0, asked);
         answers.learn(7, absent("user.a"), libc::ENODATA, asked);
-        answers.change_by(Opcode::Write, 7);
+        answers.invalidate_for(Opcode::Write, 7);
         assert_eq!(answers.now(), asked);
-        answers.change_by(Opcode::SetAttributes, 7);
-        assert_eq!(answers.get(7, &Question::Access(4)), None);
+        answers.invalidate_for(Opcode::SetAttributes, 7);
+        assert_eq!(answers.get(7, &InodeQuery::Access(4)), None);
         assert_eq!(answers.get(7, &absent("user.a")), Some(libc::ENODATA));
-        answers.change_by(Opcode::RemoveExtended, 7);
+        answers.invalidate_for(Opcode::RemoveExtended, 7);
         assert_eq!(answers.get(7, &absent("user.a")), None);
     }
 
     #[test]
     fn only_what_lasts_is_learned() {
-        let mut answers = Answers::default();
+        let mut answers = QueryCache::default();
         let asked = answers.now();
-        answers.learn(7, Question::Access(4), libc::EIO, asked);
+        answers.learn(7, InodeQuery::Access(4), libc::EIO, asked);
         answers.learn(7, absent("user.a"), 0, asked);
         answers.learn(7, absent("user.a"), libc::ERANGE, asked);
         assert!(answers.of.get(&7).is_none_or(Vec::is_empty));
@@ -202,7 +202,7 @@ mod tests {
         }
         assert_eq!(answers.of[&7].len(), ANSWERS_MAX);
         for node in 0..=NODES_MAX as u64 {
-            answers.learn(node, Question::Access(4), 0, asked);
+            answers.learn(node, InodeQuery::Access(4), 0, asked);
         }
         assert!(answers.of.len() <= NODES_MAX);
     }

@@ -3,44 +3,44 @@
 use std::sync::{Arc, MutexGuard};
 
 use afield_abi::fuse::{
-    ATTRIBUTES_SETTLED, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
+    ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
     RequestHeader, StatxReply, WriteRequest, write_flag,
 };
-use afield_link::invalidation::{self, FOREVER_SECONDS, Now};
-use afield_link::post_op::{After, NAMES, WRITABLE};
+use afield_link::invalidation::{self, FOREVER_SECONDS, FreshAttributes};
+use afield_link::post_op::{ENTRIES_WATCHED, PostOpAttributes, WRITABLE};
 use afield_link::stream::LinkError;
 use zerocopy::FromBytes;
 
-use super::effects::{Means, note_entry, note_listing};
-use super::kernel_cache::{Contents, Notice};
-use super::opens::Way;
+use super::effects::{ReplyEffect, note_entry, note_listing};
+use super::kernel_cache::{Contents, Invalidation};
+use super::opens::OpenKey;
 use super::state::{LINKS_BYTES_MAX, State};
-use super::touched::Touched;
-use super::{Coherent, Delivery, OWN_REQUEST, early_answers, is_reading};
+use super::touched::Modifications;
+use super::{Coherence, Delivery, OWN_REQUEST, early_answers, is_reading};
 use crate::fs::connections::connection_of;
 use crate::fs::{OWN_DEVICES, Request, error_reply, lock};
 use crate::session::Shared;
 
-impl Coherent {
+impl Coherence {
     /// Applies an invalidation frame from home to the session's caches. Returns the invalidations for the
     /// kernel.
     ///
     /// # Errors
     /// Fails if the payload is malformed.
-    pub fn changed(&self, shared: &Shared, payload: &[u8]) -> Result<Vec<Notice>, LinkError> {
-        let invalidation::News {
+    pub fn changed(&self, shared: &Shared, payload: &[u8]) -> Result<Vec<Invalidation>, LinkError> {
+        let invalidation::Invalidations {
             changes,
-            mut now,
-            facts,
+            fresh_attributes: mut now,
+            process_info_stale: facts,
         } = invalidation::decode(payload)?;
         if facts {
-            shared.facts.doubt();
+            shared.facts.invalidate_all();
         }
         let mut notices = Vec::new();
         let mut closings = Vec::new();
         let mut back = Vec::new();
-        for Now { attributes, .. } in &mut now {
-            attributes.flags &= !ATTRIBUTES_SETTLED;
+        for FreshAttributes { attributes, .. } in &mut now {
+            attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
             if let Some(owners) = shared.files.home.owners() {
                 owners.hide_in(attributes);
             }
@@ -48,51 +48,55 @@ impl Coherent {
         {
             let mut state = lock(&self.state);
             for change in changes {
-                back.extend(state.early.changed(&change));
+                back.extend(state.prefetched.changed(&change));
                 shared.files.special.changed(&change);
                 match change {
-                    invalidation::Change::Everything => shared.files.near.changed(None),
-                    invalidation::Change::Attributes { node } | invalidation::Change::Contents { node } => {
-                        shared.files.near.changed(Some(node));
+                    invalidation::Change::Everything => shared.files.local_home.changed(None),
+                    invalidation::Change::Attributes { inode: node }
+                    | invalidation::Change::Contents { inode: node } => {
+                        shared.files.local_home.changed(Some(node));
                     }
                     invalidation::Change::Name { .. } => {}
                 }
                 match (change, &shared.files.contents) {
                     (invalidation::Change::Everything, Some(contents)) => contents.all_changed(),
-                    (invalidation::Change::Contents { node }, Some(contents)) => contents.changed(node),
+                    (invalidation::Change::Contents { inode: node }, Some(contents)) => {
+                        contents.changed(node)
+                    }
                     _ => {}
                 }
                 match change {
                     invalidation::Change::Everything => {
-                        closings.extend(state.opens.doubt_all());
+                        closings.extend(state.opens.invalidate_all());
                         state.answers.forget_all();
-                        state.settled.forget_all();
-                        state.drafts.forget_all();
+                        state.attributes.forget_all();
+                        state.new_files.forget_all();
                         state.links.clear();
                         state.links_bytes = 0;
                     }
                     invalidation::Change::Name { directory, .. } => {
-                        closings.extend(state.opens.doubt(directory));
-                        state.settled.forget(directory);
+                        closings.extend(state.opens.invalidate(directory));
+                        state.attributes.forget(directory);
                     }
-                    invalidation::Change::Attributes { node } | invalidation::Change::Contents { node } => {
-                        closings.extend(state.opens.doubt(node));
+                    invalidation::Change::Attributes { inode: node }
+                    | invalidation::Change::Contents { inode: node } => {
+                        closings.extend(state.opens.invalidate(node));
                         state.forget_link(node);
                         state.answers.forget(node);
-                        state.settled.forget(node);
-                        state.drafts.forget(node);
+                        state.attributes.forget(node);
+                        state.new_files.forget(node);
                     }
                 }
-                state.kept.changed(change, &mut notices);
+                state.kernel_cache.changed(change, &mut notices);
             }
-            let (before, after) = state.kept.looks(now);
-            if self.looks.is_possible() {
+            let (before, after) = state.kernel_cache.revalidations(now);
+            if self.revalidation.is_possible() {
                 notices.splice(..0, before);
                 notices.extend(after);
             }
         }
         self.close_later(shared, closings);
-        early_answers::give_back_later(shared, back);
+        early_answers::release_later(shared, back);
         Ok(notices)
     }
 
@@ -101,15 +105,15 @@ impl Coherent {
     pub fn sent_behind(&self, request: &Request<'_>) {
         let mut state = lock(&self.state);
         let node = request.header.node;
-        let touched = Touched::by(request, &Means::Nothing, &state.kept);
+        let touched = Modifications::by(request, &ReplyEffect::Nothing, &state.kernel_cache);
         let back = state.touch(&touched);
         debug_assert!(
             back.is_empty(),
             "files that guests write to have no prefetched replies"
         );
         match plainly_written(request) {
-            Some((offset, data)) => state.drafts.write(node, offset, data),
-            None => state.drafts.forget(node),
+            Some((offset, data)) => state.new_files.write(node, offset, data),
+            None => state.new_files.forget(node),
         }
     }
 
@@ -120,41 +124,41 @@ impl Coherent {
         shared: &Arc<Shared>,
         unique: u64,
         reply: &mut [u8],
-        after: &[After],
+        after: &[PostOpAttributes],
         passing: bool,
     ) -> Delivery {
         let mut state = lock(&self.state);
         let Some(sent) = state.sent.remove(&unique) else {
             return match unique & OWN_REQUEST {
-                0 => Delivery::Give(0),
+                0 => Delivery::Deliver(0),
                 _ => Delivery::Drop,
             };
         };
-        let fresh: Vec<&After> = after
+        let fresh: Vec<&PostOpAttributes> = after
             .iter()
-            .filter(|after| !passing && state.is_fresh(after.node, sent.changes))
+            .filter(|after| !passing && state.is_fresh(after.inode, sent.changes))
             .collect();
         let back = state.touch(&sent.touched);
-        early_answers::give_back_later(shared, back);
+        early_answers::release_later(shared, back);
         if is_reading(sent.opcode) {
             state.read(sent.node);
         }
         let Ok((header, body)) = ReplyHeader::mut_from_prefix(reply) else {
-            return Delivery::Give(sent.inner);
+            return Delivery::Deliver(sent.inner);
         };
         if sent.opcode == Opcode::Write {
             // The write may have been short.
-            state.settled.forget(sent.node);
-            state.drafts.forget(sent.node);
+            state.attributes.forget(sent.node);
+            state.new_files.forget(sent.node);
         }
-        if let Means::Own(handle, way) = sent.means {
-            self.go_on(shared, state, (handle, way), header.error, body);
+        if let ReplyEffect::ExclusiveOpen(handle, way) = sent.effect {
+            self.resume_waiting(shared, state, (handle, way), header.error, body);
             return Delivery::Drop;
         }
-        if let Means::Closed = sent.means {
+        if let ReplyEffect::Closed = sent.effect {
             return Delivery::Drop;
         }
-        if let Means::Rested(handle) = sent.means {
+        if let ReplyEffect::Suspended(handle) = sent.effect {
             if header.error != 0 {
                 let closing = state.opens.refused(handle);
                 drop(state);
@@ -162,115 +166,128 @@ impl Coherent {
             }
             return Delivery::Drop;
         }
-        state.answers.change_by(sent.opcode, sent.node);
-        if let Means::Answer(question, asked) = sent.means {
+        state.answers.invalidate_for(sent.opcode, sent.node);
+        if let ReplyEffect::Answer(question, asked) = sent.effect {
             let is_vouched = || {
-                let mut of_node = fresh.iter().filter(|after| after.node == sent.node);
+                let mut of_node = fresh.iter().filter(|after| after.inode == sent.node);
                 header.error == 0 && of_node.any(|after| after.flags & WRITABLE != 0)
             };
-            if !passing && state.kept.is_lasting(sent.node) && (!question.is_of_writing() || is_vouched()) {
+            if !passing
+                && state.kernel_cache.is_watched(sent.node)
+                && (!question.checks_write_access() || is_vouched())
+            {
                 state
                     .answers
                     .learn(sent.node, question, header.error.saturating_neg(), asked);
             }
-            return Delivery::Give(sent.inner);
+            return Delivery::Deliver(sent.inner);
         }
         // No caller waits for the reply to an asynchronous close.
         let is_own = unique & OWN_REQUEST != 0;
         if header.error != 0 {
             return match is_own {
                 true => Delivery::Drop,
-                false => Delivery::Give(sent.inner),
+                false => Delivery::Deliver(sent.inner),
             };
         }
         let mut notices = Vec::new();
         let mut closings = Vec::new();
         let directory = sent.node;
         let names_hold = |of: u64| {
-            let directory = fresh.iter().find(|after| after.node == of);
-            directory.is_some_and(|after| after.flags & NAMES != 0)
+            let directory = fresh.iter().find(|after| after.inode == of);
+            directory.is_some_and(|after| after.flags & ENTRIES_WATCHED != 0)
         };
-        match sent.means {
-            Means::Entry(name) => {
+        match sent.effect {
+            ReplyEffect::Entry(name) => {
                 if let Ok((entry, rest)) = EntryReply::mut_from_prefix(body) {
                     if sent.opcode == Opcode::Lookup
-                        && shared.files.places.is_maker(sent.inner)
+                        && shared.files.mount_points.is_mounter(sent.inner)
                         && let Some(name) = &name
                     {
-                        state.kept.anchor(directory, name);
-                        shared.files.places.note(directory, name, entry.node);
+                        state.kernel_cache.anchor(directory, name);
+                        shared.files.mount_points.note(directory, name, entry.node);
                     }
                     let lasting = !passing && sent.opcode == Opcode::Lookup && entry.attributes_valid > 0;
                     if entry.node != 0 {
                         state.learn(entry.node, &mut entry.attributes, lasting, sent.changes);
                     }
-                    note_entry(&mut state.kept, directory, name.as_deref(), entry, passing);
+                    note_entry(
+                        &mut state.kernel_cache,
+                        directory,
+                        name.as_deref(),
+                        entry,
+                        passing,
+                    );
                     if let Some(name) = &name
-                        && shared.files.places.is_building()
+                        && shared.files.mount_points.is_building()
                         && is_own_device(name, entry)
-                        && state.kept.rely(directory, name, entry.node)
+                        && state.kernel_cache.cache_entry(directory, name, entry.node)
                     {
                         // The sandbox's own device stays mounted on this entry until home invalidates the
                         // name.
                         entry.entry_valid = FOREVER_SECONDS;
                     }
-                    state.kept.reach(entry.node, connection_of(unique));
-                    if shared.files.places.is_building() {
-                        believe_for_now(entry);
+                    state
+                        .kernel_cache
+                        .add_connection(entry.node, connection_of(unique));
+                    if shared.files.mount_points.is_building() {
+                        cache_briefly(entry);
                     }
                     if !rest.is_empty() {
-                        state.kept.opened(entry.node, Contents::Pages);
-                        state.begin_draft(entry.node, rest, &fresh);
+                        state.kernel_cache.opened(entry.node, Contents::Pages);
+                        state.cache_new_file(entry.node, rest, &fresh);
                     }
                 }
             }
-            Means::Removed(name) => {
-                state.kept.removed(directory, &name);
+            ReplyEffect::Removed(name) => {
+                state.kernel_cache.removed(directory, &name);
                 if names_hold(directory) {
-                    state.is_gone(directory, name);
+                    state.cache_negative_entry(directory, name);
                 }
             }
-            Means::Moved {
+            ReplyEffect::Moved {
                 old,
                 to,
                 new,
                 exchanged,
             } => {
-                state.kept.moved((directory, &old), (to, &new), exchanged);
+                state.kernel_cache.moved((directory, &old), (to, &new), exchanged);
                 if names_hold(directory) && !exchanged && (directory, &old) != (to, &new) {
-                    state.is_gone(directory, old);
+                    state.cache_negative_entry(directory, old);
                 }
             }
-            Means::Link => {
+            ReplyEffect::Link => {
                 let target: Box<[u8]> = (*body).into();
-                if state.kept.is_lasting(sent.node) && state.links_bytes + target.len() <= LINKS_BYTES_MAX {
+                if state.kernel_cache.is_watched(sent.node)
+                    && state.links_bytes + target.len() <= LINKS_BYTES_MAX
+                {
                     state.forget_link(sent.node);
                     state.links_bytes += target.len();
                     state.links.insert(sent.node, target);
                 }
             }
-            Means::Listing => {
+            ReplyEffect::Listing => {
                 let place = (directory, connection_of(unique));
                 note_listing(&mut state, place, body, (passing, sent.changes));
             }
-            Means::Attributes if passing => {
+            ReplyEffect::Attributes if passing => {
                 if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
                     (reply.valid, reply.valid_nanoseconds) = (0, 0);
-                    reply.attributes.flags &= !ATTRIBUTES_SETTLED;
+                    reply.attributes.flags &= !ATTRIBUTES_ATIME_STABLE;
                 }
             }
-            Means::Statx if passing => {
+            ReplyEffect::Statx if passing => {
                 if let Ok((reply, _)) = StatxReply::mut_from_prefix(body) {
                     (reply.valid, reply.valid_nanoseconds) = (0, 0);
                 }
             }
-            Means::Opened(contents) => {
-                state.kept.opened(sent.node, contents);
+            ReplyEffect::Opened(contents) => {
+                state.kernel_cache.opened(sent.node, contents);
                 if contents == Contents::Pages {
-                    state.begin_draft(sent.node, body, &fresh);
+                    state.cache_new_file(sent.node, body, &fresh);
                 }
             }
-            Means::Rights { given } => {
+            ReplyEffect::Permissions { sets_owner: given } => {
                 if let (Opcode::SetAttributes, Ok((reply, _))) =
                     (sent.opcode, AttributesReply::mut_from_prefix(body))
                 {
@@ -278,49 +295,53 @@ impl Coherent {
                         (reply.valid, reply.valid_nanoseconds) = (0, 0);
                     }
                     if given {
-                        state.given(&reply.attributes);
+                        state.record_owner(&reply.attributes);
                     }
                 }
-                closings = state.opens.doubt(sent.node);
-                state.kept.drop_names(sent.node, &mut notices);
+                closings = state.opens.invalidate(sent.node);
+                state.kernel_cache.drop_names(sent.node, &mut notices);
             }
-            Means::Attributes => {
+            ReplyEffect::Attributes => {
                 if let Ok((reply, _)) = AttributesReply::mut_from_prefix(body) {
                     let lasting = sent.opcode == Opcode::GetAttributes && reply.valid > 0;
                     let is_read = state.is_read(sent.node, &reply.attributes, sent.changes);
                     state.learn(sent.node, &mut reply.attributes, lasting, sent.changes);
-                    state.kept.looked_at(sent.node, reply.valid > 0);
+                    state.kernel_cache.set_watched(sent.node, reply.valid > 0);
                     if is_read {
                         (reply.valid, reply.valid_nanoseconds) = (0, 0);
                     }
                 }
             }
-            Means::Statx => {
+            ReplyEffect::Statx => {
                 if let Ok((reply, _)) = StatxReply::read_from_prefix(body) {
                     state.births.learn(sent.node, &reply);
-                    state.kept.looked_at(sent.node, reply.valid > 0);
+                    state.kernel_cache.set_watched(sent.node, reply.valid > 0);
                 }
             }
-            Means::Nothing | Means::Closed | Means::Rested(_) | Means::Answer(..) | Means::Own(..) => {}
+            ReplyEffect::Nothing
+            | ReplyEffect::Closed
+            | ReplyEffect::Suspended(_)
+            | ReplyEffect::Answer(..)
+            | ReplyEffect::ExclusiveOpen(..) => {}
         }
         for after in fresh {
-            state.learn_after(after, sent.changes);
+            state.cache_post_op(after, sent.changes);
         }
         drop(state);
         self.close_later(shared, closings);
         match notices.is_empty() {
             true if is_own => Delivery::Drop,
-            true => Delivery::Give(sent.inner),
-            false => Delivery::GiveAndTell(sent.inner, notices),
+            true => Delivery::Deliver(sent.inner),
+            false => Delivery::DeliverAndInvalidate(sent.inner, notices),
         }
     }
 
     /// Resumes or fails the requests that were waiting for home to open an unshared handle.
-    fn go_on(
+    fn resume_waiting(
         &self,
         shared: &Arc<Shared>,
         mut state: MutexGuard<'_, State>,
-        (handle, way): (u64, Way),
+        (handle, way): (u64, OpenKey),
         error: i32,
         body: &[u8],
     ) {
@@ -334,7 +355,7 @@ impl Coherent {
                 None
             }
             _ => {
-                state.opens.break_promise(handle);
+                state.opens.fail_async_open(handle);
                 Some(if error < 0 {
                     error.saturating_neg()
                 } else {
@@ -384,7 +405,7 @@ fn is_own_device(name: &[u8], entry: &EntryReply) -> bool {
 /// Makes an entry cacheable for at least a second during sandbox setup, which looks up the same names
 /// repeatedly, including uncacheable ones. This is safe because mount points do not change, and no guest
 /// starts before all mounts exist.
-fn believe_for_now(entry: &mut EntryReply) {
+fn cache_briefly(entry: &mut EntryReply) {
     const SECONDS: u64 = 1;
     if entry.node != 0 {
         entry.entry_valid = entry.entry_valid.max(SECONDS);

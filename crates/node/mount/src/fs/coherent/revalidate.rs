@@ -8,9 +8,9 @@ use afield_abi::fuse::{Attributes, EntryReply, Opcode};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::Coherent;
+use super::Coherence;
 use crate::fs::connections::connection_of;
-use crate::fs::revalidator::{LOOK_PREFIX, Looker};
+use crate::fs::revalidator::{REVALIDATE_PREFIX, Revalidator};
 use crate::fs::{Outcome, Request, data_reply, lock};
 
 /// The state of the revalidation helper and its current lookup.
@@ -21,7 +21,7 @@ pub struct Revalidation {
     /// The helper's pid in the sandbox; zero before the first revalidation.
     process: AtomicU32,
     /// The inode being revalidated and its current attributes.
-    at: Mutex<Option<(u64, Attributes)>>,
+    current: Mutex<Option<(u64, Attributes)>>,
 }
 
 impl Revalidation {
@@ -39,28 +39,28 @@ impl Revalidation {
     pub fn wants(&self, request: &Request<'_>) -> bool {
         request.opcode == Opcode::Lookup
             && request.header.pid == self.process.load(Ordering::SeqCst)
-            && request.body().starts_with(LOOK_PREFIX.as_bytes())
+            && request.body().starts_with(REVALIDATE_PREFIX.as_bytes())
     }
 }
 
-impl Coherent {
+impl Coherence {
     /// Makes the kernel look up a file, and waits until it has received `attributes`.
-    pub(super) fn look(&self, looker: &mut Looker, node: u64, attributes: Attributes) {
-        if !lock(&self.state).kept.is_known(node) {
+    pub(super) fn revalidate(&self, looker: &mut Revalidator, node: u64, attributes: Attributes) {
+        if !lock(&self.state).kernel_cache.is_known(node) {
             return;
         }
         let connections = self.connections_of(&[node]);
-        *lock(&self.looks.at) = Some((node, attributes));
+        *lock(&self.revalidation.current) = Some((node, attributes));
         let looked = looker.process().and_then(|process| {
-            self.looks.process.store(process, Ordering::SeqCst);
-            looker.look(node, connections)
+            self.revalidation.process.store(process, Ordering::SeqCst);
+            looker.revalidate(node, connections)
         });
         if let Err(error) = looked {
             // The sandbox is shutting down.
             debug!("revalidating a file: {error}");
-            self.looks.begun.store(false, Ordering::SeqCst);
+            self.revalidation.begun.store(false, Ordering::SeqCst);
         }
-        *lock(&self.looks.at) = None;
+        *lock(&self.revalidation.current) = None;
     }
 
     /// Answers the revalidation helper's lookup. The reply is uncacheable, so the kernel asks again for
@@ -68,14 +68,17 @@ impl Coherent {
     ///
     /// # Errors
     /// `ENOENT` if the kernel has forgotten the inode.
-    pub fn looked_at(&self, request: &Request<'_>) -> Result<Outcome, i32> {
+    pub fn answer_revalidation(&self, request: &Request<'_>) -> Result<Outcome, i32> {
         let node = std::str::from_utf8(request.name()?)
             .ok()
-            .and_then(|name| name.strip_prefix(LOOK_PREFIX)?.parse().ok());
-        let at = lock(&self.looks.at).filter(|(at, _)| Some(*at) == node);
+            .and_then(|name| name.strip_prefix(REVALIDATE_PREFIX)?.parse().ok());
+        let at = lock(&self.revalidation.current).filter(|(at, _)| Some(*at) == node);
         let (node, attributes) = at.ok_or(libc::ENOENT)?;
         let unique = request.header.unique;
-        if !lock(&self.state).kept.count_own(node, connection_of(unique)) {
+        if !lock(&self.state)
+            .kernel_cache
+            .count_own(node, connection_of(unique))
+        {
             return Err(libc::ENOENT);
         }
         let entry = EntryReply {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use afield_abi::fuse::{Attributes, Statx, StatxReply, StatxRequest, StatxTime};
 use afield_link::invalidation::FOREVER_SECONDS;
-use afield_link::post_op::{After, BORN};
+use afield_link::post_op::{HAS_BIRTH_TIME, PostOpAttributes};
 
 use crate::fs::Request;
 
@@ -21,20 +21,20 @@ const FORCED: u32 = 0x2000;
 
 /// Cached birth times by inode. They never change.
 #[derive(Debug, Default)]
-pub(super) struct Births {
+pub(super) struct BirthTimes {
     of: HashMap<u64, StatxTime>,
 }
 
-impl Births {
+impl BirthTimes {
     /// Caches the birth time in post-operation attributes, if present.
-    pub(super) fn learn_after(&mut self, after: &After) {
-        if after.flags & BORN != 0 {
+    pub(super) fn learn_after(&mut self, after: &PostOpAttributes) {
+        if after.flags & HAS_BIRTH_TIME != 0 {
             let time = StatxTime {
                 seconds: after.birth,
                 nanoseconds: after.birth_nanoseconds,
                 reserved: 0,
             };
-            self.insert(after.node, time);
+            self.insert(after.inode, time);
         }
     }
 
@@ -102,24 +102,24 @@ mod tests {
 
     #[test]
     fn who_knows_the_birth_knows_all() {
-        let mut births = Births::default();
+        let mut births = BirthTimes::default();
         let attributes = Attributes {
             size: 7,
             mode: libc::S_IFREG | 0o600,
             ..Attributes::default()
         };
         assert!(births.reply(5, &attributes).is_none());
-        births.learn_after(&After {
-            node: 5,
-            ..After::default()
+        births.learn_after(&PostOpAttributes {
+            inode: 5,
+            ..PostOpAttributes::default()
         });
         assert!(births.reply(5, &attributes).is_none());
-        births.learn_after(&After {
-            node: 5,
-            flags: BORN,
+        births.learn_after(&PostOpAttributes {
+            inode: 5,
+            flags: HAS_BIRTH_TIME,
             birth: -3,
             birth_nanoseconds: 4,
-            ..After::default()
+            ..PostOpAttributes::default()
         });
         let reply = births.reply(5, &attributes).unwrap();
         let Statx {

@@ -3,15 +3,15 @@
 
 use afield_abi::fuse::{CopyRangeRequest, LinkRequest, Opcode, OpenRequest, WriteRequest, write_flag};
 
-use super::Means;
-use super::attributes::Settled;
-use super::kernel_cache::Kept;
-use super::prefetch::{Brought, Early};
+use super::ReplyEffect;
+use super::attributes::AttributeCache;
+use super::kernel_cache::KernelCache;
+use super::prefetch::{HomeResource, PrefetchCache};
 use crate::fs::Request;
 
 /// The names and inodes that a request modifies.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Touched {
+pub struct Modifications {
     /// The modified names, each with its directory.
     names: Vec<(u64, Box<[u8]>)>,
     /// Inodes whose attributes change.
@@ -24,9 +24,9 @@ pub struct Touched {
     all: bool,
 }
 
-impl Touched {
+impl Modifications {
     /// Determines what a request modifies, given its classification `means`.
-    pub(super) fn by(request: &Request<'_>, means: &Means, kept: &Kept) -> Self {
+    pub(super) fn by(request: &Request<'_>, means: &ReplyEffect, kept: &KernelCache) -> Self {
         let node = request.header.node;
         let mut touched = Self::default();
         match (request.opcode, means) {
@@ -67,17 +67,17 @@ impl Touched {
                 | Opcode::MakeDirectory
                 | Opcode::SymbolicLink
                 | Opcode::Link,
-                Means::Entry(Some(name)),
+                ReplyEffect::Entry(Some(name)),
             ) => {
                 touched.name(node, name, kept, false);
                 if let (Opcode::Link, Ok(LinkRequest { old_node })) = (request.opcode, request.record()) {
                     touched.nodes.push(old_node);
                 }
             }
-            (Opcode::Unlink | Opcode::RemoveDirectory, Means::Removed(name)) => {
+            (Opcode::Unlink | Opcode::RemoveDirectory, ReplyEffect::Removed(name)) => {
                 touched.name(node, name, kept, true);
             }
-            (Opcode::Rename | Opcode::Rename2, Means::Moved { old, to, new, .. }) => {
+            (Opcode::Rename | Opcode::Rename2, ReplyEffect::Moved { old, to, new, .. }) => {
                 touched.name(node, old, kept, true);
                 touched.name(*to, new, kept, true);
             }
@@ -97,9 +97,9 @@ impl Touched {
 
     /// Adds a name and its cached inode. `changes` means that the inode is modified too, so everything is
     /// invalidated if it is unknown.
-    fn name(&mut self, directory: u64, name: &[u8], kept: &Kept, changes: bool) {
+    fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
-        match kept.meaning(directory, name) {
+        match kept.cached_entry(directory, name) {
             Some(0) => {}
             Some(node) => self.nodes.push(node),
             None => self.all |= changes,
@@ -107,7 +107,7 @@ impl Touched {
     }
 
     /// Returns whether the request modifies anything.
-    pub fn is_something(&self) -> bool {
+    pub fn modifies_anything(&self) -> bool {
         *self != Self::default()
     }
 
@@ -129,7 +129,7 @@ impl Touched {
 
     /// Invalidates the affected prefetched replies and attributes. Call both before the request is sent and
     /// when home replies.
-    pub fn doubt(&self, early: &mut Early, settled: &mut Settled) -> Vec<Brought> {
+    pub fn invalidate(&self, early: &mut PrefetchCache, settled: &mut AttributeCache) -> Vec<HomeResource> {
         for node in self.nodes() {
             match self.written {
                 Some((written, end)) if written == node => settled.written(node, end),
@@ -138,17 +138,17 @@ impl Touched {
         }
         if self.all {
             settled.forget_all();
-            return early.doubt_all();
+            return early.invalidate_all();
         }
         let mut back = Vec::new();
         for (directory, name) in &self.names {
-            back.extend(early.doubt_name(*directory, name));
+            back.extend(early.invalidate_name(*directory, name));
         }
         for node in &self.nodes {
-            back.extend(early.doubt(*node));
+            back.extend(early.invalidate(*node));
         }
         for node in &self.own {
-            back.extend(early.own(*node));
+            back.extend(early.mark_modified(*node));
         }
         back
     }

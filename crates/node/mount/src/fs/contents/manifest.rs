@@ -5,51 +5,51 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use afield_link::contents::{Contents, Hash, PIECE_BYTES, Told, hash, piece_count};
+use afield_link::contents::{CHUNK_BYTES, ContentInfo, Contents, Hash, chunk_count, hash};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use super::readahead::Readahead;
-use super::{Wanted, lock};
+use super::{QueuedRead, lock};
 
 /// The directory in which the node may have files identical to home's.
 const SYSTEM: &str = "/usr/";
 
 /// The node's own installed copy of a home file.
 #[derive(Debug)]
-enum Local {
+enum LocalCopy {
     /// A copy may exist at this path relative to [`SYSTEM`].
     Possible(Vec<u8>),
     /// The copy is open, and all pieces compared so far have matched.
-    There(File),
+    Open(File),
     /// There is no usable copy.
     None,
 }
 
 /// Home's description of one version of a file's contents. Each new version gets a new instance.
 #[derive(Debug)]
-pub struct Known {
+pub struct FileManifest {
     size: u64,
     /// The hash of each piece of the file, where known.
     hashes: Mutex<Box<[Option<Hash>]>>,
-    local: Mutex<Local>,
+    local: Mutex<LocalCopy>,
     /// The pieces in flight and the reads waiting for them.
-    pub readahead: Mutex<Readahead<Wanted>>,
+    pub readahead: Mutex<Readahead<QueuedRead>>,
     /// At least one piece was missing from the disk cache.
     absent: AtomicBool,
     /// This description of the file has been invalidated.
     ended: AtomicBool,
 }
 
-impl Known {
+impl FileManifest {
     /// Describes a file of `size` bytes. `path` is where the node may have its own copy.
     pub fn new(size: u64, path: &[u8]) -> Self {
         let local = match path.strip_prefix(SYSTEM.as_bytes()) {
-            Some(path) => Local::Possible(path.to_vec()),
-            None => Local::None,
+            Some(path) => LocalCopy::Possible(path.to_vec()),
+            None => LocalCopy::None,
         };
         Self {
             size,
-            hashes: Mutex::new(vec![None; piece_count(size) as usize].into()),
+            hashes: Mutex::new(vec![None; chunk_count(size) as usize].into()),
             local: Mutex::new(local),
             readahead: Mutex::default(),
             absent: AtomicBool::new(false),
@@ -64,16 +64,16 @@ impl Known {
 
     /// Returns the number of pieces in the file.
     pub fn piece_count(&self) -> usize {
-        piece_count(self.size) as usize
+        chunk_count(self.size) as usize
     }
 
     /// Invalidates this description because the file may have changed.
-    pub fn end(&self) {
+    pub fn invalidate(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether this description has been invalidated.
-    pub fn is_ended(&self) -> bool {
+    pub fn is_invalidated(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
 
@@ -93,7 +93,7 @@ impl Known {
     }
 
     /// Stores the hashes of all pieces, as sent by home.
-    pub fn told(&self, hashes: &[Hash]) {
+    pub fn set_hashes(&self, hashes: &[Hash]) {
         for (slot, hash) in lock(&self.hashes).iter_mut().zip(hashes) {
             *slot = Some(*hash);
         }
@@ -101,16 +101,16 @@ impl Known {
 
     /// Returns whether a new description from home matches this one. If it has neither hashes nor data, only
     /// the size is compared.
-    pub fn is_as(&self, said: &Contents<'_>) -> bool {
+    pub fn matches(&self, said: &Contents<'_>) -> bool {
         let is_known = |told: &[Hash]| {
             let known = lock(&self.hashes);
             known.iter().flatten().eq(told) && known.len() == told.len()
         };
         self.size == said.size
-            && match said.told {
-                Told::Nothing => true,
-                Told::Hashes(hashes) => is_known(hashes),
-                Told::Whole(whole) => is_known(&[hash(whole)]),
+            && match said.info {
+                ContentInfo::Nothing => true,
+                ContentInfo::Hashes(hashes) => is_known(hashes),
+                ContentInfo::Inline(whole) => is_known(&[hash(whole)]),
             }
     }
 
@@ -132,7 +132,7 @@ impl Known {
             return Some(Vec::new());
         }
         let hashes = lock(&self.hashes);
-        let indices = offset / PIECE_BYTES as u64..=(end - 1) / PIECE_BYTES as u64;
+        let indices = offset / CHUNK_BYTES as u64..=(end - 1) / CHUNK_BYTES as u64;
         indices
             .map(|index| Some((index, (*hashes.get(index as usize)?)?)))
             .collect()
@@ -140,41 +140,43 @@ impl Known {
 
     /// Returns the length of a piece in bytes.
     fn bytes_of(&self, index: u64) -> usize {
-        let begin = index * PIECE_BYTES as u64;
-        self.size.saturating_sub(begin).min(PIECE_BYTES as u64) as usize
+        let begin = index * CHUNK_BYTES as u64;
+        self.size.saturating_sub(begin).min(CHUNK_BYTES as u64) as usize
     }
 
     /// Returns the complete pieces in `bytes`, which starts at file offset `from`.
     pub fn whole_pieces<'a>(&self, from: u64, bytes: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
-        let first = from.div_ceil(PIECE_BYTES as u64);
-        let skipped = (first.saturating_mul(PIECE_BYTES as u64) - from) as usize;
+        let first = from.div_ceil(CHUNK_BYTES as u64);
+        let skipped = (first.saturating_mul(CHUNK_BYTES as u64) - from) as usize;
         // Data beyond the described size comes from another version of the file.
         let fits = from.saturating_add(bytes.len() as u64) <= self.size;
         let pieces = bytes.get(skipped..).filter(|_| fits).unwrap_or_default();
         (first..)
-            .zip(pieces.chunks(PIECE_BYTES))
+            .zip(pieces.chunks(CHUNK_BYTES))
             .filter(|(index, piece)| piece.len() == self.bytes_of(*index))
     }
 
     /// Returns whether the node's own installed copy of the file is in use.
     pub fn is_local(&self) -> bool {
-        matches!(*lock(&self.local), Local::There(_))
+        matches!(*lock(&self.local), LocalCopy::Open(_))
     }
 
     /// Reads a piece from the node's own installed copy of the file, if its hash matches.
     pub fn local(&self, index: u64, wanted: &Hash) -> Option<Vec<u8>> {
         let mut local = lock(&self.local);
-        if let Local::Possible(path) = &*local {
-            *local = open(path, self.size).map_or(Local::None, Local::There);
+        if let LocalCopy::Possible(path) = &*local {
+            *local = open(path, self.size).map_or(LocalCopy::None, LocalCopy::Open);
         }
-        let Local::There(file) = &*local else { return None };
+        let LocalCopy::Open(file) = &*local else {
+            return None;
+        };
         let mut piece = vec![0; self.bytes_of(index)];
-        let read = file.read_exact_at(&mut piece, index * PIECE_BYTES as u64);
+        let read = file.read_exact_at(&mut piece, index * CHUNK_BYTES as u64);
         if read.is_ok() && hash(&piece) == *wanted {
             return Some(piece);
         }
         // The local copy is a different version; do not try it again.
-        *local = Local::None;
+        *local = LocalCopy::None;
         None
     }
 }

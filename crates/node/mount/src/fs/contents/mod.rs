@@ -34,17 +34,17 @@ use afield_abi::fuse::{
     Opcode, OpenReply, OpenRequest, ReadRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
     open_reply_flag, set_flag,
 };
-use afield_link::contents::{self, Hash, PIECE_BYTES, Told, hash};
+use afield_link::contents::{self, CHUNK_BYTES, ContentInfo, Hash, hash};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::stream::LinkError;
 use afield_store::Store;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::home::Asked;
+use super::home::PendingRequest;
 use super::{Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::{self, Shared};
-use manifest::Known;
+use manifest::FileManifest;
 use pool::Pool;
 use queue::Queue;
 
@@ -55,17 +55,17 @@ const READERS: usize = 2;
 const READS_MAX: usize = 256;
 
 /// Maximum number of bytes queued for caching. Further data is not cached.
-const KEPT_BYTES_MAX: usize = 32 << 20;
+const QUEUED_BYTES_MAX: usize = 32 << 20;
 
 /// Maximum number of read-ahead bytes in flight. Smaller than the memory pool, which would otherwise evict
 /// them before use.
-const FLYING_BYTES_MAX: usize = 16 << 20;
+const READAHEAD_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of bytes in flight when prefetching for program startup. Pieces evicted from the memory
 /// pool remain on disk.
 const STARTING_BYTES_MAX: usize = 32 << 20;
 
-/// How long session shutdown waits for a hung disk. Pending writes are bounded by [`KEPT_BYTES_MAX`], so a
+/// How long session shutdown waits for a hung disk. Pending writes are bounded by [`QUEUED_BYTES_MAX`], so a
 /// working disk finishes much sooner.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -86,7 +86,7 @@ enum State {
     /// This session may have written to the file, so the cache is bypassed.
     Written,
     /// Home has described the file's contents.
-    Known(Arc<Known>),
+    Known(Arc<FileManifest>),
 }
 
 #[derive(Debug, Default)]
@@ -98,9 +98,9 @@ struct Table {
 
 /// A read of a file whose contents home has described.
 #[derive(Debug)]
-pub struct Reading {
+pub struct CachedRead {
     unique: u64,
-    known: Arc<Known>,
+    known: Arc<FileManifest>,
     offset: u64,
     size: usize,
     /// The start offset of the request sent to home.
@@ -111,22 +111,22 @@ pub struct Reading {
 
 /// A range of a file's pieces that is being fetched from home.
 #[derive(Debug)]
-pub struct Flight {
-    known: Arc<Known>,
+pub struct Fetch {
+    known: Arc<FileManifest>,
     pieces: Range<u64>,
 }
 
 /// A read to be served from disk or from pieces in flight, with the request to send to home on a miss.
 #[derive(Debug)]
-pub struct Wanted {
-    reading: Reading,
+pub struct QueuedRead {
+    reading: CachedRead,
     request: Vec<u8>,
 }
 
 /// File data received from home. The data starts at index `head` of `bytes`.
 #[derive(Debug)]
-struct Came {
-    flight: Flight,
+struct ReceivedData {
+    flight: Fetch,
     from: u64,
     bytes: Vec<u8>,
     head: usize,
@@ -134,7 +134,7 @@ struct Came {
 
 /// Pieces to write to disk, as ranges of `bytes`.
 #[derive(Debug)]
-struct Kept {
+struct DiskBatch {
     pieces: Vec<(Hash, Range<usize>)>,
     bytes: Vec<u8>,
 }
@@ -146,39 +146,39 @@ pub enum Step {
     Reply(Vec<u8>),
     /// Another thread will answer the read.
     Later,
-    /// Send the read to home, and pass the reply to [`Contents::came`].
-    Ask(Reading),
+    /// Send the read to home, and pass the reply to [`ContentCache::came`].
+    Ask(CachedRead),
     /// The content cache does not handle this read.
     Pass,
 }
 
 /// The node's memory and disk cache of home's file contents.
 #[derive(Debug)]
-pub struct Contents {
+pub struct ContentCache {
     store: Store,
     table: Mutex<Table>,
     pool: Mutex<Pool>,
-    wanted: Queue<Wanted>,
-    came: Queue<Came>,
-    kept: Queue<Kept>,
+    disk_reads: Queue<QueuedRead>,
+    received: Queue<ReceivedData>,
+    disk_writes: Queue<DiskBatch>,
     /// Number of read-ahead bytes in flight.
-    flying_bytes: AtomicUsize,
+    in_flight_bytes: AtomicUsize,
     next: AtomicU64,
     /// A write to the disk cache has failed, so no more pieces are stored.
     full: AtomicBool,
 }
 
-impl Contents {
+impl ContentCache {
     /// Creates a content cache backed by `store`.
     pub fn new(store: Store) -> Self {
         Self {
             store,
             table: Mutex::default(),
             pool: Mutex::default(),
-            wanted: Queue::new(READS_MAX),
-            came: Queue::new(KEPT_BYTES_MAX),
-            kept: Queue::new(KEPT_BYTES_MAX),
-            flying_bytes: AtomicUsize::new(0),
+            disk_reads: Queue::new(READS_MAX),
+            received: Queue::new(QUEUED_BYTES_MAX),
+            disk_writes: Queue::new(QUEUED_BYTES_MAX),
+            in_flight_bytes: AtomicUsize::new(0),
             next: AtomicU64::new(1),
             full: AtomicBool::new(false),
         }
@@ -243,15 +243,15 @@ impl Contents {
             let mut table = lock(&self.table);
             match table.files.get(&node) {
                 Some(State::Written) => {}
-                Some(State::Known(known)) if known.is_as(&said) => {}
+                Some(State::Known(known)) if known.matches(&said) => {}
                 _ => {
-                    let known = Arc::new(Known::new(said.size, said.path));
-                    match said.told {
-                        Told::Nothing => {}
-                        Told::Hashes(hashes) => known.told(hashes),
+                    let known = Arc::new(FileManifest::new(said.size, said.path));
+                    match said.info {
+                        ContentInfo::Nothing => {}
+                        ContentInfo::Hashes(hashes) => known.set_hashes(hashes),
                         // At most half a piece, so hashing it here costs no more than passing it to another
                         // thread.
-                        Told::Whole(whole) => self.came_whole(&known, whole),
+                        ContentInfo::Inline(whole) => self.cache_inline_file(&known, whole),
                     }
                     table.insert(node, known);
                 }
@@ -263,45 +263,45 @@ impl Contents {
         Ok(())
     }
 
-    fn came_whole(&self, known: &Arc<Known>, whole: &[u8]) {
+    fn cache_inline_file(&self, known: &Arc<FileManifest>, whole: &[u8]) {
         let hash = hash(whole);
-        known.told(&[hash]);
+        known.set_hashes(&[hash]);
         lock(&self.pool).add(hash, whole.into());
-        let flight = Flight {
+        let flight = Fetch {
             known: Arc::clone(known),
             pieces: 0..0,
         };
-        self.take_later(flight, 0, whole.to_vec(), 0);
+        self.queue_received(flight, 0, whole.to_vec(), 0);
     }
 
     /// Queues received data to be hashed and cached.
-    fn take_later(&self, flight: Flight, from: u64, bytes: Vec<u8>, head: usize) {
+    fn queue_received(&self, flight: Fetch, from: u64, bytes: Vec<u8>, head: usize) {
         let weight = bytes.len();
-        let came = Came {
+        let came = ReceivedData {
             flight,
             from,
             bytes,
             head,
         };
         // If the queue is full, the data is fetched again when needed.
-        if let Err(Came { flight, .. }) = self.came.push(came, weight) {
-            self.landed(&flight);
+        if let Err(ReceivedData { flight, .. }) = self.received.push(came, weight) {
+            self.complete_fetch(&flight);
         }
     }
 
     /// Retries the reads that were waiting for a fetch, whether it succeeded or failed.
-    fn landed(&self, flight: &Flight) {
+    fn complete_fetch(&self, flight: &Fetch) {
         if flight.pieces.is_empty() {
             return;
         }
-        for wanted in lock(&flight.known.readahead).landed(flight.pieces.clone()) {
-            self.wanted.push_always(wanted, 1);
+        for wanted in lock(&flight.known.readahead).complete(flight.pieces.clone()) {
+            self.disk_reads.push_always(wanted, 1);
         }
     }
 
     /// Decides how to serve a read that would otherwise be forwarded unchanged. Also returns the read-ahead
     /// to request from home.
-    pub fn read(&self, request: &mut Request<'_>) -> (Step, Vec<Flight>) {
+    pub fn read(&self, request: &mut Request<'_>) -> (Step, Vec<Fetch>) {
         let Ok(read) = request.record::<ReadRequest>() else {
             return (Step::Pass, Vec::new());
         };
@@ -309,7 +309,7 @@ impl Contents {
             Some(State::Known(known)) => Arc::clone(known),
             _ => return (Step::Pass, Vec::new()),
         };
-        let reading = Reading {
+        let reading = CachedRead {
             unique: request.header.unique,
             offset: read.offset,
             size: (read.size as usize).min(TRANSFER_BYTES_MAX),
@@ -321,14 +321,14 @@ impl Contents {
         (self.step(reading, request), flights)
     }
 
-    fn step(&self, reading: Reading, request: &mut Request<'_>) -> Step {
+    fn step(&self, reading: CachedRead, request: &mut Request<'_>) -> Step {
         let hashes = reading.known.hashes(reading.offset, reading.size);
         let held = hashes.as_ref().and_then(|hashes| lock(&self.pool).all(hashes));
         if let Some(pieces) = held {
             return Step::Reply(reading.reply(&pieces));
         }
         let (known, pieces) = (Arc::clone(&reading.known), reading.covered());
-        let wanted = Wanted {
+        let wanted = QueuedRead {
             request: request.bytes.to_vec(),
             reading,
         };
@@ -340,7 +340,7 @@ impl Contents {
             None => wanted,
         };
         let unsent = match hashes {
-            Some(_) => match self.wanted.push(wanted, 1) {
+            Some(_) => match self.disk_reads.push(wanted, 1) {
                 Ok(()) => return Step::Later,
                 Err(wanted) => wanted,
             },
@@ -350,22 +350,22 @@ impl Contents {
     }
 
     /// Returns the pieces to read ahead after this read.
-    fn look_ahead(&self, reading: &Reading) -> Vec<Flight> {
+    fn look_ahead(&self, reading: &CachedRead) -> Vec<Fetch> {
         let known = &reading.known;
         let is_wanted = |piece| {
             let at_hand = known
                 .hash_of(piece)
                 .is_some_and(|hash| !known.is_absent() || lock(&self.pool).get(&hash).is_some());
-            !at_hand && self.has_room(FLYING_BYTES_MAX)
+            !at_hand && self.try_reserve(READAHEAD_BYTES_MAX)
         };
         let range = (reading.offset, reading.size as u64);
         let ranges = lock(&known.readahead).follow(range, known.size(), is_wanted);
-        flights(known, ranges)
+        split_fetches(known, ranges)
     }
 
     /// Reserves pieces of a file for prefetching. Reads of them wait until they have been fetched (see
     /// [`absent`](Self::absent)).
-    pub fn want(&self, node: u64, pieces: Range<u64>) -> Vec<Flight> {
+    pub fn reserve_pieces(&self, node: u64, pieces: Range<u64>) -> Vec<Fetch> {
         let known = match lock(&self.table).files.get(&node) {
             Some(State::Known(known)) => Arc::clone(known),
             _ => return Vec::new(),
@@ -374,27 +374,27 @@ impl Contents {
         let is_wanted = |piece| {
             let hash = known.hash_of(piece);
             let at_hand = hash.is_some_and(|hash| lock(&self.pool).get(&hash).is_some());
-            !at_hand && self.has_room(STARTING_BYTES_MAX)
+            !at_hand && self.try_reserve(STARTING_BYTES_MAX)
         };
         let ranges = lock(&known.readahead).reserve(pieces, is_wanted);
-        flights(&known, ranges)
+        split_fetches(&known, ranges)
     }
 
     /// Loads reserved pieces from disk, and returns those that must be fetched from home. Must not be called
     /// on the link reader thread.
-    pub fn absent(&self, wanted: Vec<Flight>) -> Vec<Flight> {
+    pub fn absent(&self, wanted: Vec<Fetch>) -> Vec<Fetch> {
         let mut absent = Vec::new();
-        for Flight { known, pieces } in wanted {
+        for Fetch { known, pieces } in wanted {
             let mut ranges: Vec<Range<u64>> = Vec::new();
             for index in pieces {
                 let hash = known.hash_of(index);
                 if hash.is_some_and(|hash| self.piece(&known, index, &hash).is_some()) {
-                    let flight = Flight {
+                    let flight = Fetch {
                         known: Arc::clone(&known),
                         pieces: index..index + 1,
                     };
-                    self.flown(&flight);
-                    self.landed(&flight);
+                    self.release_budget(&flight);
+                    self.complete_fetch(&flight);
                     continue;
                 }
                 match ranges.last_mut() {
@@ -402,15 +402,15 @@ impl Contents {
                     _ => ranges.push(index..index + 1),
                 }
             }
-            absent.extend(flights(&known, ranges));
+            absent.extend(split_fetches(&known, ranges));
         }
         absent
     }
 
     /// Reserves read-ahead budget for one piece. Returns false if `most` bytes are already in flight.
-    fn has_room(&self, most: usize) -> bool {
-        let add = |bytes: usize| (bytes < most).then_some(bytes + PIECE_BYTES);
-        let flying = &self.flying_bytes;
+    fn try_reserve(&self, most: usize) -> bool {
+        let add = |bytes: usize| (bytes < most).then_some(bytes + CHUNK_BYTES);
+        let flying = &self.in_flight_bytes;
         flying
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
@@ -418,13 +418,13 @@ impl Contents {
 
     /// Caches home's reply to a read, and trims `reply` to the range that the kernel requested. A reply that
     /// overtook an invalidation (`passing`) may be from another version of the file and is not cached.
-    pub fn came(&self, reading: Reading, error: i32, reply: &mut Vec<u8>, passing: bool) {
-        let Reading {
+    pub fn read_completed(&self, reading: CachedRead, error: i32, reply: &mut Vec<u8>, passing: bool) {
+        let CachedRead {
             known, from, pieces, ..
         } = reading;
-        let flight = Flight { known, pieces };
+        let flight = Fetch { known, pieces };
         if error != 0 {
-            return self.landed(&flight);
+            return self.complete_fetch(&flight);
         }
         let head = size_of::<ReplyHeader>();
         let skipped = (reading.offset - from) as usize;
@@ -433,31 +433,31 @@ impl Contents {
         let answer = data_reply(reading.unique, &[&reply[begin..end]]);
         let bytes = std::mem::replace(reply, answer);
         match passing {
-            true => self.landed(&flight),
-            false => self.take_later(flight, from, bytes, head),
+            true => self.complete_fetch(&flight),
+            false => self.queue_received(flight, from, bytes, head),
         }
     }
 
     /// Handles the completion or failure of a read-ahead request.
-    pub fn came_ahead(&self, flight: Flight, error: i32, reply: &mut Vec<u8>, passing: bool) {
-        self.flown(&flight);
+    pub fn readahead_completed(&self, flight: Fetch, error: i32, reply: &mut Vec<u8>, passing: bool) {
+        self.release_budget(&flight);
         match error != 0 || passing {
-            true => self.landed(&flight),
+            true => self.complete_fetch(&flight),
             false => {
-                let from = flight.pieces.start * PIECE_BYTES as u64;
-                self.take_later(flight, from, std::mem::take(reply), size_of::<ReplyHeader>());
+                let from = flight.pieces.start * CHUNK_BYTES as u64;
+                self.queue_received(flight, from, std::mem::take(reply), size_of::<ReplyHeader>());
             }
         }
     }
 
-    fn flown(&self, flight: &Flight) {
-        let bytes = (flight.pieces.end - flight.pieces.start) as usize * PIECE_BYTES;
-        self.flying_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    fn release_budget(&self, flight: &Fetch) {
+        let bytes = (flight.pieces.end - flight.pieces.start) as usize * CHUNK_BYTES;
+        self.in_flight_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Builds the reply to a read from memory or disk, if all its pieces are available.
-    fn answer(&self, reading: &Reading) -> Option<Vec<u8>> {
-        if reading.known.is_ended() {
+    fn answer(&self, reading: &CachedRead) -> Option<Vec<u8>> {
+        if reading.known.is_invalidated() {
             return None;
         }
         let hashes = reading.known.hashes(reading.offset, reading.size)?;
@@ -471,7 +471,7 @@ impl Contents {
     }
 
     /// Loads a piece from the memory pool, the node's own copy of the file, or the disk cache.
-    fn piece(&self, known: &Known, index: u64, hash: &Hash) -> Option<Arc<[u8]>> {
+    fn piece(&self, known: &FileManifest, index: u64, hash: &Hash) -> Option<Arc<[u8]>> {
         if let Some(piece) = lock(&self.pool).get(hash) {
             return Some(piece);
         }
@@ -487,20 +487,20 @@ impl Contents {
 
     /// Returns whether any received data has yet to be written to disk.
     pub fn is_busy(&self) -> bool {
-        self.came.is_busy() || self.kept.is_busy()
+        self.received.is_busy() || self.disk_writes.is_busy()
     }
 
     /// Writes pending data to disk at the end of the session. Works on the calling thread, because the
     /// low-priority disk thread may be starved of CPU time.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;
-        self.came.finish(until, |came| self.take_in(came));
-        self.kept.finish(until, |kept| self.write(&kept));
+        self.received.finish(until, |came| self.process_received(came));
+        self.disk_writes.finish(until, |kept| self.write(&kept));
     }
 
     /// Hashes received data, wakes the reads waiting for it, and queues it for the disk.
-    fn take_in(&self, came: Came) {
-        let Came {
+    fn process_received(&self, came: ReceivedData) {
+        let ReceivedData {
             flight,
             from,
             bytes,
@@ -512,21 +512,21 @@ impl Contents {
             let hash = hash(piece);
             if known.learn(index, &hash) {
                 lock(&self.pool).add(hash, piece.into());
-                let begin = head + (index * PIECE_BYTES as u64 - from) as usize;
+                let begin = head + (index * CHUNK_BYTES as u64 - from) as usize;
                 pieces.push((hash, begin..begin + piece.len()));
             }
         }
-        self.landed(&flight);
+        self.complete_fetch(&flight);
         if pieces.is_empty() || known.is_local() || self.full.load(Ordering::Relaxed) {
             return;
         }
         let weight = bytes.len();
         // If the queue is full, the data is fetched again when needed.
-        let _ = self.kept.push(Kept { pieces, bytes }, weight);
+        let _ = self.disk_writes.push(DiskBatch { pieces, bytes }, weight);
     }
 
     /// Writes pieces to the disk cache. The first error disables further writes.
-    fn write(&self, kept: &Kept) {
+    fn write(&self, kept: &DiskBatch) {
         if self.full.load(Ordering::Relaxed) {
             return;
         }
@@ -540,7 +540,7 @@ impl Contents {
 }
 
 impl Table {
-    fn insert(&mut self, node: u64, known: Arc<Known>) {
+    fn insert(&mut self, node: u64, known: Arc<FileManifest>) {
         self.hashes += known.piece_count();
         if self.hashes > HASHES_MAX {
             // Overflow is rare, and descriptions that are still needed are received again.
@@ -560,14 +560,14 @@ impl Table {
 /// Invalidates a file description that has been removed from the table.
 fn end(state: Option<State>) {
     if let Some(State::Known(known)) = state {
-        known.end();
+        known.invalidate();
     }
 }
 
-impl Reading {
+impl CachedRead {
     /// Builds the reply from consecutive pieces, the first of which contains the read's first byte.
     fn reply(&self, pieces: &[Arc<[u8]>]) -> Vec<u8> {
-        let mut skipped = (self.offset % PIECE_BYTES as u64) as usize;
+        let mut skipped = (self.offset % CHUNK_BYTES as u64) as usize;
         let mut left = self.size;
         let mut parts = Vec::with_capacity(pieces.len());
         for piece in pieces {
@@ -583,13 +583,13 @@ impl Reading {
     /// Returns the range of pieces that the read covers.
     fn covered(&self) -> Option<Range<u64>> {
         let end = self.offset.checked_add(self.size as u64)?;
-        Some(self.offset / PIECE_BYTES as u64..end.div_ceil(PIECE_BYTES as u64))
+        Some(self.offset / CHUNK_BYTES as u64..end.div_ceil(CHUNK_BYTES as u64))
     }
 
     /// Expands the request to piece boundaries, unless it is a small read from a large file or would become
     /// too long.
     fn widen(mut self, request: &mut [u8]) -> Self {
-        let piece = PIECE_BYTES as u64;
+        let piece = CHUNK_BYTES as u64;
         let from = self.offset - self.offset % piece;
         let until = self
             .offset
@@ -606,15 +606,15 @@ impl Reading {
             read.size = (until - from) as u32;
             self.from = from;
             self.pieces = from / piece..until / piece;
-            lock(&self.known.readahead).fly(self.pieces.clone());
+            lock(&self.known.readahead).mark_in_flight(self.pieces.clone());
         }
         self
     }
 }
 
 /// Splits ranges of pieces into fetches that each fit in one request.
-fn flights(known: &Arc<Known>, ranges: Vec<Range<u64>>) -> Vec<Flight> {
-    let most = TRANSFER_BYTES_MAX / PIECE_BYTES;
+fn split_fetches(known: &Arc<FileManifest>, ranges: Vec<Range<u64>>) -> Vec<Fetch> {
+    let most = TRANSFER_BYTES_MAX / CHUNK_BYTES;
     let cut = |range: Range<u64>| {
         let starts = range.clone().step_by(most);
         starts.map(move |start| start..(start + most as u64).min(range.end))
@@ -622,7 +622,7 @@ fn flights(known: &Arc<Known>, ranges: Vec<Range<u64>>) -> Vec<Flight> {
     ranges
         .into_iter()
         .flat_map(cut)
-        .map(|pieces| Flight {
+        .map(|pieces| Fetch {
             known: Arc::clone(known),
             pieces,
         })
@@ -630,7 +630,13 @@ fn flights(known: &Arc<Known>, ranges: Vec<Range<u64>>) -> Vec<Flight> {
 }
 
 /// Sends read-ahead requests to home using a shared home file handle.
-pub fn fly_with(shared: &Shared, contents: &Contents, flights: Vec<Flight>, node: u64, handle: u64) {
+pub fn send_readahead_with(
+    shared: &Shared,
+    contents: &ContentCache,
+    flights: Vec<Fetch>,
+    node: u64,
+    handle: u64,
+) {
     if flights.is_empty() {
         return;
     }
@@ -643,7 +649,7 @@ pub fn fly_with(shared: &Shared, contents: &Contents, flights: Vec<Flight>, node
         handle,
         ..ReadRequest::default()
     };
-    fly(
+    send_readahead(
         shared,
         contents,
         flights,
@@ -652,7 +658,7 @@ pub fn fly_with(shared: &Shared, contents: &Contents, flights: Vec<Flight>, node
 }
 
 /// Sends read-ahead requests to home with the credentials and file handle of the read in `request`.
-pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: &[u8]) {
+pub fn send_readahead(shared: &Shared, contents: &ContentCache, flights: Vec<Fetch>, request: &[u8]) {
     let Ok((header, rest)) = RequestHeader::read_from_prefix(request) else {
         return;
     };
@@ -662,8 +668,8 @@ pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: 
     for flight in flights {
         let unique = OWN_REQUEST | contents.next.fetch_add(1, Ordering::Relaxed);
         let read = ReadRequest {
-            offset: flight.pieces.start * PIECE_BYTES as u64,
-            size: ((flight.pieces.end - flight.pieces.start) as usize * PIECE_BYTES) as u32,
+            offset: flight.pieces.start * CHUNK_BYTES as u64,
+            size: ((flight.pieces.end - flight.pieces.start) as usize * CHUNK_BYTES) as u32,
             read_flags: 0,
             ..read
         };
@@ -677,22 +683,24 @@ pub fn fly(shared: &Shared, contents: &Contents, flights: Vec<Flight>, request: 
         };
         shared
             .files
-            .expect(unique, Pending::Home(Asked::Readahead(flight)));
+            .expect(unique, Pending::Home(PendingRequest::Readahead(flight)));
         let parts = [header.as_bytes(), read.as_bytes()];
         if let Err(error) = shared.writer.write_frame(Kind::File, unique | FILE_ID, &parts) {
             debug!("reading ahead: {error}");
-            if let Some(Pending::Home(Asked::Readahead(flight))) = shared.files.take(unique) {
-                contents.flown(&flight);
-                contents.landed(&flight);
+            if let Some(Pending::Home(PendingRequest::Readahead(flight))) = shared.files.take(unique) {
+                contents.release_budget(&flight);
+                contents.complete_fetch(&flight);
             }
         }
     }
 }
 
 /// Sends home a read that missed the disk cache.
-fn ask(shared: &Shared, reading: Reading, request: &[u8]) {
+fn ask(shared: &Shared, reading: CachedRead, request: &[u8]) {
     let unique = reading.unique;
-    shared.files.expect(unique, Pending::Home(Asked::Read(reading)));
+    shared
+        .files
+        .expect(unique, Pending::Home(PendingRequest::Read(reading)));
     if let Err(error) = shared
         .writer
         .write_frame(Kind::File, unique | FILE_ID, &[request])
@@ -700,7 +708,7 @@ fn ask(shared: &Shared, reading: Reading, request: &[u8]) {
         debug!("relaying a read: {error}");
         // The session is ending, so other reads waiting for these pieces fail too.
         shared.files.take(unique);
-        shared.files.coherent.unsent(unique);
+        shared.files.coherent.untrack(unique);
         shared.files.reply(&error_reply(unique, libc::EIO));
     }
 }
@@ -719,7 +727,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
         let Some(contents) = &keeping.files.contents else {
             return;
         };
-        contents.came.serve(|came| contents.take_in(came))
+        contents.received.serve(|came| contents.process_received(came))
     })?;
     let shared = Arc::clone(shared);
     session::start("disk", move || {
@@ -727,8 +735,8 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
             return;
         };
         // Yield the CPU to guests and to the threads that they wait for.
-        afield_link::sys::give_way();
-        contents.kept.serve(|kept| contents.write(&kept))
+        afield_link::sys::lower_priority();
+        contents.disk_writes.serve(|kept| contents.write(&kept))
     })
 }
 
@@ -736,10 +744,10 @@ fn read_disk(shared: &Arc<Shared>) {
     let Some(contents) = &shared.files.contents else {
         return;
     };
-    contents.wanted.serve(|wanted| {
-        let Wanted { reading, mut request } = wanted;
+    contents.disk_reads.serve(|wanted| {
+        let QueuedRead { reading, mut request } = wanted;
         if let Some(reply) = contents.answer(&reading) {
-            shared.files.coherent.unsent(reading.unique);
+            shared.files.coherent.untrack(reading.unique);
             shared.files.reply(&reply);
         } else {
             ask(shared, reading.widen(&mut request), &request);

@@ -7,14 +7,14 @@ use std::time::Instant;
 use super::lock;
 
 #[derive(Debug)]
-struct Inside<T> {
+struct QueueState<T> {
     waiting: VecDeque<(T, usize)>,
     weight: usize,
     /// Number of items being processed.
     taken: usize,
 }
 
-impl<T> Inside<T> {
+impl<T> QueueState<T> {
     fn is_busy(&self) -> bool {
         self.taken > 0 || !self.waiting.is_empty()
     }
@@ -31,32 +31,32 @@ impl<T> Inside<T> {
 /// A work queue bounded by the total weight of its items.
 #[derive(Debug)]
 pub struct Queue<T> {
-    inside: Mutex<Inside<T>>,
-    came: Condvar,
+    inside: Mutex<QueueState<T>>,
+    not_empty: Condvar,
     done: Condvar,
-    most: usize,
+    weight_max: usize,
 }
 
 impl<T> Queue<T> {
     /// Creates a queue with a maximum total weight of `most`.
     pub fn new(most: usize) -> Self {
-        let inside = Inside {
+        let inside = QueueState {
             waiting: VecDeque::new(),
             weight: 0,
             taken: 0,
         };
         Self {
             inside: Mutex::new(inside),
-            came: Condvar::new(),
+            not_empty: Condvar::new(),
             done: Condvar::new(),
-            most,
+            weight_max: most,
         }
     }
 
     /// Enqueues an item, or returns it if the queue is full.
     pub fn push(&self, thing: T, weight: usize) -> Result<(), T> {
         // Concurrent pushes may exceed the limit slightly.
-        if lock(&self.inside).weight + weight > self.most {
+        if lock(&self.inside).weight + weight > self.weight_max {
             return Err(thing);
         }
         self.push_always(thing, weight);
@@ -69,7 +69,7 @@ impl<T> Queue<T> {
         inside.weight += weight;
         inside.waiting.push_back((thing, weight));
         drop(inside);
-        self.came.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Processes queued items forever.
@@ -115,7 +115,10 @@ impl<T> Queue<T> {
             if let Some(thing) = inside.next() {
                 return thing;
             }
-            inside = self.came.wait(inside).unwrap_or_else(PoisonError::into_inner);
+            inside = self
+                .not_empty
+                .wait(inside)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 }

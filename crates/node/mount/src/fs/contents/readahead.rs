@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use afield_link::contents::PIECE_BYTES;
+use afield_link::contents::CHUNK_BYTES;
 
 /// The initial read-ahead window, used for a read at the start of a file.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
@@ -11,7 +11,7 @@ const WINDOW_BYTES_MIN: u64 = 256 << 10;
 /// Maximum read-ahead window, reached after many sequential reads.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 
-const PIECE: u64 = PIECE_BYTES as u64;
+const PIECE: u64 = CHUNK_BYTES as u64;
 
 /// The read-ahead state of one file. `W` represents a waiting read.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub struct Readahead<W> {
     /// The end offset of the read-ahead requested so far.
     until: u64,
     /// Indices of the pieces in flight.
-    flying: HashSet<u64>,
+    in_flight: HashSet<u64>,
     /// The waiting reads, each with the pieces that it needs.
     waiting: Vec<(Range<u64>, W)>,
 }
@@ -34,7 +34,7 @@ impl<W> Default for Readahead<W> {
             next: 0,
             window: 0,
             until: 0,
-            flying: HashSet::new(),
+            in_flight: HashSet::new(),
             waiting: Vec::new(),
         }
     }
@@ -76,10 +76,10 @@ impl<W> Readahead<W> {
     pub fn reserve(&mut self, pieces: Range<u64>, wanted: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for piece in pieces {
-            if self.flying.contains(&piece) || !wanted(piece) {
+            if self.in_flight.contains(&piece) || !wanted(piece) {
                 continue;
             }
-            self.flying.insert(piece);
+            self.in_flight.insert(piece);
             match ranges.last_mut() {
                 Some(range) if range.end == piece => range.end += 1,
                 _ => ranges.push(piece..piece + 1),
@@ -89,13 +89,13 @@ impl<W> Readahead<W> {
     }
 
     /// Marks pieces as in flight for a demand read.
-    pub fn fly(&mut self, pieces: Range<u64>) {
-        self.flying.extend(pieces);
+    pub fn mark_in_flight(&mut self, pieces: Range<u64>) {
+        self.in_flight.extend(pieces);
     }
 
     /// Queues `waiter` if any of the pieces is in flight; otherwise returns it.
     pub fn wait(&mut self, pieces: Range<u64>, waiter: W) -> Result<(), W> {
-        if !pieces.clone().any(|piece| self.flying.contains(&piece)) {
+        if !pieces.clone().any(|piece| self.in_flight.contains(&piece)) {
             return Err(waiter);
         }
         self.waiting.push((pieces, waiter));
@@ -104,11 +104,11 @@ impl<W> Readahead<W> {
 
     /// Marks pieces as no longer in flight, whether they arrived or failed. Returns the waiters that have no
     /// pieces left in flight.
-    pub fn landed(&mut self, pieces: Range<u64>) -> Vec<W> {
+    pub fn complete(&mut self, pieces: Range<u64>) -> Vec<W> {
         for piece in pieces {
-            self.flying.remove(&piece);
+            self.in_flight.remove(&piece);
         }
-        let flying = &self.flying;
+        let flying = &self.in_flight;
         let has_all = |pieces: &Range<u64>| !pieces.clone().any(|piece| flying.contains(&piece));
         let ready = self.waiting.extract_if(.., |(pieces, _)| has_all(pieces));
         ready.map(|(_, waiter)| waiter).collect()
@@ -130,7 +130,7 @@ mod tests {
                 assert!(range.start * PIECE >= offset + KERNEL && range.end <= bytes.div_ceil(PIECE));
                 assert!(range.end * PIECE <= offset + KERNEL + WINDOW_BYTES_MAX + PIECE);
                 asked.extend(range.clone());
-                readahead.landed(range);
+                readahead.complete(range);
             }
         }
         asked.len() as u64
@@ -170,8 +170,8 @@ mod tests {
         assert_eq!(readahead.wait(0..1, 'a'), Err('a'));
         assert_eq!(readahead.wait(0..2, 'b'), Ok(()));
         assert_eq!(readahead.wait(4..9, 'c'), Ok(()));
-        assert_eq!(readahead.landed(2..5), ['c']);
-        assert_eq!(readahead.landed(1..2), ['b']);
+        assert_eq!(readahead.complete(2..5), ['c']);
+        assert_eq!(readahead.complete(1..2), ['b']);
         assert_eq!(readahead.wait(4..9, 'd'), Err('d'));
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 
-fn reading(known: &Arc<Known>, offset: u64, size: usize) -> Reading {
-    Reading {
+fn reading(known: &Arc<FileManifest>, offset: u64, size: usize) -> CachedRead {
+    CachedRead {
         unique: 7,
         known: Arc::clone(known),
         offset,
@@ -27,20 +27,20 @@ fn body(reply: &[u8]) -> &[u8] {
 
 #[test]
 fn a_reply_is_cut_from_pieces() {
-    let file = data(3 * PIECE_BYTES + 100);
-    let pieces: Vec<Arc<[u8]>> = file.chunks(PIECE_BYTES).map(Arc::from).collect();
-    let known = Arc::new(Known::new(file.len() as u64, b""));
-    known.told(&pieces.iter().map(|piece| hash(piece)).collect::<Vec<_>>());
+    let file = data(3 * CHUNK_BYTES + 100);
+    let pieces: Vec<Arc<[u8]>> = file.chunks(CHUNK_BYTES).map(Arc::from).collect();
+    let known = Arc::new(FileManifest::new(file.len() as u64, b""));
+    known.set_hashes(&pieces.iter().map(|piece| hash(piece)).collect::<Vec<_>>());
     for (offset, size) in [
         (0, 1),
         (0, file.len()),
-        (PIECE_BYTES - 1, 2),
-        (PIECE_BYTES, PIECE_BYTES),
-        (5000, 2 * PIECE_BYTES),
-        (3 * PIECE_BYTES + 50, 4096),
+        (CHUNK_BYTES - 1, 2),
+        (CHUNK_BYTES, CHUNK_BYTES),
+        (5000, 2 * CHUNK_BYTES),
+        (3 * CHUNK_BYTES + 50, 4096),
         (file.len() - 1, 4096),
         (file.len(), 4096),
-        (file.len() + 5 * PIECE_BYTES, 4096),
+        (file.len() + 5 * CHUNK_BYTES, 4096),
     ] {
         let reading = reading(&known, offset as u64, size);
         let hashes = known.hashes(reading.offset, size).unwrap();
@@ -70,18 +70,18 @@ fn what_is_asked_of_home_is_whole_pieces() {
         request
     };
     let widened = |bytes: u64, offset: u64, size: u32| {
-        let known = Arc::new(Known::new(bytes, b""));
+        let known = Arc::new(FileManifest::new(bytes, b""));
         let mut request = request(offset, size);
         let reading = reading(&known, offset, size as usize).widen(&mut request);
         let (read, _) = ReadRequest::read_from_prefix(&request[size_of::<RequestHeader>()..]).unwrap();
         assert_eq!(read.offset, reading.from);
         (read.offset, read.size)
     };
-    let piece = PIECE_BYTES as u64;
-    assert_eq!(widened(100, 0, 4096), (0, PIECE_BYTES as u32));
+    let piece = CHUNK_BYTES as u64;
+    assert_eq!(widened(100, 0, 4096), (0, CHUNK_BYTES as u32));
     assert_eq!(
         widened(10 << 20, piece + 1, 32 << 10),
-        (piece, PIECE_BYTES as u32)
+        (piece, CHUNK_BYTES as u32)
     );
     // Small reads from a large file are not expanded.
     assert_eq!(widened(10 << 20, piece + 4096, 4096), (piece + 4096, 4096));
@@ -92,13 +92,13 @@ fn what_is_asked_of_home_is_whole_pieces() {
 
 #[test]
 fn only_whole_pieces_of_this_file_are_taken_in() {
-    let file = data(2 * PIECE_BYTES + 100);
-    let known = Known::new(file.len() as u64, b"");
+    let file = data(2 * CHUNK_BYTES + 100);
+    let known = FileManifest::new(file.len() as u64, b"");
     let whole = |from: usize, end: usize| -> Vec<u64> {
         let pieces = known.whole_pieces(from as u64, &file[from..end]);
         pieces
             .inspect(|(index, piece)| {
-                let begin = *index as usize * PIECE_BYTES;
+                let begin = *index as usize * CHUNK_BYTES;
                 assert_eq!(*piece, &file[begin..begin + piece.len()]);
             })
             .map(|(index, _)| index)
@@ -107,24 +107,24 @@ fn only_whole_pieces_of_this_file_are_taken_in() {
     assert_eq!(whole(0, file.len()), [0, 1, 2]);
     assert_eq!(whole(0, file.len() - 1), [0, 1]);
     assert_eq!(whole(1, file.len()), [1, 2]);
-    assert_eq!(whole(1, PIECE_BYTES), []);
+    assert_eq!(whole(1, CHUNK_BYTES), []);
     // The file has grown, so the data belongs to another version.
-    let grown = data(2 * PIECE_BYTES + 101);
+    let grown = data(2 * CHUNK_BYTES + 101);
     assert_eq!(known.whole_pieces(0, &grown).count(), 0);
     assert_eq!(known.whole_pieces(u64::MAX, &grown).count(), 0);
 }
 
 #[test]
 fn what_home_has_told_is_not_replaced() {
-    let known = Known::new(2 * PIECE_BYTES as u64, b"");
+    let known = FileManifest::new(2 * CHUNK_BYTES as u64, b"");
     assert!(known.hashes(0, 1).is_none());
     let (right, wrong) = (hash(b"right"), hash(b"wrong"));
     assert!(known.learn(0, &right));
     assert!(known.learn(0, &right));
     assert!(!known.learn(0, &wrong));
     assert!(!known.learn(2, &wrong));
-    assert_eq!(known.hashes(0, PIECE_BYTES), Some(vec![(0, right)]));
-    assert_eq!(known.hashes(0, PIECE_BYTES + 1), None);
+    assert_eq!(known.hashes(0, CHUNK_BYTES), Some(vec![(0, right)]));
+    assert_eq!(known.hashes(0, CHUNK_BYTES + 1), None);
 }
 
 #[test]
@@ -134,9 +134,9 @@ fn only_root_s_public_files_are_the_system_s() {
     let env = std::fs::read(&path).unwrap();
     let name = path.as_os_str().as_encoded_bytes();
     let index = 0;
-    let piece = &env[..env.len().min(PIECE_BYTES)];
+    let piece = &env[..env.len().min(CHUNK_BYTES)];
     let found = |name: &[u8], size: usize, hash: &Hash| {
-        let known = Known::new(size as u64, name);
+        let known = FileManifest::new(size as u64, name);
         let found = known.local(index, hash);
         assert_eq!(known.is_local(), found.is_some());
         found
@@ -154,7 +154,7 @@ fn only_root_s_public_files_are_the_system_s() {
 #[test]
 fn the_pool_is_bounded() {
     let mut pool = Pool::default();
-    let piece: Arc<[u8]> = vec![0; PIECE_BYTES].into();
+    let piece: Arc<[u8]> = vec![0; CHUNK_BYTES].into();
     let name = |number: u32| hash(&number.to_le_bytes());
     for number in 0..1000 {
         pool.add(name(number), Arc::clone(&piece));
@@ -163,6 +163,6 @@ fn the_pool_is_bounded() {
     let held = (0..1000)
         .filter(|number| pool.get(&name(*number)).is_some())
         .count();
-    assert_eq!(held, (24 << 20) / PIECE_BYTES);
+    assert_eq!(held, (24 << 20) / CHUNK_BYTES);
     assert!(pool.get(&name(999)).is_some());
 }

@@ -6,7 +6,7 @@
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use afield_guests::descriptors::has_node;
+use afield_guests::descriptors::holds_inode;
 use afield_link::sys::compare::same_table;
 use afield_link::wire::HandleOp;
 
@@ -14,17 +14,17 @@ use super::operations::Operation;
 use crate::fs::{Outcome, error_reply, lock};
 use crate::session::{self, Shared};
 
-type Look = Box<dyn FnOnce() + Send>;
+type ScanTask = Box<dyn FnOnce() + Send>;
 
 /// The thread that scans guests' descriptor tables. Its queue is bounded by the number of guest threads,
 /// since each blocks in its own `close`.
 #[derive(Debug, Default)]
-pub struct Closings(OnceLock<Mutex<Sender<Look>>>);
+pub struct DescriptorScanner(OnceLock<Mutex<Sender<ScanTask>>>);
 
-impl Closings {
-    fn look(&self, look: Look) {
+impl DescriptorScanner {
+    fn submit(&self, look: ScanTask) {
         let looker = self.0.get_or_init(|| {
-            let (sender, looks) = channel::<Look>();
+            let (sender, looks) = channel::<ScanTask>();
             if let Err(error) = session::start("closing", move || looks.into_iter().for_each(|look| look())) {
                 tracing::warn!("thread: {error}");
             }
@@ -69,8 +69,9 @@ pub(super) fn flush(
         return Ok(Outcome::Reply(done));
     }
     let asker = Arc::clone(shared);
-    shared.files.handles.closings.look(Box::new(move || {
-        let is_open = duplicates && has_node(tid, node) || others.iter().any(|other| has_node(*other, node));
+    shared.files.handles.closings.submit(Box::new(move || {
+        let is_open =
+            duplicates && holds_inode(tid, node) || others.iter().any(|other| holds_inode(*other, node));
         let closed = match is_open {
             true => Ok(()),
             false => close(&asker, handle, (pid, tid)),

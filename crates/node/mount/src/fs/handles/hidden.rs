@@ -67,7 +67,7 @@ pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, 
                 let node = HANDLE | handle;
                 let entry = EntryReply {
                     node,
-                    attributes: shared.files.handles.stand_in(node),
+                    attributes: shared.files.handles.placeholder_attributes(node),
                     ..EntryReply::default()
                 };
                 data_reply(header.unique, &[entry.as_bytes()])

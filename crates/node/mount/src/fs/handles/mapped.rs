@@ -18,23 +18,23 @@ use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::operations::Operation;
-use super::{Asked, What};
+use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
 /// How long a file's cached pages survive the arrival of other files' pages. A program may need several
 /// mapped files at once.
-const TOGETHER: Duration = Duration::from_secs(1);
+const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timeout for writeback in flight, which normally completes as fast as any other request.
-const ARRIVAL_MAX: Duration = Duration::from_secs(2);
+const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
 const BEHIND_BYTES_MAX: usize = 16 << 20;
 
 /// A session's state for memory-mapped files that were received from processes at home.
 #[derive(Debug, Default)]
-pub struct Mapped {
+pub struct MappedObjects {
     /// The inodes with pages in the kernel's cache, and when each was first read.
     filled: Mutex<HashMap<u64, Instant>>,
     /// Set if `filled` may be non-empty; readable without the lock.
@@ -44,12 +44,12 @@ pub struct Mapped {
     /// The processes that have closed a file but still have it mapped, by handle.
     kept: Mutex<HashMap<u64, Vec<u32>>>,
     /// Unacknowledged writeback bytes, by the pid whose deputy writes them.
-    behind: Mutex<HashMap<u32, usize>>,
+    unacknowledged: Mutex<HashMap<u32, usize>>,
     /// Signalled when home acknowledges writeback.
     arrived: Condvar,
 }
 
-impl Mapped {
+impl MappedObjects {
     /// Records that a file has a shared writable mapping.
     pub fn begin(&self, node: u64) {
         lock(&self.stored).insert(node);
@@ -93,11 +93,11 @@ impl Mapped {
     }
 
     fn sent(&self, pid: u32, length: usize) {
-        *lock(&self.behind).entry(pid).or_default() += length;
+        *lock(&self.unacknowledged).entry(pid).or_default() += length;
     }
 
     fn arrived(&self, pid: u32, length: usize) {
-        let mut behind = lock(&self.behind);
+        let mut behind = lock(&self.unacknowledged);
         if let Some(left) = behind.get_mut(&pid) {
             *left = left.saturating_sub(length);
             if *left == 0 {
@@ -109,15 +109,15 @@ impl Mapped {
 
     /// Stops waiting for the writeback of a process that is being killed.
     pub fn ended(&self, pid: u32) {
-        lock(&self.behind).remove(&pid);
+        lock(&self.unacknowledged).remove(&pid);
         self.arrived.notify_all();
     }
 
     /// Waits until home has acknowledged the writeback of all processes other than `pid`. Each deputy
     /// executes its operations in order, but different deputies may overtake each other.
     pub fn await_others(&self, pid: Option<u32>) {
-        let mut behind = lock(&self.behind);
-        let until = Instant::now() + ARRIVAL_MAX;
+        let mut behind = lock(&self.unacknowledged);
+        let until = Instant::now() + WRITEBACK_TIMEOUT;
         while behind.keys().any(|of| Some(*of) != pid) {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -141,7 +141,7 @@ impl Mapped {
         }
         let mut filled = lock(&self.filled);
         let is_outdated = |node: u64, since: Instant| match pages {
-            Some(of) => of != node && since.elapsed() > TOGETHER,
+            Some(of) => of != node && since.elapsed() > PAGE_GRACE_PERIOD,
             None => true,
         };
         let outdated = filled.extract_if(|node, since| is_outdated(*node, *since));
@@ -153,11 +153,7 @@ impl Mapped {
 
 /// Sends the writeback of mapped pages to home. Writeback has no caller, so the deputy of a process that has
 /// the file mapped performs it.
-pub(super) fn write_stored(
-    shared: &Arc<Shared>,
-    header: &RequestHeader,
-    body: &[u8],
-) -> Result<Outcome, i32> {
+pub(super) fn write_back(shared: &Arc<Shared>, header: &RequestHeader, body: &[u8]) -> Result<Outcome, i32> {
     let (request, data) = WriteRequest::read_from_prefix(body).map_err(|_| libc::EINVAL)?;
     let handles = &shared.files.handles;
     let handle = header.node & !HANDLE;
@@ -168,20 +164,23 @@ pub(super) fn write_stored(
         find_mapper(shared, header, body);
         return Ok(Outcome::Later);
     };
-    let parts = shared.files.snapshots.stored(header.node, request.offset, data);
+    let parts = shared
+        .files
+        .snapshots
+        .modified_ranges(header.node, request.offset, data);
     // Home executes the parts in order, so only the last one needs to be awaited.
-    let waits = lock(&handles.mapped.behind).values().sum::<usize>() > BEHIND_BYTES_MAX;
+    let waits = lock(&handles.mapped.unacknowledged).values().sum::<usize>() > BEHIND_BYTES_MAX;
     let count = parts.len();
     for (index, part) in parts.into_iter().enumerate() {
         let waited = (waits && index + 1 == count).then_some((header.unique, request.size));
-        let unique = shared.files.coherent.own_number();
+        let unique = shared.files.coherent.new_request_id();
         let length = part.len();
-        let pending = Pending::Handle(Asked {
+        let pending = Pending::Handle(PendingOperation {
             pid,
             interrupted: false,
             tid,
             handle,
-            kind: What::Store { length, waited },
+            kind: OperationKind::Store { length, waited },
         });
         handles.mapped.sent(pid, length);
         shared.files.expect(unique, pending);
@@ -236,7 +235,7 @@ fn maps(tid: i32, node: u64) -> bool {
 }
 
 /// Handles home's reply to the writeback of mapped pages, and saves any error.
-pub(super) fn stored(
+pub(super) fn writeback_completed(
     shared: &Shared,
     (pid, handle): (u32, u64),
     (length, waited): (usize, Option<(u64, u32)>),
@@ -265,7 +264,7 @@ mod tests {
 
     #[test]
     fn pages_count_until_something_comes() {
-        let mapped = Mapped::default();
+        let mapped = MappedObjects::default();
         assert!(mapped.outdated(None).is_empty());
         mapped.filled(1);
         mapped.filled(2);
@@ -282,7 +281,7 @@ mod tests {
 
     #[test]
     fn only_what_others_have_sent_is_waited_for() {
-        let mapped = Mapped::default();
+        let mapped = MappedObjects::default();
         mapped.sent(7, 5);
         mapped.sent(7, 5);
         mapped.await_others(Some(7));
@@ -292,6 +291,6 @@ mod tests {
             assert!(!waiting.is_finished());
             mapped.arrived(7, 5);
         });
-        assert!(lock(&mapped.behind).is_empty());
+        assert!(lock(&mapped.unacknowledged).is_empty());
     }
 }

@@ -38,25 +38,25 @@ use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::page_snapshots::Filling;
+use super::page_snapshots::PageFill;
 use super::terminal::{Transfer, legacy_transfer};
 use super::{Driver, HANDLE, HIDDEN, Outcome, Pending, Request, TRANSFER_BYTES_MAX, data_reply, error_reply};
-use crate::facts::Concern;
-use crate::leases::Lease;
+use crate::facts::CacheEffect;
+use crate::leases::SharedBuffer;
 use crate::session::{Shared, is_status_call};
 use hidden::hidden;
 pub use hidden::hidden_entry;
 use open::{open_known, open_special, release, without_caller};
-use operations::{Operation, follow_seek, is_positional, is_rest};
-pub use operations::{send_operation, send_operation_lent, send_operation_with};
+use operations::{Operation, follow_seek, is_continuation, is_positional};
+pub use operations::{send_operation, send_operation_shared, send_operation_with};
 pub use replies::{raise_signals, replied};
-use streams::{How, Read};
+use streams::{Read, ReadOptions};
 use table::poll_events;
-pub use table::{Handles, Look, look_of};
+pub use table::{Handles, ReadinessSample, readiness_of};
 
 /// A FUSE request that awaits the deputy's reply.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PendingOperation {
     /// Home pid of the caller's process.
     pub pid: u32,
     /// The caller has a pending signal, and a cancellation has been sent to home.
@@ -65,15 +65,15 @@ pub struct Asked {
     tid: i32,
     /// The handle of the target object.
     handle: u64,
-    kind: What,
+    kind: OperationKind,
 }
 
-impl Asked {
+impl PendingOperation {
     /// Returns the inode if the request only reads or writes back its mapped pages.
     pub fn pages_of(&self) -> Option<u64> {
         match self.kind {
-            What::Read { filling, .. } => filling.map(|filling| filling.node),
-            What::Store { .. } => Some(HANDLE | self.handle),
+            OperationKind::Read { filling, .. } => filling.map(|filling| filling.node),
+            OperationKind::Store { .. } => Some(HANDLE | self.handle),
             _ => None,
         }
     }
@@ -81,7 +81,7 @@ impl Asked {
     /// Returns the ID of the kernel request that waits for this operation, if any.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
-            What::Store { waited, .. } => waited.map(|(unique, _)| unique),
+            OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
             _ => Some(unique),
         }
     }
@@ -90,11 +90,11 @@ impl Asked {
     pub fn interrupt(&mut self) -> bool {
         let may_wait = matches!(
             self.kind,
-            What::Open { .. }
-                | What::Read { .. }
-                | What::Write { .. }
-                | What::Ioctl { .. }
-                | What::Lock { .. }
+            OperationKind::Open { .. }
+                | OperationKind::Read { .. }
+                | OperationKind::Write { .. }
+                | OperationKind::Ioctl { .. }
+                | OperationKind::Lock { .. }
         );
         may_wait && !std::mem::replace(&mut self.interrupted, true)
     }
@@ -102,7 +102,7 @@ impl Asked {
 
 /// The kind of a pending operation, with the data needed to handle its reply.
 #[derive(Debug)]
-enum What {
+enum OperationKind {
     Attributes {
         node: u64,
         correct: bool,
@@ -113,24 +113,24 @@ enum What {
     },
     Open {
         node: u64,
-        concern: Concern,
+        concern: CacheEffect,
     },
     /// Reopens a file with a separate offset as handle `new`; `cuts` means `O_TRUNC`.
     Reopen {
         new: u64,
-        cuts: bool,
+        truncates: bool,
     },
     Read {
         shared_offset: bool,
         size: usize,
         /// Set if the read fills the pages of a mapping.
-        filling: Option<Filling>,
+        filling: Option<PageFill>,
     },
     Write {
         shared_offset: bool,
         /// The write continues a long system call that the kernel has split. On failure the caller sees a
         /// short count.
-        is_rest: bool,
+        is_continuation: bool,
     },
     /// Writeback of mapped pages. `waited` holds the ID and size of the kernel request that waits for it, if
     /// any.
@@ -153,7 +153,7 @@ enum What {
     Plain,
 }
 
-impl What {
+impl OperationKind {
     /// Returns whether the operation is the `TCGETS` ioctl that `isatty` uses.
     fn asks_for_terminal(&self) -> bool {
         matches!(
@@ -183,8 +183,8 @@ impl Driver for Handles {
 }
 
 /// Allocates a shared memory buffer for a read or write, if the object is a stream.
-fn lend(shared: &Shared, known: table::Known, length: usize) -> Option<Lease> {
-    shared.leases.as_ref().filter(|_| known.stream)?.lend(length)
+fn lend(shared: &Shared, known: table::ObjectState, length: usize) -> Option<SharedBuffer> {
+    shared.leases.as_ref().filter(|_| known.stream)?.allocate(length)
 }
 
 fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[u8]) -> Result<Outcome, i32> {
@@ -199,10 +199,10 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             .map(|(record, _)| record)
             .map_err(|_| libc::EINVAL)
     }
-    let ask = |handle: u64, kind: What, operation: Operation<'_>| -> Result<Outcome, i32> {
+    let ask = |handle: u64, kind: OperationKind, operation: Operation<'_>| -> Result<Outcome, i32> {
         files.expect(
             unique,
-            Pending::Handle(Asked {
+            Pending::Handle(PendingOperation {
                 pid,
                 interrupted: false,
                 tid,
@@ -221,16 +221,16 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             let Ok(handle) = by_node() else {
                 // A special file that is still being opened.
                 let reply = AttributesReply {
-                    attributes: shared.files.handles.stand_in(node),
+                    attributes: shared.files.handles.placeholder_attributes(node),
                     ..AttributesReply::default()
                 };
                 return Ok(Outcome::Reply(data_reply(unique, &[reply.as_bytes()])));
             };
             let correct = current_call(tid).is_some_and(|call| is_status_call(call.number));
             let kind = if opcode == Opcode::Statx {
-                What::Statx { node, correct }
+                OperationKind::Statx { node, correct }
             } else {
-                What::Attributes { node, correct }
+                OperationKind::Attributes { node, correct }
             };
             if let Some(status) = files.handles.streams.status(handle) {
                 let how = (opcode == Opcode::Statx, correct);
@@ -254,7 +254,11 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                     ..Operation::new(HandleOp::Reopen, node & !HANDLE)
                 };
                 let cuts = request.flags & libc::O_TRUNC as u32 != 0;
-                return ask(node & !HANDLE, What::Reopen { new, cuts }, operation);
+                return ask(
+                    node & !HANDLE,
+                    OperationKind::Reopen { new, truncates: cuts },
+                    operation,
+                );
             }
             if node & HANDLE != 0 {
                 // Either a reopen through `/proc`, or one of the job's initial descriptors, which the spawner
@@ -286,12 +290,12 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             match files
                 .handles
                 .streams
-                .read(shared, who, piece, How::default(), give)
+                .read(shared, who, piece, ReadOptions::default(), give)
             {
                 Read::Some(_) => return Ok(Outcome::Reply(reply)),
-                Read::Nothing if request.flags & libc::O_NONBLOCK as u32 != 0 => return Err(libc::EAGAIN),
+                Read::WouldBlock if request.flags & libc::O_NONBLOCK as u32 != 0 => return Err(libc::EAGAIN),
                 Read::Failed(errno) => return Err(errno),
-                Read::Soon => {
+                Read::InFlight => {
                     let mut request = header.as_bytes().to_vec();
                     request.extend_from_slice(body);
                     let again =
@@ -299,12 +303,12 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                     files.handles.streams.park(shared, who.0, piece, again);
                     return Ok(Outcome::Later);
                 }
-                Read::Nothing | Read::Ask => {}
+                Read::WouldBlock | Read::Forward => {}
             }
             let known = files.handles.get(request.handle).ok_or(libc::EBADF)?;
             // Reads that fill the page cache have no lock owner.
             let mapped = !known.stream && request.read_flags & READ_LOCK_OWNER == 0;
-            let filling = mapped.then(|| Filling::new(node, request.offset, size));
+            let filling = mapped.then(|| PageFill::new(node, request.offset, size));
             if mapped {
                 files.handles.change(request.handle, |known| known.mapper = pid);
             }
@@ -317,10 +321,10 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 offset: if shared_offset { -1 } else { request.offset as i64 },
                 size,
                 lease: lend(shared, known, size),
-                flags: request.flags | files.handles.deafness(tid, request.handle),
+                flags: request.flags | files.handles.job_control_flags(tid, request.handle),
                 ..Operation::new(HandleOp::Read, request.handle)
             };
-            let kind = What::Read {
+            let kind = OperationKind::Read {
                 shared_offset,
                 size,
                 filling,
@@ -331,7 +335,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             let request: WriteRequest = read(body)?;
             let data = body.get(size_of::<WriteRequest>()..).ok_or(libc::EINVAL)?;
             let keep = |errno: &i32| {
-                if is_rest(tid, request.offset) {
+                if is_continuation(tid, request.offset) {
                     files.handles.streams.keep_failure(request.handle, *errno);
                 }
             };
@@ -361,14 +365,14 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             }
             let operation = Operation {
                 offset: if shared_offset { -1 } else { request.offset as i64 },
-                flags: request.flags | files.handles.deafness(tid, request.handle),
+                flags: request.flags | files.handles.job_control_flags(tid, request.handle),
                 data: if lease.is_some() { &[] } else { data },
                 lease,
                 ..Operation::new(HandleOp::Write, request.handle)
             };
-            let kind = What::Write {
+            let kind = OperationKind::Write {
                 shared_offset,
-                is_rest: known.stream && is_rest(tid, request.offset),
+                is_continuation: known.stream && is_continuation(tid, request.offset),
             };
             ask(request.handle, kind, operation)
         }
@@ -384,7 +388,10 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }
             let known = files.handles.get(request.handle).unwrap_or_default();
-            if let Some(ready) = known.ready.filter(|_| known.watcher == pid && !known.lent) {
+            if let Some(ready) = known
+                .ready
+                .filter(|_| known.watcher == pid && !known.served_locally)
+            {
                 let events = poll_events(ready) & request.events;
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }
@@ -396,7 +403,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 },
                 ..Operation::new(HandleOp::Poll, request.handle)
             };
-            ask(request.handle, What::Poll, operation)
+            ask(request.handle, OperationKind::Poll, operation)
         }
         Opcode::Ioctl => {
             let request: IoctlRequest = read(body)?;
@@ -413,7 +420,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 argument: u64::from(request.flags & SYNC_DATA_ONLY),
                 ..Operation::new(HandleOp::Sync, request.handle)
             };
-            ask(request.handle, What::Plain, operation)
+            ask(request.handle, OperationKind::Plain, operation)
         }
         Opcode::SetAttributes => {
             let handle = by_node()?;
@@ -426,7 +433,11 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 ..Operation::new(HandleOp::SetAttributes, handle)
             };
             // The reply carries the placeholder attributes.
-            ask(handle, What::Attributes { node, correct: false }, operation)
+            ask(
+                handle,
+                OperationKind::Attributes { node, correct: false },
+                operation,
+            )
         }
         Opcode::Allocate => {
             let request: AllocateRequest = read(body)?;
@@ -437,13 +448,13 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 data: &length,
                 ..Operation::new(HandleOp::Allocate, request.handle)
             };
-            ask(request.handle, What::Plain, operation)
+            ask(request.handle, OperationKind::Plain, operation)
         }
         Opcode::FileSystem => {
             let handle = by_node()?;
             ask(
                 handle,
-                What::FileSystem,
+                OperationKind::FileSystem,
                 Operation::new(HandleOp::FileSystem, handle),
             )
         }
@@ -454,7 +465,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 argument: u64::from(request.whence),
                 ..Operation::new(HandleOp::Seek, request.handle)
             };
-            ask(request.handle, What::Seek, operation)
+            ask(request.handle, OperationKind::Seek, operation)
         }
         Opcode::Release => {
             release(shared, header, body);
@@ -478,7 +489,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 data: &marked[size_of::<RequestHeader>()..],
                 ..Operation::new(HandleOp::Lock, request.handle)
             };
-            let kind = What::Lock {
+            let kind = OperationKind::Lock {
                 test: opcode == Opcode::GetLock,
             };
             ask(request.handle, kind, operation)
@@ -496,7 +507,7 @@ fn poll_reply(unique: u64, events: u32) -> Vec<u8> {
 const IS_TERMINAL: u32 = libc::TCGETS as u32;
 
 /// The ioctls that programs use to probe for a terminal. They fail on all other objects.
-const OF_TERMINALS: [u32; 4] = [
+const TERMINAL_IOCTLS: [u32; 4] = [
     IS_TERMINAL,
     libc::TIOCGWINSZ as u32,
     libc::TIOCGPGRP as u32,
@@ -511,7 +522,7 @@ fn ioctl(
     input: &[u8],
 ) -> Result<Outcome, i32> {
     let known = shared.files.handles.get(request.handle);
-    if OF_TERMINALS.contains(&request.command) && known.is_some_and(|known| known.no_terminal) {
+    if TERMINAL_IOCTLS.contains(&request.command) && known.is_some_and(|known| known.no_terminal) {
         return Err(libc::ENOTTY);
     }
     let encoded = request.in_size != 0 || request.out_size != 0;
@@ -534,13 +545,13 @@ fn ioctl(
     };
     let (unique, handle, command, argument) =
         (header.unique, request.handle, request.command, request.argument);
-    let flags = shared.files.handles.deafness(tid, handle);
-    let pending = Pending::Handle(Asked {
+    let flags = shared.files.handles.job_control_flags(tid, handle);
+    let pending = Pending::Handle(PendingOperation {
         pid,
         interrupted: false,
         tid,
         handle,
-        kind: What::Ioctl {
+        kind: OperationKind::Ioctl {
             command,
             encoded,
             place: argument,

@@ -10,10 +10,10 @@ use afield_link::wire::{HandleOp, NODE_HANDLE};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::mapped::write_stored;
+use super::mapped::write_back;
 use super::operations::Operation;
-use super::{Asked, What};
-use crate::facts::{Concern, Question};
+use super::{OperationKind, PendingOperation};
+use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
 
@@ -27,7 +27,7 @@ pub(super) fn without_caller(
     match opcode {
         Opcode::GetAttributes => {
             let reply = AttributesReply {
-                attributes: shared.files.handles.stand_in(header.node),
+                attributes: shared.files.handles.placeholder_attributes(header.node),
                 ..AttributesReply::default()
             };
             Ok(Outcome::Reply(data_reply(header.unique, &[reply.as_bytes()])))
@@ -37,7 +37,7 @@ pub(super) fn without_caller(
             release(shared, header, body);
             Ok(Outcome::Reply(error_reply(header.unique, 0)))
         }
-        Opcode::Write if header.node & HANDLE != 0 => write_stored(shared, header, body),
+        Opcode::Write if header.node & HANDLE != 0 => write_back(shared, header, body),
         Opcode::Flush | Opcode::Access => Ok(Outcome::Reply(error_reply(header.unique, 0))),
         _ => Err(libc::EIO),
     }
@@ -114,15 +114,15 @@ pub(super) fn open_special(
     let (unique, node) = (header.unique, header.node);
     let file = shared.files.special.node(node).ok_or(libc::ESTALE)?;
     let concern = match shared.files.special.is_terminal(node) {
-        true => shared.facts.asks(Question::Terminal),
-        false => Concern::None,
+        true => shared.facts.begin_query(FactQuery::Terminal),
+        false => CacheEffect::None,
     };
-    let pending = Pending::Handle(Asked {
+    let pending = Pending::Handle(PendingOperation {
         pid,
         interrupted: false,
         tid,
         handle: 0,
-        kind: What::Open { node, concern },
+        kind: OperationKind::Open { node, concern },
     });
     let send = move |shared: &Shared, asked: u64| {
         shared.files.expect(unique, pending);

@@ -6,8 +6,8 @@ use afield_link::wire::{HandleHeader, HandleOp};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::table::Known;
-use crate::leases::Lease;
+use super::table::ObjectState;
+use crate::leases::SharedBuffer;
 use crate::session::Shared;
 
 /// Returns whether a thread's current read or write has an explicit offset.
@@ -25,7 +25,7 @@ pub(super) fn is_positional(tid: i32) -> bool {
 
 /// Returns whether a stream write continues a system call that the kernel has split. Stream offsets start at
 /// 0 in each call.
-pub(super) fn is_rest(tid: i32, offset: u64) -> bool {
+pub(super) fn is_continuation(tid: i32, offset: u64) -> bool {
     let is_write = |number: u64| {
         matches!(
             number as i64,
@@ -44,7 +44,7 @@ pub(super) struct Operation<'a> {
     pub(super) flags: u32,
     pub(super) data: &'a [u8],
     /// The shared memory buffer used instead of `data`, if any.
-    pub(super) lease: Option<Lease>,
+    pub(super) lease: Option<SharedBuffer>,
 }
 
 impl Operation<'_> {
@@ -63,9 +63,13 @@ impl Operation<'_> {
 
     pub(super) fn send(self, shared: &Shared, pid: u32, id: u64) -> Result<(), i32> {
         if self.op == HandleOp::Close {
-            shared.files.handles.streams.let_go(shared, (self.handle, pid));
+            shared
+                .files
+                .handles
+                .streams
+                .drop_socket(shared, (self.handle, pid));
         }
-        let (place, length) = self.lease.as_ref().map_or((0, 0), Lease::place);
+        let (place, length) = self.lease.as_ref().map_or((0, 0), SharedBuffer::extent);
         let header = HandleHeader {
             pid: pid.into(),
             op: (self.op as u32).into(),
@@ -74,10 +78,10 @@ impl Operation<'_> {
             argument: self.argument.into(),
             size: (self.size as u32).into(),
             flags: self.flags.into(),
-            area_place: (place as u32).into(),
+            area_offset: (place as u32).into(),
             area_length: (length as u32).into(),
         };
-        if shared.session.takes(&header, self.data, id) {
+        if shared.session.handle_locally(&header, self.data, id) {
             return Ok(());
         }
         if let (Some(lease), Some(leases)) = (self.lease, &shared.leases) {
@@ -121,7 +125,7 @@ pub fn send_operation_with(
     (offset, argument, size): (i64, u64, usize),
     (data, flags): (&[u8], u32),
 ) -> Result<(), i32> {
-    send_operation_lent(
+    send_operation_shared(
         shared,
         id,
         pid,
@@ -132,13 +136,13 @@ pub fn send_operation_with(
 }
 
 /// Sends an operation to a deputy, optionally with its data in shared memory.
-pub fn send_operation_lent(
+pub fn send_operation_shared(
     shared: &Shared,
     id: u64,
     pid: u32,
     (op, handle): (HandleOp, u64),
     (offset, argument, size): (i64, u64, usize),
-    (data, flags, lease): (&[u8], u32, Option<Lease>),
+    (data, flags, lease): (&[u8], u32, Option<SharedBuffer>),
 ) -> Result<(), i32> {
     Operation {
         offset,
@@ -158,7 +162,7 @@ pub(super) fn follow_seek(
     shared: &Shared,
     pid: u32,
     handle: u64,
-    known: Known,
+    known: ObjectState,
     offset: i64,
 ) -> Result<(), i32> {
     if known.stream || known.is_at(offset) {

@@ -14,29 +14,31 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
 use super::open::open_reply;
-use super::table::{Known, poll_events};
-use super::{Asked, What, look_of, mapped, poll_reply};
-use crate::leases::Lease;
-use crate::session::{Correction, Order, STAT_BYTES, Shared};
+use super::table::{ObjectState, poll_events};
+use super::{OperationKind, PendingOperation, mapped, poll_reply, readiness_of};
+use crate::leases::SharedBuffer;
+use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
 
 /// Completes a request on a home-side object with the deputy's reply.
 pub fn replied(
     shared: &Arc<Shared>,
     unique: u64,
-    request: Asked,
+    request: PendingOperation,
     payload: &[u8],
-    lease: Option<Lease>,
+    lease: Option<SharedBuffer>,
 ) -> Result<(), LinkError> {
     let (reply, data) = wire::split::<HandleReply>(payload, "handle reply")?;
     let (result, notes) = (reply.result.get(), reply.notes.get());
     let files = &shared.files;
-    files.handles.learn(request.handle, request.pid, look_of(reply));
-    if let What::Store { length, waited } = request.kind {
-        mapped::stored(shared, (request.pid, request.handle), (length, waited), result);
+    files
+        .handles
+        .update_readiness(request.handle, request.pid, readiness_of(reply));
+    if let OperationKind::Store { length, waited } = request.kind {
+        mapped::writeback_completed(shared, (request.pid, request.handle), (length, waited), result);
         return Ok(());
     }
     if result == -i64::from(RESTART) {
-        shared.session.order(Order::ReplyInterrupted {
+        shared.session.order(TracerCommand::ReplyInterrupted {
             tid: request.tid,
             reply: error_reply(unique, libc::EINTR),
         });
@@ -51,11 +53,17 @@ pub fn replied(
             let handle = request.handle;
             files.handles.mark_no_terminal(handle);
         }
-        if let (What::Open { concern, .. }, libc::ENXIO) = (&request.kind, errno) {
+        if let (OperationKind::Open { concern, .. }, libc::ENXIO) = (&request.kind, errno) {
             shared.facts.replied(request.pid, *concern, 0, &[]);
         }
         let reply = error_reply(unique, errno);
-        let is_rest = matches!(request.kind, What::Write { is_rest: true, .. });
+        let is_rest = matches!(
+            request.kind,
+            OperationKind::Write {
+                is_continuation: true,
+                ..
+            }
+        );
         if is_rest {
             files.handles.streams.keep_failure(request.handle, errno);
         }
@@ -65,11 +73,13 @@ pub fn replied(
         // `tcdrain` is not restarted after a signal.
         let drains = matches!(
             request.kind,
-            What::Ioctl { command, .. } if [libc::TCSBRK, libc::TCSBRKP].contains(&u64::from(command))
+            OperationKind::Ioctl { command, .. } if [libc::TCSBRK, libc::TCSBRKP].contains(&u64::from(command))
         );
         if errno == libc::EINTR && request.interrupted && !drains {
             let tid = request.tid;
-            shared.session.order(Order::ReplyInterrupted { tid, reply });
+            shared
+                .session
+                .order(TracerCommand::ReplyInterrupted { tid, reply });
         } else {
             files.reply(&reply);
         }
@@ -77,23 +87,23 @@ pub fn replied(
     }
     let malformed = || LinkError::from(WireError::Malformed("handle reply"));
     let reply = match request.kind {
-        What::Attributes { node, correct } | What::Statx { node, correct } => {
+        OperationKind::Attributes { node, correct } | OperationKind::Statx { node, correct } => {
             learn_size(shared, request.handle, data);
-            let is_extended = matches!(request.kind, What::Statx { .. });
+            let is_extended = matches!(request.kind, OperationKind::Statx { .. });
             return give_status(shared, (unique, node), request.tid, (is_extended, correct), data);
         }
-        What::Open { node, .. } => {
+        OperationKind::Open { node, .. } => {
             let handle = result as u64;
             files.handles.add(handle, true, 0);
             if data.first() == Some(&1) {
                 // The file may have become the controlling terminal.
-                shared.facts.doubt();
+                shared.facts.invalidate_all();
                 files.handles.mark_terminal(handle);
             }
             files.special.opened(node, handle);
             open_reply(unique, handle, true)
         }
-        What::Reopen { new, cuts } => {
+        OperationKind::Reopen { new, truncates: cuts } => {
             let size = files.handles.get(request.handle).map_or(0, |known| known.size);
             files.handles.add(new, false, 0);
             files.handles.set_size(new, if cuts { 0 } else { size });
@@ -111,9 +121,9 @@ pub fn replied(
             }
             open_reply(unique, new, false)
         }
-        What::Read { shared_offset, .. } if let Some(lease) = lease => {
+        OperationKind::Read { shared_offset, .. } if let Some(lease) = lease => {
             let count = usize::try_from(result).map_err(|_| malformed())?;
-            if count > lease.place().1 || !data.is_empty() {
+            if count > lease.extent().1 || !data.is_empty() {
                 return Err(malformed());
             }
             if shared_offset {
@@ -122,7 +132,7 @@ pub fn replied(
             files.reply_with(unique, lease.data(count));
             return Ok(());
         }
-        What::Read {
+        OperationKind::Read {
             shared_offset,
             size,
             filling,
@@ -139,7 +149,7 @@ pub fn replied(
             }
             data_reply(unique, &[data])
         }
-        What::Write { shared_offset, .. } => {
+        OperationKind::Write { shared_offset, .. } => {
             if shared_offset {
                 files.handles.advance(request.handle, result);
             }
@@ -149,45 +159,45 @@ pub fn replied(
             };
             data_reply(unique, &[reply.as_bytes()])
         }
-        What::FileSystem => {
+        OperationKind::FileSystem => {
             let (mut figures, _) = FileSystemReply::read_from_prefix(data).map_err(|_| malformed())?;
             let correction = Correction::FileSystem {
                 kind: std::mem::take(&mut figures.kind),
                 flags: std::mem::take(&mut figures.mount_flags),
             };
-            shared.session.order(Order::Correct {
+            shared.session.order(TracerCommand::Correct {
                 tid: request.tid,
                 correction,
                 reply: data_reply(unique, &[figures.as_bytes()]),
             });
             return Ok(());
         }
-        What::Poll => poll_reply(unique, poll_events(result as u32)),
-        What::Seek => data_reply(
+        OperationKind::Poll => poll_reply(unique, poll_events(result as u32)),
+        OperationKind::Seek => data_reply(
             unique,
             &[SeekReply {
                 offset: result as u64,
             }
             .as_bytes()],
         ),
-        What::Lock { test: true } => {
+        OperationKind::Lock { test: true } => {
             let found = data.get(..size_of::<FileLock>()).ok_or_else(malformed)?;
             data_reply(unique, &[found])
         }
         // Earlier writeback has been acknowledged by now, so report any error from it.
-        What::Lock { test: false } | What::Plain => {
-            let failed = |known: &mut Known| std::mem::take(&mut known.failed);
+        OperationKind::Lock { test: false } | OperationKind::Plain => {
+            let failed = |known: &mut ObjectState| std::mem::take(&mut known.failed);
             error_reply(unique, files.handles.change(request.handle, failed).unwrap_or(0))
         }
-        What::Store { .. } => return Ok(()),
-        What::Ioctl {
+        OperationKind::Store { .. } => return Ok(()),
+        OperationKind::Ioctl {
             command,
             encoded,
             place,
             output,
         } => {
             if command == libc::TIOCSCTTY as u32 {
-                shared.facts.doubt();
+                shared.facts.invalidate_all();
             }
             let answer = IoctlReply {
                 result: result as i32,
@@ -252,7 +262,7 @@ pub(super) fn give_status(
     (is_extended, correct): (bool, bool),
     status: &[u8],
 ) -> Result<(), LinkError> {
-    let attributes = shared.files.handles.stand_in(node);
+    let attributes = shared.files.handles.placeholder_attributes(node);
     let reply = match is_extended {
         true => data_reply(unique, &[stand_in_statx(&attributes).as_bytes()]),
         false => {
@@ -270,7 +280,7 @@ pub(super) fn give_status(
     let status: [u8; STAT_BYTES] = status
         .try_into()
         .map_err(|_| WireError::Malformed("file status"))?;
-    shared.session.order(Order::Correct {
+    shared.session.order(TracerCommand::Correct {
         tid,
         correction: Correction::Status(Box::new(status)),
         reply,

@@ -17,29 +17,29 @@ use std::os::fd::BorrowedFd;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use afield_abi::sockets::is_told_once;
+use afield_abi::sockets::is_reported_once;
 use afield_guests::sys::sockets::{discard, peek};
 use afield_link::fd_channel::Connection;
 use afield_link::stream::LinkError;
-use afield_link::streams::{self, NOT_HERE};
+use afield_link::streams::{self, NOT_DIRECT};
 use afield_link::wire::{HandleOp, NODE_HANDLE};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-use self::flow::{BROKEN, Flow, Here, Parked};
+use self::flow::{BROKEN, DirectSocket, Flow, Parked};
 use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 
 /// Maximum size of one direct read from a socket that home has handed over. The next two constants limit the
 /// number and size of pooled read buffers.
-const TAKEN_BYTES_MAX: usize = 4 << 20;
+const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of consecutive writes made synchronous so that home catches up and direct writes become
 /// possible. If that is not enough, other traffic is keeping home busy.
-const SETTLING_MAX: u32 = 4;
+const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
 const HUP: u32 = libc::POLLHUP as u32;
@@ -60,18 +60,18 @@ pub enum Read {
     /// This many bytes were read.
     Some(usize),
     /// No data is available yet.
-    Nothing,
+    WouldBlock,
     /// More data is in flight from home; wait for it and retry.
-    Soon,
+    InFlight,
     /// The read must be sent to home.
-    Ask,
+    Forward,
     /// The read failed with this errno.
     Failed(i32),
 }
 
 /// Options for a stream read.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct How {
+pub struct ReadOptions {
     /// Require the full length (`MSG_WAITALL`).
     pub all: bool,
     /// Leave the data in the stream (`MSG_PEEK`).
@@ -79,16 +79,16 @@ pub struct How {
 }
 
 /// Notifies home that the session does not hold the socket, so that home sends incoming data over the link.
-fn not_here(shared: &Shared, handle: u64, pid: u32) {
-    tell_read(shared, (handle, pid), NOT_HERE);
+fn report_socket_dropped(shared: &Shared, handle: u64, pid: u32) {
+    send_consume(shared, (handle, pid), NOT_DIRECT);
 }
 
 /// Notifies home that a guest has consumed `count` read-ahead bytes.
 fn consume(shared: &Shared, who: (u64, u32), count: usize) {
-    tell_read(shared, who, count as u64);
+    send_consume(shared, who, count as u64);
 }
 
-fn tell_read(shared: &Shared, (handle, pid): (u64, u32), argument: u64) {
+fn send_consume(shared: &Shared, (handle, pid): (u64, u32), argument: u64) {
     let operation = Operation {
         argument,
         ..Operation::new(HandleOp::Consume, handle)
@@ -147,7 +147,7 @@ impl Streams {
     }
 
     /// Stops tracking a stream that leaves the session's control, and retries parked reads.
-    pub fn give_away(&self, shared: &Shared, handle: u64) {
+    pub fn untrack(&self, shared: &Shared, handle: u64) {
         let flow = lock(&self.flows).remove(&handle);
         if let Some(flow) = flow {
             let _order = lock(&flow.order);
@@ -184,10 +184,10 @@ impl Streams {
     }
 
     /// Records readiness that home has reported to pollers outside a stream update.
-    pub(super) fn told(&self, handle: u64, ready: u32) {
+    pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
-            if !state.known {
+            if !state.is_valid {
                 state.ready = ready;
             }
         }
@@ -197,14 +197,14 @@ impl Streams {
     pub(super) fn ready(&self, handle: u64) -> Option<u32> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
-        state.is_told().then_some(state.ready)
+        state.has_read_state().then_some(state.ready)
     }
 
     /// Returns the cached `struct stat` of a job's output stream, if home has sent one.
     pub(super) fn status(&self, handle: u64) -> Option<Vec<u8>> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
-        (state.known && !state.status.is_empty()).then(|| state.status.clone())
+        (state.is_valid && !state.status.is_empty()).then(|| state.status.clone())
     }
 
     /// Reads up to `size` bytes without a round trip and passes them to `give`. If `give` fails, the data is
@@ -214,11 +214,11 @@ impl Streams {
         shared: &Shared,
         (handle, pid): (u64, u32),
         size: usize,
-        how: How,
+        how: ReadOptions,
         give: impl FnOnce(&[u8]) -> Result<(), i32>,
     ) -> Read {
         let Some(flow) = self.flow(handle) else {
-            return Read::Ask;
+            return Read::Forward;
         };
         let _order = lock(&flow.order);
         let count = {
@@ -230,25 +230,25 @@ impl Streams {
                 state.forget();
                 return Read::Failed(errno);
             }
-            let there = state.there();
-            if !state.is_told() || size == 0 {
-                return Read::Ask;
+            let there = state.available();
+            if !state.has_read_state() || size == 0 {
+                return Read::Forward;
             }
             if state.expects(size) {
-                return Read::Soon;
+                return Read::InFlight;
             }
             if there < size && (state.more || how.all && there > 0) {
-                return Read::Ask;
+                return Read::Forward;
             }
             if there == 0 {
                 return match state.ready & (IN | BROKEN) {
-                    0 => Read::Nothing,
+                    0 => Read::WouldBlock,
                     // End of file on a pipe with no writers.
                     HUP if give(&[]).is_ok() => Read::Some(0),
-                    _ => Read::Ask,
+                    _ => Read::Forward,
                 };
             }
-            if let Some(here) = &state.here {
+            if let Some(here) = &state.direct {
                 let connection = Arc::clone(&here.connection);
                 drop(state);
                 return self.take(&flow, &connection, (there.min(size), how), give);
@@ -259,7 +259,7 @@ impl Streams {
             if give(&bytes).is_err() {
                 // Home still has all the data, so let it determine the result.
                 lock(&flow.state).forget();
-                return Read::Ask;
+                return Read::Forward;
             }
             bytes.len()
         };
@@ -275,12 +275,12 @@ impl Streams {
         &self,
         flow: &Flow,
         connection: &Connection,
-        (count, how): (usize, How),
+        (count, how): (usize, ReadOptions),
         give: impl FnOnce(&[u8]) -> Result<(), i32>,
     ) -> Read {
-        let socket = connection.socket().filter(|_| count <= TAKEN_BYTES_MAX);
+        let socket = connection.socket().filter(|_| count <= WRITE_BYTES_MAX);
         let Some(socket) = socket else {
-            return Read::Ask;
+            return Read::Forward;
         };
         let mut buffer = lock(&self.buffers).pop().unwrap_or_default();
         if buffer.len() < count {
@@ -304,28 +304,28 @@ impl Streams {
             // The cached state is unreliable, so fall back to home.
             state.forget();
         }
-        if let Some(here) = &mut state.here {
+        if let Some(here) = &mut state.direct {
             here.taken += taken as u64;
         }
         state.note_empty();
         match given {
             true => Read::Some(there),
-            false => Read::Ask,
+            false => Read::Forward,
         }
     }
 
     /// Drops the session's copy of a socket that a guest closes, so that the copy does not keep it open. If
     /// other guests share the socket, home sends its data over the link from now on.
-    pub(super) fn let_go(&self, shared: &Shared, (handle, pid): (u64, u32)) {
+    pub(super) fn drop_socket(&self, shared: &Shared, (handle, pid): (u64, u32)) {
         let Some(flow) = self.flow(handle) else {
             return;
         };
         let _order = lock(&flow.order);
         let mut state = lock(&flow.state);
-        if state.here.take().is_some() {
+        if state.direct.take().is_some() {
             state.forget();
             drop(state);
-            not_here(shared, handle, pid);
+            report_socket_dropped(shared, handle, pid);
         }
     }
 
@@ -333,9 +333,9 @@ impl Streams {
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {
-                lock(&flow.state).here = Some(Here {
+                lock(&flow.state).direct = Some(DirectSocket {
                     connection: Arc::new(socket.into()),
-                    come: 0,
+                    announced: 0,
                     taken: 0,
                 });
             }
@@ -359,14 +359,14 @@ impl Streams {
             if let Some(errno) = state.failed.take() {
                 return Err(errno);
             }
-            if !state.has_room(data.len()) {
+            if !state.has_capacity(data.len()) {
                 return Ok(false);
             }
-            let here = state.here.as_ref().filter(|_| !state.written);
+            let here = state.direct.as_ref().filter(|_| !state.written);
             let connection = here.map(|here| Arc::clone(&here.connection));
-            if connection.is_some() && !shared.writer.is_quiet() && state.settling < SETTLING_MAX {
+            if connection.is_some() && !shared.writer.is_quiet() && state.sync_writes < SYNC_WRITES_MAX {
                 // The reply to a synchronous write confirms that home has processed all earlier frames.
-                state.settling += 1;
+                state.sync_writes += 1;
                 return Ok(false);
             }
             connection.filter(|_| shared.writer.is_quiet())
@@ -383,7 +383,7 @@ impl Streams {
         };
         let mut state = lock(&flow.state);
         if written == data.len() {
-            state.settling = 0;
+            state.sync_writes = 0;
             return Ok(true);
         }
         let rest = &data[written..];
@@ -401,7 +401,7 @@ impl Streams {
     /// Saves the error of a partially completed call, which returns a short count. If home reports the error
     /// only once, the next call receives it.
     pub fn keep_failure(&self, handle: u64, errno: i32) {
-        if !is_told_once(errno) {
+        if !is_reported_once(errno) {
             return;
         }
         if handle & NODE_HANDLE == 0 {
@@ -421,22 +421,24 @@ impl Streams {
     /// Returns whether the current write credit covers `bytes`.
     pub fn may_write(&self, handle: u64, bytes: usize) -> bool {
         self.flow(handle)
-            .is_some_and(|flow| lock(&flow.state).has_room(bytes))
+            .is_some_and(|flow| lock(&flow.state).has_capacity(bytes))
     }
 
     /// Applies stream updates from home, and wakes waiting readers and pollers. Must be called in link order.
     ///
     /// # Errors
     /// Fails if the payload is malformed.
-    pub fn hear(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
+    pub fn apply_updates(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
         for news in streams::decode(payload)? {
             let handle = news.head.handle.get();
             let flow = self.flow(handle);
-            let lacks_it = |flow: &Arc<Flow>| lock(&flow.state).here.is_none();
-            if news.here().is_some() && flow.as_ref().is_none_or(lacks_it) {
-                self.take_over(shared.files.near.connections());
+            let lacks_it = |flow: &Arc<Flow>| lock(&flow.state).direct.is_none();
+            if news.direct_bytes().is_some() && flow.as_ref().is_none_or(lacks_it) {
+                self.take_over(shared.files.local_home.connections());
                 if flow.as_ref().is_some_and(lacks_it) {
-                    shared.with_memory(Box::new(move |shared: &Arc<Shared>| not_here(shared, handle, 0)));
+                    shared.with_memory(Box::new(move |shared: &Arc<Shared>| {
+                        report_socket_dropped(shared, handle, 0)
+                    }));
                 }
             }
             let Some(flow) = flow else {
@@ -444,7 +446,7 @@ impl Streams {
             };
             let (wakes, reads) = {
                 let mut state = lock(&flow.state);
-                (state.hear(&news), state.unpark())
+                (state.apply_update(&news), state.unpark())
             };
             reads.into_iter().for_each(|task| shared.with_memory(task));
             if wakes {

@@ -8,8 +8,8 @@ use afield_guests::descriptors::Descriptor;
 use afield_guests::sys::signals;
 use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, reply_flags, tty_signals};
 
-use super::closing::Closings;
-use super::mapped::Mapped;
+use super::closing::DescriptorScanner;
+use super::mapped::MappedObjects;
 use super::streams::Streams;
 use crate::fs::HANDLE;
 use crate::fs::owners::Owner;
@@ -23,7 +23,7 @@ const HOME_FLAGS: u32 =
 
 /// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Known {
+pub(super) struct ObjectState {
     /// The object is a stream and has no file offset.
     pub(super) stream: bool,
     /// Those of [`HOME_FLAGS`] that are set.
@@ -51,10 +51,10 @@ pub(super) struct Known {
     /// The pid of the process whose deputy reports readiness changes.
     pub(super) watcher: u32,
     /// The sequence number of the latest readiness sample from the watching deputy.
-    pub(super) look: u32,
+    pub(super) sample_number: u32,
     /// The pid and sequence number of each deputy's last readiness notification. Older samples may still
     /// arrive in replies.
-    told: [(u32, u32); TOLD],
+    last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
     /// The agent keeps a duplicate descriptor for guests that receive the object from other guests.
@@ -68,52 +68,55 @@ pub(super) struct Known {
     /// The object is one end of a formerly node-local socket pair, of which a process at home holds an end.
     pub(super) pair: bool,
     /// The session serves the object instead of home, so home's readiness reports are ignored.
-    pub(super) lent: bool,
+    pub(super) served_locally: bool,
 }
 
 /// Number of processes per object whose last readiness notification is tracked.
-const TOLD: usize = 4;
+const NOTIFIERS_MAX: usize = 4;
 
-impl Known {
+impl ObjectState {
     /// Returns whether an open file at `offset` needs no seek at home before its next operation.
     pub(super) fn is_at(&self, offset: i64) -> bool {
         self.several || self.offset == offset
     }
 
-    fn note_told(&mut self, pid: u32, look: Look) {
-        let place = self.told.iter().position(|(process, _)| *process == pid);
-        self.told[..=place.unwrap_or(TOLD - 1)].rotate_right(1);
-        self.told[0] = (pid, look.number);
+    fn record_notification(&mut self, pid: u32, look: ReadinessSample) {
+        let place = self
+            .last_notifications
+            .iter()
+            .position(|(process, _)| *process == pid);
+        self.last_notifications[..=place.unwrap_or(NOTIFIERS_MAX - 1)].rotate_right(1);
+        self.last_notifications[0] = (pid, look.number);
     }
 
     /// Returns whether the deputy of `pid` has already sent a notification at least as recent as the sample
     /// `look`.
-    fn was_told_since(&self, pid: u32, look: Look) -> bool {
+    fn was_notified_since(&self, pid: u32, look: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !look.is_newer_than(number);
-        self.told.iter().any(later)
+        self.last_notifications.iter().any(later)
     }
 }
 
 /// A deputy's sample of an object's readiness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Look {
+pub struct ReadinessSample {
     /// The ready events (`POLL*`).
     pub events: u32,
     /// The sample's sequence number, which is per deputy and wraps around.
     pub number: u32,
 }
 
-impl Look {
+impl ReadinessSample {
     fn is_newer_than(self, number: u32) -> bool {
         (self.number.wrapping_sub(number) as i32) > 0
     }
 }
 
 /// Extracts the readiness sample from a reply, if it has one.
-pub fn look_of(reply: &HandleReply) -> Option<Look> {
-    (reply.notes.get() & reply_flags::READY != 0).then(|| Look {
+pub fn readiness_of(reply: &HandleReply) -> Option<ReadinessSample> {
+    (reply.notes.get() & reply_flags::READY != 0).then(|| ReadinessSample {
         events: reply.ready.get(),
-        number: reply.look.get(),
+        number: reply.poll_sequence.get(),
     })
 }
 
@@ -122,7 +125,7 @@ pub fn look_of(reply: &HandleReply) -> Option<Look> {
 pub struct Handles {
     /// The owner reported for all objects; must be mapped in the sandbox's user namespace.
     owner: Owner,
-    known: Mutex<HashMap<u64, Known>>,
+    known: Mutex<HashMap<u64, ObjectState>>,
     /// The FUSE poll handles that await a wake-up, by object handle.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
     /// The processes that have polled each object, by handle.
@@ -130,9 +133,9 @@ pub struct Handles {
     /// The read-ahead and write credit state of streams.
     pub streams: Streams,
     /// The state of objects that are memory-mapped files.
-    pub mapped: Mapped,
+    pub mapped: MappedObjects,
     /// Checks whether a closed descriptor was a process's last for its object.
-    pub(super) closings: Closings,
+    pub(super) closings: DescriptorScanner,
 }
 
 impl Handles {
@@ -144,14 +147,14 @@ impl Handles {
             watchers: Mutex::default(),
             pollers: Mutex::default(),
             streams: Streams::default(),
-            mapped: Mapped::default(),
-            closings: Closings::default(),
+            mapped: MappedObjects::default(),
+            closings: DescriptorScanner::default(),
         }
     }
 
     /// Returns the placeholder attributes that the node's kernel sees for an object. Guests' `stat` results
     /// are corrected at system call exit.
-    pub(super) fn stand_in(&self, node: u64) -> Attributes {
+    pub(super) fn placeholder_attributes(&self, node: u64) -> Attributes {
         let known = self.get(node & !HANDLE).filter(|_| node & HANDLE != 0);
         Attributes {
             inode: node,
@@ -165,16 +168,16 @@ impl Handles {
         }
     }
 
-    pub(super) fn known(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
+    pub(super) fn known(&self) -> MutexGuard<'_, HashMap<u64, ObjectState>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a home-side object.
     pub fn add(&self, handle: u64, stream: bool, offset: i64) {
-        let known = Known {
+        let known = ObjectState {
             stream,
             offset,
-            ..Known::default()
+            ..ObjectState::default()
         };
         {
             let mut all = self.known();
@@ -194,7 +197,7 @@ impl Handles {
     }
 
     /// Describes the object behind a guest's descriptor, for moving the guest to another node.
-    pub fn give(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
+    pub fn export(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
         let known = self.get(handle)?;
         Some(Inherited::Handle {
             handle,
@@ -274,7 +277,7 @@ impl Handles {
 
     /// Returns the [`tty_signals`] flags for an operation on a terminal: whether the thread blocks or ignores
     /// `SIGTTIN` and `SIGTTOU`.
-    pub fn deafness(&self, tid: i32, handle: u64) -> u32 {
+    pub fn job_control_flags(&self, tid: i32, handle: u64) -> u32 {
         if !self.get(handle).is_some_and(|known| known.terminal) {
             return 0;
         }
@@ -284,8 +287,8 @@ impl Handles {
         let deaf_to = state.blocked | state.ignored;
         let mut flags = 0;
         for (signal, flag) in [
-            (libc::SIGTTIN, tty_signals::TO_INPUT),
-            (libc::SIGTTOU, tty_signals::TO_OUTPUT),
+            (libc::SIGTTIN, tty_signals::SIGTTIN_MASKED),
+            (libc::SIGTTOU, tty_signals::SIGTTOU_MASKED),
         ] {
             if deaf_to & signals::bit(signal) != 0 {
                 flags |= flag;
@@ -294,11 +297,11 @@ impl Handles {
         flags
     }
 
-    pub(super) fn get(&self, handle: u64) -> Option<Known> {
+    pub(super) fn get(&self, handle: u64) -> Option<ObjectState> {
         self.known().get(&handle).copied()
     }
 
-    pub(super) fn change<T>(&self, handle: u64, change: impl FnOnce(&mut Known) -> T) -> Option<T> {
+    pub(super) fn change<T>(&self, handle: u64, change: impl FnOnce(&mut ObjectState) -> T) -> Option<T> {
         self.known().get_mut(&handle).map(change)
     }
 
@@ -328,18 +331,18 @@ impl Handles {
     }
 
     /// Updates an object's cached readiness from a reply. `None` invalidates it.
-    pub fn learn(&self, handle: u64, pid: u32, look: Option<Look>) {
+    pub fn update_readiness(&self, handle: u64, pid: u32, look: Option<ReadinessSample>) {
         if let Some(look) = look {
-            self.streams.told(handle, look.events);
+            self.streams.record_readiness(handle, look.events);
         }
         self.change(handle, |known| match look {
             // A newer sample has already arrived.
-            Some(look) if known.watcher == pid && !look.is_newer_than(known.look) => {}
+            Some(look) if known.watcher == pid && !look.is_newer_than(known.sample_number) => {}
             // The sample is stale and another deputy is the watcher, so home must be polled.
-            Some(look) if known.was_told_since(pid, look) => known.ready = None,
+            Some(look) if known.was_notified_since(pid, look) => known.ready = None,
             Some(look) => {
                 known.ready = Some(look.events);
-                known.look = look.number;
+                known.sample_number = look.number;
                 known.watcher = pid;
             }
             None => known.ready = None,
@@ -347,18 +350,18 @@ impl Handles {
     }
 
     /// Applies a readiness notification from the deputy of `pid`.
-    pub fn tell(&self, handle: u64, pid: u32, look: Look) {
-        self.streams.told(handle, look.events);
+    pub fn notify_ready(&self, handle: u64, pid: u32, look: ReadinessSample) {
+        self.streams.record_readiness(handle, look.events);
         self.change(handle, |known| {
-            known.note_told(pid, look);
+            known.record_notification(pid, look);
             if known.watcher != pid {
                 known.ready = None;
                 return;
             }
-            if !look.is_newer_than(known.look) {
+            if !look.is_newer_than(known.sample_number) {
                 return;
             }
-            known.look = look.number;
+            known.sample_number = look.number;
             // Home sends no further notifications for a broken connection.
             let broken = look.events & (libc::POLLHUP | libc::POLLERR) as u32 != 0;
             known.ready = known.ready.filter(|_| !broken).map(|_| look.events);
@@ -376,8 +379,8 @@ impl Handles {
 
     /// Sets whether the session serves an object instead of home. Pollers must poll again when home takes
     /// over.
-    pub fn set_lent(&self, handle: u64, lent: bool) {
-        self.change(handle, |known| (known.lent, known.ready) = (lent, None));
+    pub fn set_served_locally(&self, handle: u64, lent: bool) {
+        self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
 
     /// Records that the agent keeps a duplicate descriptor for an object.
@@ -437,32 +440,32 @@ mod tests {
     #[test]
     fn what_was_seen_last_counts() {
         let handles = Handles::new((0, 0));
-        let look = |events, number| Look { events, number };
+        let look = |events, number| ReadinessSample { events, number };
         let ready = || handles.get(1).unwrap().ready;
         handles.add(1, true, 0);
-        handles.tell(1, 7, look(1, u32::MAX - 1));
+        handles.notify_ready(1, 7, look(1, u32::MAX - 1));
         assert_eq!(ready(), None);
-        handles.learn(1, 7, Some(look(4, u32::MAX)));
+        handles.update_readiness(1, 7, Some(look(4, u32::MAX)));
         // A stale notification arrives after a newer reply, then a stale reply after a newer notification.
-        handles.learn(1, 7, Some(look(4, 1)));
-        handles.tell(1, 7, look(5, 0));
+        handles.update_readiness(1, 7, Some(look(4, 1)));
+        handles.notify_ready(1, 7, look(5, 0));
         assert_eq!(ready(), Some(4));
-        handles.tell(1, 7, look(5, 3));
-        handles.learn(1, 7, Some(look(4, 2)));
+        handles.notify_ready(1, 7, look(5, 3));
+        handles.update_readiness(1, 7, Some(look(4, 2)));
         assert_eq!(ready(), Some(5));
         // Each deputy has its own sequence numbers.
-        handles.tell(1, 8, look(1, 9));
+        handles.notify_ready(1, 8, look(1, 9));
         assert_eq!(ready(), None);
         // An older "not ready" sample arrives after the notification, and must not make a poller block.
-        handles.learn(1, 8, Some(look(0, 8)));
+        handles.update_readiness(1, 8, Some(look(0, 8)));
         assert_eq!(ready(), None);
-        handles.learn(1, 8, Some(look(4, 10)));
+        handles.update_readiness(1, 8, Some(look(4, 10)));
         assert_eq!(ready(), Some(4));
-        handles.tell(1, 7, look(1, 4));
-        handles.learn(1, 8, Some(look(0, 9)));
+        handles.notify_ready(1, 7, look(1, 4));
+        handles.update_readiness(1, 8, Some(look(0, 9)));
         assert_eq!(ready(), None);
-        handles.learn(1, 8, Some(look(4, 11)));
-        handles.tell(1, 8, look(libc::POLLHUP as u32, 12));
+        handles.update_readiness(1, 8, Some(look(4, 11)));
+        handles.notify_ready(1, 8, look(libc::POLLHUP as u32, 12));
         assert_eq!(ready(), None);
     }
 }

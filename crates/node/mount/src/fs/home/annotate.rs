@@ -1,15 +1,15 @@
 //! Adds information to FUSE requests that the kernel does not supply.
 
 use afield_abi::fuse::{
-    ACCESS_DIRECTORY, AccessRequest, FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_BEHIND, LOCK_DESCRIPTION,
-    LOCK_FLOCK, LockRequest, Opcode, OpenRequest, READ_SHARED, ReadRequest, RequestHeader, WriteRequest,
-    ioctl_flag, write_flag,
+    ACCESS_CHDIR, AccessRequest, FLOCK_DIRECTORY, FileLock, IoctlRequest, LOCK_ASYNC, LOCK_FLOCK, LOCK_OFD,
+    LockRequest, Opcode, OpenRequest, READ_SHARED, ReadRequest, RequestHeader, WriteRequest, ioctl_flag,
+    write_flag,
 };
 use afield_guests::descriptors::{CurrentCall, current_call};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::fs::Request;
-use crate::leases::Lease;
+use crate::leases::SharedBuffer;
 use crate::session::Shared;
 
 /// Replaces the pid in a request with the caller's home pid.
@@ -21,7 +21,7 @@ pub(super) fn set_caller(request: &mut Request<'_>, caller: Option<(i32, u32)>) 
 
 /// Stores the location of a write's data in the request, if the data is in shared memory.
 pub(super) fn share_write(request: &mut Request<'_>) {
-    let Some((place, _)) = request.data.as_ref().map(Lease::place) else {
+    let Some((place, _)) = request.data.as_ref().map(SharedBuffer::extent) else {
         return;
     };
     let length = request.bytes.len() as u32;
@@ -30,7 +30,7 @@ pub(super) fn share_write(request: &mut Request<'_>) {
     {
         header.length = length;
         record.write_flags |= write_flag::SHARED;
-        record.place = place as u32;
+        record.shared_offset = place as u32;
     }
 }
 
@@ -43,10 +43,10 @@ pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     let lease = shared
         .leases
         .as_ref()
-        .and_then(|leases| leases.lend(record.size as usize));
+        .and_then(|leases| leases.allocate(record.size as usize));
     if let Some(lease) = &lease {
         record.read_flags |= READ_SHARED;
-        record.place = lease.place().0 as u32;
+        record.shared_offset = lease.extent().0 as u32;
     }
     request.data = lease;
 }
@@ -88,7 +88,7 @@ pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i
 }
 
 /// Returns whether a request opens a file with `O_RDONLY | O_TRUNC`.
-pub(super) fn cuts_for_reading(request: &Request<'_>) -> bool {
+pub(super) fn truncates_read_only(request: &Request<'_>) -> bool {
     let flags = match (request.opcode, request.record::<OpenRequest>()) {
         (Opcode::Open, Ok(open)) => open.flags,
         _ => return false,
@@ -105,7 +105,7 @@ pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
     });
     let body = request.get_mut(size_of::<RequestHeader>()..);
     if let (true, Some(Ok((lock, _)))) = (by_description, body.map(LockRequest::mut_from_prefix)) {
-        lock.flags |= LOCK_DESCRIPTION;
+        lock.flags |= LOCK_OFD;
     }
 }
 
@@ -120,7 +120,7 @@ pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
     };
     let drops = record.lock.kind as i32 == libc::F_UNLCK;
     if drops {
-        record.flags |= LOCK_BEHIND;
+        record.flags |= LOCK_ASYNC;
     }
     drops
 }
@@ -135,7 +135,7 @@ pub(super) fn mark_directory(tid: i32, request: &mut [u8]) -> bool {
     };
     let changes = current_call(tid).is_some_and(changes);
     if changes {
-        access.mask |= ACCESS_DIRECTORY;
+        access.mask |= ACCESS_CHDIR;
     }
     changes
 }

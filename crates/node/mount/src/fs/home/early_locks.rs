@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    CREATE_LOCKED, CreateRequest, FileLock, LOCK_BEHIND, LOCK_FLOCK, LockRequest, Opcode, OpenReply,
+    CREATE_LOCKED, CreateRequest, FileLock, LOCK_ASYNC, LOCK_FLOCK, LockRequest, Opcode, OpenReply,
     RequestHeader, open_reply_flag,
 };
 use afield_link::frame::{FILE_ID, Kind};
@@ -40,11 +40,11 @@ const WAIT_KNOWN: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_millis(10);
 
 /// Maximum number of remembered file creation patterns.
-const HABITS_MAX: usize = 1024;
+const PREDICTIONS_MAX: usize = 1024;
 
 /// A file creation pattern, used to predict whether the program will lock the new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Way {
+struct CreatePattern {
     /// The inode of the program's executable.
     program: u64,
     /// The access mode of the open (`O_ACCMODE`).
@@ -53,7 +53,7 @@ struct Way {
     mode: u32,
 }
 
-impl Way {
+impl CreatePattern {
     /// Returns the pattern of a create request, or `None` if `O_EXCL`, `O_TRUNC` or `O_APPEND` suggests that
     /// the file will not be locked.
     fn of(program: u64, create: &CreateRequest) -> Option<Self> {
@@ -73,8 +73,8 @@ impl Way {
 
 /// A pending create request for a file that the caller may lock next.
 #[derive(Debug, Clone, Copy)]
-pub struct Making {
-    way: Way,
+pub struct PendingCreate {
+    way: CreatePattern,
     /// The request's header, with the caller's home pid.
     header: RequestHeader,
 }
@@ -82,7 +82,7 @@ pub struct Making {
 /// A newly created open file that has not been used yet.
 #[derive(Debug)]
 struct Unused {
-    making: Making,
+    making: PendingCreate,
     node: u64,
     /// The expiry time of the speculative lock, if home has taken one.
     locked: Option<Instant>,
@@ -90,7 +90,7 @@ struct Unused {
 
 /// An unclaimed speculative lock that must be released.
 #[derive(Debug, PartialEq, Eq)]
-struct Unasked {
+struct UnclaimedLock {
     handle: u64,
     node: u64,
 }
@@ -101,9 +101,9 @@ enum Use {
     /// The request needs no special handling.
     Other,
     /// The request asks for the lock that is already held.
-    Wanted,
+    Claimed,
     /// The caller does not want the lock, which must be released.
-    Unasked(Unasked),
+    Unclaimed(UnclaimedLock),
 }
 
 /// Newly created files and the learned lock predictions.
@@ -111,29 +111,29 @@ enum Use {
 struct Table {
     unused: HashMap<u64, Unused>,
     /// For each creation pattern, whether the program locked the file immediately last time.
-    habits: HashMap<Way, bool>,
+    predictions: HashMap<CreatePattern, bool>,
     /// The thread that expires speculative locks is running.
     watched: bool,
 }
 
 impl Table {
-    fn expects(&self, way: Way) -> bool {
-        self.habits.get(&way).copied().unwrap_or(way.is_likely())
+    fn expects(&self, way: CreatePattern) -> bool {
+        self.predictions.get(&way).copied().unwrap_or(way.is_likely())
     }
 
     /// Returns how long a speculative lock is held for this creation pattern.
-    fn wait(&self, way: Way) -> Duration {
-        match self.habits.get(&way) {
+    fn wait(&self, way: CreatePattern) -> Duration {
+        match self.predictions.get(&way) {
             Some(true) => WAIT_KNOWN,
             _ => WAIT_GUESSED,
         }
     }
 
-    fn learn(&mut self, way: Way, locks: bool) {
-        if self.habits.len() >= HABITS_MAX {
-            self.habits.clear();
+    fn learn(&mut self, way: CreatePattern, locks: bool) {
+        if self.predictions.len() >= PREDICTIONS_MAX {
+            self.predictions.clear();
         }
-        self.habits.insert(way, locks);
+        self.predictions.insert(way, locks);
     }
 
     /// Records the first use of a new file. `locks` is `None` for anything but `flock`, and otherwise says
@@ -144,8 +144,8 @@ impl Table {
         };
         self.learn(unused.making.way, locks.is_some());
         match (unused.locked, locks) {
-            (Some(_), Some(true)) => Use::Wanted,
-            (Some(_), None) => Use::Unasked(Unasked {
+            (Some(_), Some(true)) => Use::Claimed,
+            (Some(_), None) => Use::Unclaimed(UnclaimedLock {
                 handle,
                 node: unused.node,
             }),
@@ -155,12 +155,12 @@ impl Table {
     }
 
     /// Removes and returns the speculative locks that have expired unclaimed.
-    fn overdue(&mut self, now: Instant) -> Vec<(Making, Unasked)> {
+    fn overdue(&mut self, now: Instant) -> Vec<(PendingCreate, UnclaimedLock)> {
         let overdue = self
             .unused
             .extract_if(|_, unused| unused.locked.is_some_and(|until| until <= now));
         let overdue: Vec<_> = overdue
-            .map(|(handle, Unused { making, node, .. })| (making, Unasked { handle, node }))
+            .map(|(handle, Unused { making, node, .. })| (making, UnclaimedLock { handle, node }))
             .collect();
         for (making, _) in &overdue {
             self.learn(making.way, false);
@@ -186,12 +186,12 @@ impl EarlyLocks {
     }
 
     /// Flags a create request so that home locks the file, if the caller is predicted to lock it.
-    pub fn ask(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Making> {
+    pub fn ask(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingCreate> {
         let (_, pid) = shared.guests.find_inner(request.header.pid)?;
         let program = shared.guests.lock().process(pid)?.program;
         let body = request.bytes.get_mut(size_of::<RequestHeader>()..)?;
         let (create, _) = CreateRequest::mut_from_prefix(body).ok()?;
-        let way = Way::of(program, create)?;
+        let way = CreatePattern::of(program, create)?;
         if lock(&self.table).expects(way) {
             create.open_flags |= CREATE_LOCKED;
         }
@@ -199,11 +199,11 @@ impl EarlyLocks {
             pid,
             ..request.header
         };
-        Some(Making { way, header })
+        Some(PendingCreate { way, header })
     }
 
     /// Records a newly created file, and starts the expiry thread if home has locked it.
-    pub fn made(&self, shared: &Arc<Shared>, making: Making, node: u64, open: &OpenReply) {
+    pub fn made(&self, shared: &Arc<Shared>, making: PendingCreate, node: u64, open: &OpenReply) {
         let is_locked = open.open_flags & open_reply_flag::LOCKED != 0;
         let begins = self.change(|table| {
             let unused = Unused {
@@ -222,7 +222,7 @@ impl EarlyLocks {
             debug!("maintaining locks: {error}");
             // The thread that delivers frames from home must not block on the FUSE server.
             shared.with_memory(Box::new(|shared| {
-                give_back_overdue(shared, Instant::now() + WAIT_KNOWN);
+                unlock_expired(shared, Instant::now() + WAIT_KNOWN);
             }));
         }
     }
@@ -258,9 +258,9 @@ impl EarlyLocks {
         };
         match self.change(|table| table.used(handle, locks)) {
             Use::Other => false,
-            Use::Wanted => true,
-            Use::Unasked(unasked) => {
-                give_back(shared, &request.header, &unasked);
+            Use::Claimed => true,
+            Use::Unclaimed(unasked) => {
+                unlock(shared, &request.header, &unasked);
                 false
             }
         }
@@ -271,14 +271,14 @@ impl EarlyLocks {
 fn watch(shared: &Shared) {
     loop {
         std::thread::sleep(PERIOD);
-        if give_back_overdue(shared, Instant::now()) {
+        if unlock_expired(shared, Instant::now()) {
             return;
         }
     }
 }
 
 /// Releases expired speculative locks. Returns true if none remain unclaimed.
-fn give_back_overdue(shared: &Shared, now: Instant) -> bool {
+fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     // Block request processing so that no lock request races with the release.
     let _reading = lock(&shared.files.reading);
     let (overdue, is_over) = shared.files.home.early_locks.change(|table| {
@@ -287,14 +287,14 @@ fn give_back_overdue(shared: &Shared, now: Instant) -> bool {
         (overdue, !table.watched)
     });
     for (making, unasked) in overdue {
-        give_back(shared, &making.header, &unasked);
+        unlock(shared, &making.header, &unasked);
     }
     is_over
 }
 
 /// Releases a speculative lock asynchronously. Home does so before any later request.
-fn give_back(shared: &Shared, of: &RequestHeader, unasked: &Unasked) {
-    let unique = shared.files.coherent.own_number();
+fn unlock(shared: &Shared, of: &RequestHeader, unasked: &UnclaimedLock) {
+    let unique = shared.files.coherent.new_request_id();
     let header = RequestHeader {
         length: (size_of::<RequestHeader>() + size_of::<LockRequest>()) as u32,
         opcode: Opcode::SetLock as u32,
@@ -310,7 +310,7 @@ fn give_back(shared: &Shared, of: &RequestHeader, unasked: &Unasked) {
             kind: libc::F_UNLCK as u32,
             ..FileLock::default()
         },
-        flags: LOCK_FLOCK | LOCK_BEHIND,
+        flags: LOCK_FLOCK | LOCK_ASYNC,
         ..LockRequest::default()
     };
     let parts = [header.as_bytes(), record.as_bytes()];
@@ -323,8 +323,8 @@ fn give_back(shared: &Shared, of: &RequestHeader, unasked: &Unasked) {
 mod tests {
     use super::*;
 
-    fn way(flags: i32, mode: u32) -> Option<Way> {
-        Way::of(
+    fn way(flags: i32, mode: u32) -> Option<CreatePattern> {
+        CreatePattern::of(
             7,
             &CreateRequest {
                 flags: flags as u32,
@@ -334,8 +334,8 @@ mod tests {
         )
     }
 
-    fn made(table: &mut Table, handle: u64, way: Way) -> bool {
-        let making = Making {
+    fn made(table: &mut Table, handle: u64, way: CreatePattern) -> bool {
+        let making = PendingCreate {
             way,
             header: RequestHeader::default(),
         };
@@ -356,11 +356,11 @@ mod tests {
         assert_eq!(table.used(2, Some(true)), Use::Other);
         assert_eq!(
             table.used(1, None),
-            Use::Unasked(Unasked { handle: 1, node: 101 })
+            Use::Unclaimed(UnclaimedLock { handle: 1, node: 101 })
         );
         assert_eq!(table.used(1, None), Use::Other);
         assert!(!made(&mut table, 3, private) && made(&mut table, 4, public));
-        assert_eq!(table.used(4, Some(true)), Use::Wanted);
+        assert_eq!(table.used(4, Some(true)), Use::Claimed);
         // A shared lock replaces the speculative lock at home.
         assert!(made(&mut table, 5, public));
         assert_eq!(table.used(5, Some(false)), Use::Other);
@@ -375,7 +375,7 @@ mod tests {
         let now = Instant::now();
         assert!(table.overdue(now).is_empty());
         let overdue = table.overdue(now + WAIT_GUESSED * 2);
-        assert_eq!(overdue[0].1, Unasked { handle: 1, node: 101 });
+        assert_eq!(overdue[0].1, UnclaimedLock { handle: 1, node: 101 });
         assert!(table.unused.is_empty() && !table.expects(way));
         // A file that home has not locked has no lock to release.
         assert!(!made(&mut table, 2, way));

@@ -9,21 +9,21 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use afield_abi::fuse::{FileLock, LOCK_DESCRIPTION, LOCK_FLOCK, LockReply, LockRequest, Opcode};
+use afield_abi::fuse::{FileLock, LOCK_FLOCK, LOCK_OFD, LockReply, LockRequest, Opcode};
 use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
 /// Lock tests at or above this offset are probes by init. The distance from this offset is the probe's ID.
-pub const NAMED_FROM: i64 = i64::MAX - (1 << 40);
+pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.
 #[derive(Debug, Default)]
 pub struct LockedFiles {
     files: Mutex<HashSet<u64>>,
-    question_next: AtomicU32,
+    probe_next: AtomicU32,
     /// The FUSE handle that each probe has revealed, by probe ID.
-    named: Mutex<HashMap<u32, u64>>,
+    probed: Mutex<HashMap<u32, u64>>,
 }
 
 impl LockedFiles {
@@ -37,7 +37,7 @@ impl LockedFiles {
         let Ok(record) = request.record::<LockRequest>() else {
             return;
         };
-        if record.flags & (LOCK_FLOCK | LOCK_DESCRIPTION) == 0 {
+        if record.flags & (LOCK_FLOCK | LOCK_OFD) == 0 {
             return;
         }
         // Unlocking a byte range may leave other ranges locked.
@@ -53,8 +53,8 @@ impl LockedFiles {
     }
 
     /// Allocates an ID for a probe that finds the FUSE handle behind a descriptor.
-    pub fn new_question(&self) -> u32 {
-        self.question_next.fetch_add(1, Ordering::Relaxed)
+    pub fn new_probe(&self) -> u32 {
+        self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// If a request is a probe by init, records its file handle and returns the reply.
@@ -63,8 +63,8 @@ impl LockedFiles {
             return None;
         }
         let record: LockRequest = request.record().ok()?;
-        let question = record.lock.start.checked_sub(NAMED_FROM as u64)?;
-        lock(&self.named).insert(u32::try_from(question).ok()?, record.handle);
+        let question = record.lock.start.checked_sub(PROBE_OFFSET as u64)?;
+        lock(&self.probed).insert(u32::try_from(question).ok()?, record.handle);
         let free = LockReply {
             lock: FileLock {
                 kind: libc::F_UNLCK as u32,
@@ -75,8 +75,8 @@ impl LockedFiles {
     }
 
     /// Takes the file handle that a probe has revealed, and returns it if that file is locked.
-    pub fn named(&self, question: u32) -> Option<u64> {
-        let handle = lock(&self.named).remove(&question)?;
+    pub fn take_probed(&self, question: u32) -> Option<u64> {
+        let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)
     }
 }

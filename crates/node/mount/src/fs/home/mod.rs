@@ -15,32 +15,32 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use afield_abi::fuse::{
-    ACCESS_BEGINS, AccessRequest, Attributes, AttributesReply, CreateRequest, FLUSH_BEHIND, FileControl,
+    ACCESS_JOB_START, AccessRequest, Attributes, AttributesReply, CreateRequest, FLUSH_ASYNC, FileIoctl,
     FlushRequest, Opcode, OpenReply, OpenRequest, POLL_SCHEDULE_NOTIFY, PollRequest, ReleaseRequest,
     ReplyHeader, RequestHeader, WriteReply, WriteRequest, init_flag, open_reply_flag, write_flag,
 };
-use afield_guests::sys::inodes::fuse_node;
+use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::process;
 use afield_link::frame::{FILE_ID, Kind};
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
 use self::annotate::{
-    cuts_for_reading, directory_lock, drops_lock, mark_description_lock, mark_directory, set_caller,
-    share_read, share_write,
+    directory_lock, drops_lock, mark_description_lock, mark_directory, set_caller, share_read, share_write,
+    truncates_read_only,
 };
 use self::early_locks::EarlyLocks;
 pub use self::forgets::{forget, send_forgets};
-pub use self::locked_files::{LockedFiles, NAMED_FROM};
-use self::pending::Opening;
-pub use self::pending::{Asked, replied};
-use super::coherent::kept_flags;
+pub use self::locked_files::{LockedFiles, PROBE_OFFSET};
+use self::pending::PendingOpen;
+pub use self::pending::{PendingRequest, replied};
+use super::coherent::cache_flags;
 use super::coherent::opens::LOCAL;
 use super::connections::Connections;
-use super::create_lookup::Sought;
-use super::deferred::{self, Found};
+use super::create_lookup::CreateLookup;
+use super::deferred::{self, Inspection};
 use super::owners::{Ids, Owner, Owners};
-use super::write_behind::{Closing, Course};
+use super::write_behind::{CloseMode, WriteCompletion};
 use super::{Driver, Files, INIT, Outcome, Pending, Request, contents, dev, lock, prefetch, proc};
 use crate::session::Shared;
 
@@ -102,28 +102,28 @@ impl Home {
     }
 
     /// Decides whether a `FLUSH` must wait for home. Returns `Waits` for all other requests.
-    fn closing(&self, shared: &Shared, request: &Request<'_>) -> Closing {
+    fn closing(&self, shared: &Shared, request: &Request<'_>) -> CloseMode {
         if request.opcode != Opcode::Flush {
-            return Closing::Waits;
+            return CloseMode::Waits;
         }
         if request.header.pid == INIT {
             // Init only holds files on behalf of guests, and must not wait for home.
-            return Closing::Settled;
+            return CloseMode::Settled;
         }
         let Ok(FlushRequest { handle, .. }) = request.record() else {
-            return Closing::Waits;
+            return CloseMode::Waits;
         };
         if lock(&self.locked).contains(&request.header.node) {
-            return Closing::Waits;
+            return CloseMode::Waits;
         }
         if handle & LOCAL != 0 || lock(&self.readers).contains(&handle) {
-            return Closing::Settled;
+            return CloseMode::Settled;
         }
         let write_behind = &shared.files.write_behind;
         match write_behind.closing(handle, Instant::now()) {
-            Closing::Settled => Closing::Settled,
-            _ if write_behind.has_leave(handle) && !is_answer_heard(shared, request.header.pid) => {
-                Closing::Settled
+            CloseMode::Settled => CloseMode::Settled,
+            _ if write_behind.has_lease(handle) && !sees_close_result(shared, request.header.pid) => {
+                CloseMode::Settled
             }
             closing => closing,
         }
@@ -156,21 +156,21 @@ impl Home {
 
     /// Sets the caching flags in an open reply and registers the handle. Files for which home sends no
     /// invalidations use direct I/O, because revalidating the cache would cost as much as reading.
-    fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: Opening) {
+    fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
         reply.open_flags &= !(open_reply_flag::BEHIND | open_reply_flag::LOCKED);
         let directory = how.opcode == Opcode::OpenDirectory;
         let kept = reply.open_flags & open_reply_flag::KEEP_CACHE != 0 && !how.uncached;
         if kept {
-            reply.open_flags |= kept_flags(directory);
+            reply.open_flags |= cache_flags(directory);
         } else {
             reply.open_flags &= !(open_reply_flag::KEEP_CACHE | open_reply_flag::CACHE_DIRECTORY);
             if !directory && self.direct.load(Ordering::Relaxed) {
                 reply.open_flags |= open_reply_flag::DIRECT_IO;
             }
         }
-        let way = how.way.filter(|_| kept);
+        let way = how.open_key.filter(|_| kept);
         if let Some(handle) = way.and_then(|way| files.coherent.hold(way, reply.handle)) {
             reply.handle = handle;
         } else if how.read_only {
@@ -183,7 +183,7 @@ impl Home {
     }
 
     /// Wakes the guests that poll files in home's tree, so that the kernel polls again.
-    pub fn ask_polled(&self, connections: &Connections) {
+    pub fn wake_pollers(&self, connections: &Connections) {
         let polled = std::mem::take(&mut *lock(&self.polled));
         polled.into_iter().for_each(|handle| connections.wake(handle));
     }
@@ -220,44 +220,55 @@ impl Home {
     }
 
     /// Returns the context needed to process the reply to a request, if any.
-    fn asked(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Asked> {
+    fn reply_context(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingRequest> {
         let inner = request.header.pid;
         match request.opcode {
-            Opcode::Lookup => Some(Asked::Lookup {
+            Opcode::Lookup => Some(PendingRequest::Lookup {
                 inner,
-                proc: shared.files.proc.sought(shared, request),
-                terminal: dev::terminal_sought(request),
+                proc: shared.files.proc.classify_lookup(shared, request),
+                terminal: dev::tty_lookup_directory(request),
             }),
-            Opcode::SetLockWait => Some(Asked::Wait {
+            Opcode::SetLockWait => Some(PendingRequest::Wait {
                 inner,
                 interrupted: false,
-                controls: false,
+                is_ioctl: false,
             }),
-            Opcode::FileSystem => Some(Asked::FileSystem { inner }),
+            Opcode::FileSystem => Some(PendingRequest::FileSystem { inner }),
             opcode @ (Opcode::Open | Opcode::OpenDirectory) => {
                 let flags = request.record::<OpenRequest>().map_or(0, |open| open.flags);
-                let way = shared.files.coherent.way(request);
-                Some(Asked::Open(Opening::new(opcode, request.header.node, flags, way)))
+                let way = shared.files.coherent.open_key(request);
+                Some(PendingRequest::Open(PendingOpen::new(
+                    opcode,
+                    request.header.node,
+                    flags,
+                    way,
+                )))
             }
             Opcode::Create => {
                 let flags = request.record::<CreateRequest>().map_or(0, |create| create.flags);
                 let making = self.early_locks.ask(shared, request);
-                Some(Asked::Open(Opening {
-                    making,
-                    ..Opening::new(Opcode::Create, 0, flags, None)
+                Some(PendingRequest::Open(PendingOpen {
+                    create: making,
+                    ..PendingOpen::new(Opcode::Create, 0, flags, None)
                 }))
             }
             Opcode::TemporaryFile => {
                 let flags = request.record::<CreateRequest>().map_or(0, |create| create.flags);
-                Some(Asked::Open(Opening::new(Opcode::TemporaryFile, 0, flags, None)))
+                Some(PendingRequest::Open(PendingOpen::new(
+                    Opcode::TemporaryFile,
+                    0,
+                    flags,
+                    None,
+                )))
             }
             Opcode::Flush | Opcode::Sync => {
                 // Both records begin with the handle.
                 let handle = request.record::<u64>().unwrap_or(0);
-                let settling = shared.files.write_behind.settling(handle);
-                Some(Asked::Settle(settling))
+                let settling = shared.files.write_behind.sync_point(handle);
+                Some(PendingRequest::Settle(settling))
             }
-            opcode => (self.owners.is_some() && Owners::concern(opcode)).then_some(Asked::Owner { opcode }),
+            opcode => (self.owners.is_some() && Owners::reply_has_owners(opcode))
+                .then_some(PendingRequest::Owner { opcode }),
         }
     }
 }
@@ -272,10 +283,10 @@ impl Driver for Home {
             return self.relay(shared, request);
         };
         let (header, _) = RequestHeader::read_from_prefix(&bytes).map_err(|_| libc::EINVAL)?;
-        let asked = Asked::Wait {
+        let asked = PendingRequest::Wait {
             inner: header.pid,
             interrupted: false,
-            controls: true,
+            is_ioctl: true,
         };
         shared.files.expect(header.unique, Pending::Home(asked));
         self.relay(
@@ -306,33 +317,33 @@ impl Home {
             return Ok(Outcome::Reply(super::error_reply(unique, 0)));
         }
         match self.closing(shared, &request) {
-            Closing::Settled => return Ok(Outcome::Reply(super::error_reply(unique, 0))),
-            Closing::Behind => return self.close_behind(shared, &mut request),
-            Closing::Waits => {}
+            CloseMode::Settled => return Ok(Outcome::Reply(super::error_reply(unique, 0))),
+            CloseMode::Behind => return self.close_behind(shared, &mut request),
+            CloseMode::Waits => {}
         }
         if request.header.opcode == Opcode::Ioctl as u32
             && request
                 .record()
-                .is_ok_and(|control| FileControl::asked(&control).is_none())
+                .is_ok_and(|control| FileIoctl::from_request(&control).is_none())
         {
             return Ok(Outcome::Reply(super::error_reply(unique, libc::ENOTTY)));
         }
-        let found = shared.files.aside.take(unique);
+        let found = shared.files.inspections.take(unique);
         let is_sought = found.is_some();
-        if found.is_none() && cuts_for_reading(&request) {
+        if found.is_none() && truncates_read_only(&request) {
             let node = request.header.node;
             // The kernel would check for `ETXTBSY` only after home has truncated the file.
             let look = move |shared: &Shared| match is_executed(shared, node) {
                 true => Err(libc::ETXTBSY),
-                false => Ok(Found::Unexecuted),
+                false => Ok(Inspection::Unexecuted),
             };
-            return Ok(deferred::look(shared, &request, look));
+            return Ok(deferred::defer(shared, &request, look));
         }
         if found.is_none()
-            && let Some((leader, file)) = shared.files.proc.half(shared, &request)
+            && let Some((leader, file)) = shared.files.proc.merged_file_of(shared, &request)
         {
-            let look = move |_: &Shared| Ok(Found::Half(file.of_node(leader)));
-            return Ok(deferred::look(shared, &request, look));
+            let look = move |_: &Shared| Ok(Inspection::NodeText(file.of_node(leader)));
+            return Ok(deferred::defer(shared, &request, look));
         }
         if request.opcode == Opcode::Poll
             && let Ok(poll) = request.record::<PollRequest>()
@@ -362,9 +373,9 @@ impl Home {
             && mark_directory(tid, request.bytes)
             && shared.guests.process(pid) == Some(false)
         {
-            return begin_there(shared, pid, &mut request);
+            return initial_chdir(shared, pid, &mut request);
         }
-        if let Some(attributes) = shared.files.coherent.will_be(&request)
+        if let Some(attributes) = shared.files.coherent.predict_attributes(&request)
             && shared.files.write_behind.set(&mut request, Instant::now())
         {
             return self.set_behind(shared, &mut request, caller, attributes);
@@ -390,7 +401,7 @@ impl Home {
         }
         if drops_lock(&mut request) {
             // An unlock cannot fail, and home executes it before any later request.
-            shared.files.coherent.unsent(unique);
+            shared.files.coherent.untrack(unique);
             set_caller(&mut request, caller);
             self.send(shared, &request, request.bytes)?;
             return Ok(Outcome::Reply(super::error_reply(unique, 0)));
@@ -398,27 +409,29 @@ impl Home {
         if request.opcode == Opcode::Release
             && let Ok(release) = request.record::<ReleaseRequest>()
         {
-            shared.files.near.closed(release.handle);
+            shared.files.local_home.closed(release.handle);
         }
         let mut is_merged = false;
         if request.opcode == Opcode::Read
-            && let Some(Found::Half(half)) = found
+            && let Some(Inspection::NodeText(half)) = found
             && let Some(read) = shared.files.proc.reads(shared, &mut request, half)
         {
             is_merged = true;
             match read {
-                proc::Read::Merge(reading) => {
-                    shared.files.expect(unique, Pending::Home(Asked::Merge(reading)))
-                }
+                proc::Read::Merge(reading) => shared
+                    .files
+                    .expect(unique, Pending::Home(PendingRequest::Merge(reading))),
                 proc::Read::Rest(text) => {
-                    shared.files.coherent.unsent(unique);
+                    shared.files.coherent.untrack(unique);
                     return Ok(Outcome::Reply(super::data_reply(unique, &[&text])));
                 }
             }
         }
         if let Some(filling) = filling {
             // The data must pass through the session so that the pages can be snapshotted.
-            shared.files.expect(unique, Pending::Home(Asked::Fill(filling)));
+            shared
+                .files
+                .expect(unique, Pending::Home(PendingRequest::Fill(filling)));
             set_caller(&mut request, caller);
             return self.send(shared, &request, request.bytes);
         }
@@ -432,29 +445,29 @@ impl Home {
         share_write(&mut request);
         if request.opcode == Opcode::Write {
             let course = shared.files.write_behind.write(&mut request, Instant::now());
-            if !matches!(course, Ok(Some(Course::Wait(_)) | None)) {
+            if !matches!(course, Ok(Some(WriteCompletion::Wait(_)) | None)) {
                 // The caller does not wait for home's reply.
-                shared.files.coherent.unsent(unique);
+                shared.files.coherent.untrack(unique);
             }
             if course.is_err() {
                 shared.files.coherent.forget_attributes(request.header.node);
             }
             match course? {
-                Some(Course::Answer(reply)) => answer = Some(reply),
+                Some(WriteCompletion::Answer(reply)) => answer = Some(reply),
                 course => {
                     shared.files.coherent.written_at_home(request.header.node);
                     let settling = match course {
-                        Some(Course::Wait(settling)) => Some(settling),
+                        Some(WriteCompletion::Wait(settling)) => Some(settling),
                         _ => None,
                     };
-                    let asked = Asked::Write {
+                    let asked = PendingRequest::Write {
                         settling,
                         _data: request.data.take(),
                     };
                     shared.files.expect(unique, Pending::Home(asked));
                 }
             }
-        } else if let Some(asked) = self.asked(shared, &mut request) {
+        } else if let Some(asked) = self.reply_context(shared, &mut request) {
             shared.files.expect(unique, Pending::Home(asked));
         }
         if answer.is_none()
@@ -462,24 +475,24 @@ impl Home {
         {
             return Ok(outcome);
         }
-        if !is_sought && let Some(sought) = Sought::by(shared, &request) {
+        if !is_sought && let Some(sought) = CreateLookup::by(shared, &request) {
             shared.files.take(unique);
-            shared.files.coherent.unsent(unique);
-            return Ok(sought.look(shared, &request));
+            shared.files.coherent.untrack(unique);
+            return Ok(sought.resolve(shared, &request));
         }
         set_caller(&mut request, caller);
         if request.opcode == Opcode::Read
             && let Some(contents) = &shared.files.contents
-            && let Some(outcome) = self.read_kept(shared, contents, &mut request)
+            && let Some(outcome) = self.read_cached(shared, contents, &mut request)
         {
             return outcome;
         }
         if request.opcode == Opcode::Read && !is_merged {
             let reply = |reply: &[u8]| {
-                shared.files.coherent.unsent(unique);
+                shared.files.coherent.untrack(unique);
                 shared.files.reply(reply);
             };
-            let near = &shared.files.near;
+            let near = &shared.files.local_home;
             if near.has_files()
                 && !shared.files.write_behind.is_pending(request.header.node)
                 && near.read(&request, reply)
@@ -499,7 +512,7 @@ impl Home {
         };
         let joined = shared
             .files
-            .joined
+            .coalescer
             .send(&shared.writer, request.bytes, Instant::now());
         if !joined.map_err(|_| libc::EIO)? {
             self.send(shared, &request, request.bytes)?;
@@ -513,21 +526,23 @@ impl Home {
     fn close_behind(&self, shared: &Arc<Shared>, request: &mut Request<'_>) -> Result<Outcome, i32> {
         let closed = Ok(Outcome::Reply(super::error_reply(request.header.unique, 0)));
         let FlushRequest { handle, .. } = request.record()?;
-        let settling = shared.files.write_behind.settling(handle);
+        let settling = shared.files.write_behind.sync_point(handle);
         self.note(shared, request);
         let caller = shared.guests.find_inner(request.header.pid);
-        let own = shared.files.coherent.own_number();
+        let own = shared.files.coherent.new_request_id();
         request.header.unique = own;
         if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)
             && let Ok((flush, _)) = FlushRequest::mut_from_prefix(body)
         {
             header.unique = own;
-            flush.flags |= FLUSH_BEHIND;
+            flush.flags |= FLUSH_ASYNC;
         }
         if shared.files.coherent.request(shared, request)?.is_some() {
             return closed;
         }
-        shared.files.expect(own, Pending::Home(Asked::Flushed(settling)));
+        shared
+            .files
+            .expect(own, Pending::Home(PendingRequest::Flushed(settling)));
         set_caller(request, caller);
         self.send(shared, request, request.bytes)?;
         closed
@@ -570,17 +585,17 @@ impl Home {
             snapshots.written(node, record.offset, data);
             return Ok(None);
         }
-        let stored = snapshots.stored(node, record.offset, data);
+        let stored = snapshots.modified_ranges(node, record.offset, data);
         let is_all = stored.iter().any(|range| range.len() == data.len());
         if is_all || !shared.files.write_behind.knows(record.handle, node) {
             return Ok(None);
         }
-        shared.files.coherent.unsent(request.header.unique);
+        shared.files.coherent.untrack(request.header.unique);
         for range in stored {
             let part = &data[range.clone()];
             let header = RequestHeader {
                 length: (size_of::<RequestHeader>() + size_of::<WriteRequest>() + part.len()) as u32,
-                unique: shared.files.coherent.own_number(),
+                unique: shared.files.coherent.new_request_id(),
                 pid: 0,
                 ..request.header
             };
@@ -612,10 +627,10 @@ impl Home {
     }
 
     /// Serves a read from the content cache, or fetches the data from home so that it can be cached.
-    fn read_kept(
+    fn read_cached(
         &self,
         shared: &Arc<Shared>,
-        contents: &contents::Contents,
+        contents: &contents::ContentCache,
         request: &mut Request<'_>,
     ) -> Option<Result<Outcome, i32>> {
         let unique = request.header.unique;
@@ -623,16 +638,18 @@ impl Home {
         let outcome = match step {
             contents::Step::Pass => return None,
             contents::Step::Reply(reply) => {
-                shared.files.coherent.unsent(unique);
+                shared.files.coherent.untrack(unique);
                 Ok(Outcome::Reply(reply))
             }
             contents::Step::Later => Ok(Outcome::Later),
             contents::Step::Ask(reading) => {
-                shared.files.expect(unique, Pending::Home(Asked::Read(reading)));
+                shared
+                    .files
+                    .expect(unique, Pending::Home(PendingRequest::Read(reading)));
                 self.send(shared, request, request.bytes)
             }
         };
-        contents::fly(shared, contents, flights, request.bytes);
+        contents::send_readahead(shared, contents, flights, request.bytes);
         Some(outcome)
     }
 
@@ -647,7 +664,7 @@ impl Home {
                 debug!("relaying {:?}: {error}", request.opcode);
                 shared.files.take(unique);
                 shared.take_lease(unique | FILE_ID);
-                shared.files.coherent.unsent(unique);
+                shared.files.coherent.untrack(unique);
                 Err(libc::EIO)
             }
         }
@@ -656,20 +673,20 @@ impl Home {
 
 /// Returns whether the caller sees the result of a close, which it does not during exit or `execve`. Its
 /// writes still reach home before any later message from the process or its parent.
-fn is_answer_heard(shared: &Shared, inner: u32) -> bool {
+fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))
 }
 
 /// Answers a job's initial `chdir` locally, since the deputy is already in that directory. Home is notified
 /// but does not reply.
-fn begin_there(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<Outcome, i32> {
+fn initial_chdir(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<Outcome, i32> {
     let unique = request.header.unique;
     if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)
         && let Ok((access, _)) = AccessRequest::mut_from_prefix(body)
     {
         header.pid = pid;
-        access.mask |= ACCESS_BEGINS;
+        access.mask |= ACCESS_JOB_START;
     }
     let sent = shared
         .writer
@@ -682,7 +699,7 @@ fn begin_there(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<O
 fn is_executed(shared: &Shared, node: u64) -> bool {
     shared.guests.leaders().into_iter().any(|(_, thread)| {
         let path = CString::new(format!("/proc/{thread}/exe")).unwrap_or_default();
-        fuse_node(&path)
-            .is_some_and(|(mount, program)| program == node && shared.files.places.is_mount(mount))
+        fuse_inode(&path)
+            .is_some_and(|(mount, program)| program == node && shared.files.mount_points.is_mount(mount))
     })
 }

@@ -8,23 +8,23 @@ use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::early_locks::Making;
-use crate::fs::coherent::opens::Way;
-use crate::fs::page_snapshots::Filling;
-use crate::fs::write_behind::Settling;
-use crate::fs::{OWN, contents, data_reply, dev, error_reply, lock, proc};
-use crate::leases::Lease;
-use crate::session::{Correction, Order, Shared};
+use super::early_locks::PendingCreate;
+use crate::fs::coherent::opens::OpenKey;
+use crate::fs::page_snapshots::PageFill;
+use crate::fs::write_behind::SyncPoint;
+use crate::fs::{RESERVED_BITS, contents, data_reply, dev, error_reply, lock, proc};
+use crate::leases::SharedBuffer;
+use crate::session::{Correction, Shared, TracerCommand};
 
 /// A forwarded request whose reply needs post-processing.
 #[derive(Debug)]
-pub enum Asked {
+pub enum PendingRequest {
     /// A lookup, which may find a special file or part of `/proc`.
     Lookup {
         /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
         /// The `/proc` entry being looked up, if it needs special handling.
-        proc: Option<proc::Sought>,
+        proc: Option<proc::ProcLookup>,
         /// The parent directory, if the name being looked up is `tty`.
         terminal: Option<u64>,
     },
@@ -40,26 +40,26 @@ pub enum Asked {
         inner: u32,
     },
     /// An open or create, whose reply determines how the kernel caches the file.
-    Open(Opening),
+    Open(PendingOpen),
     /// A synchronous write.
     Write {
         /// The earlier writes that the reply confirms, if the file is tracked for write-behind.
-        settling: Option<Settling>,
+        settling: Option<SyncPoint>,
         /// Keeps the shared memory buffer allocated until home has written its data.
-        _data: Option<Lease>,
+        _data: Option<SharedBuffer>,
     },
     /// A flush or `fsync`, whose reply also reports earlier write-behind errors.
-    Settle(Settling),
+    Settle(SyncPoint),
     /// An asynchronous flush, whose reply confirms earlier writes.
-    Flushed(Settling),
+    Flushed(SyncPoint),
     /// A read whose data can be added to the content cache.
-    Read(contents::Reading),
+    Read(contents::CachedRead),
     /// A read that fills pages that may be mapped, and must be snapshotted.
-    Fill(Filling),
+    Fill(PageFill),
     /// A read-ahead request issued by the session.
-    Readahead(contents::Flight),
+    Readahead(contents::Fetch),
     /// A read of a guest's `/proc` file, whose reply must be merged with the node's version.
-    Merge(proc::Reading),
+    Merge(proc::MergedRead),
     /// A lock request, which may block at home for a long time.
     Wait {
         /// The waiting thread's ID in the sandbox's pid namespace.
@@ -67,13 +67,13 @@ pub enum Asked {
         /// A signal has interrupted the waiting thread.
         interrupted: bool,
         /// The kernel issued the request as an ioctl on a directory, and expects an ioctl reply.
-        controls: bool,
+        is_ioctl: bool,
     },
 }
 
 /// The parameters of a pending open or create request.
 #[derive(Debug, Clone, Copy)]
-pub struct Opening {
+pub struct PendingOpen {
     /// The request's opcode.
     pub(super) opcode: Opcode,
     /// The inode being opened; zero for a new file, whose inode is in the reply.
@@ -85,13 +85,13 @@ pub struct Opening {
     /// The file must bypass the page cache even if home declares it cacheable.
     pub(super) uncached: bool,
     /// The cache key, if the home handle can be shared with other openers.
-    pub(super) way: Option<Way>,
+    pub(super) open_key: Option<OpenKey>,
     /// The create request's context, if the caller may lock the file next.
-    pub(super) making: Option<Making>,
+    pub(super) create: Option<PendingCreate>,
 }
 
-impl Opening {
-    pub(super) fn new(opcode: Opcode, node: u64, flags: u32, way: Option<Way>) -> Self {
+impl PendingOpen {
+    pub(super) fn new(opcode: Opcode, node: u64, flags: u32, way: Option<OpenKey>) -> Self {
         Self {
             opcode,
             node,
@@ -100,13 +100,13 @@ impl Opening {
             is_mappable: is_mappable(flags),
             // Only home knows the file's current end, and thus where an append goes.
             uncached: flags & (libc::O_APPEND | libc::O_DIRECT) as u32 != 0,
-            way,
-            making: None,
+            open_key: way,
+            create: None,
         }
     }
 }
 
-impl Asked {
+impl PendingRequest {
     /// Records that a signal has interrupted the caller. Returns true if a cancellation must be sent to home.
     pub fn interrupt(&mut self) -> bool {
         match self {
@@ -122,13 +122,13 @@ fn is_mappable(flags: u32) -> bool {
 }
 
 /// Wraps a FUSE reply in a command for the tracer.
-type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> Order>;
+type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 
 /// Post-processes home's reply to a request. Returns a constructor for a tracer command if the tracer must
 /// deliver the reply. If `passing`, the reply has overtaken an invalidation and must not be cached.
 pub fn replied(
     shared: &Arc<Shared>,
-    asked: Asked,
+    asked: PendingRequest,
     error: i32,
     reply: &mut Vec<u8>,
     passing: bool,
@@ -136,7 +136,7 @@ pub fn replied(
     let home = &shared.files.home;
     let body = &mut reply[size_of::<ReplyHeader>()..];
     match asked {
-        Asked::Lookup {
+        PendingRequest::Lookup {
             inner,
             proc,
             terminal,
@@ -146,7 +146,7 @@ pub fn replied(
                 owners.hide_in_reply(Opcode::Lookup, body);
             }
             let (mut entry, _) = EntryReply::read_from_prefix(body).map_err(|_| malformed())?;
-            if entry.node & OWN != 0 {
+            if entry.node & RESERVED_BITS != 0 {
                 return Err(malformed());
             }
             if let Some(sought) = proc {
@@ -155,7 +155,7 @@ pub fn replied(
                 body[..size_of::<EntryReply>()].copy_from_slice(entry.as_bytes());
             }
             if dev::is_special(entry.attributes.mode) {
-                if shared.files.places.is_maker(inner) {
+                if shared.files.mount_points.is_mounter(inner) {
                     lock(&home.mounted).insert(entry.node);
                 } else if !lock(&home.mounted).contains(&entry.node) {
                     dev::present(shared, inner, terminal, &mut entry);
@@ -163,12 +163,12 @@ pub fn replied(
                 body[..size_of::<EntryReply>()].copy_from_slice(entry.as_bytes());
             }
         }
-        Asked::Owner { opcode } if error == 0 => {
+        PendingRequest::Owner { opcode } if error == 0 => {
             if let Some(owners) = home.owners() {
                 owners.hide_in_reply(opcode, body);
             }
         }
-        Asked::Open(how) if error == 0 => {
+        PendingRequest::Open(how) if error == 0 => {
             let (mut at, mut node) = (0, how.node);
             if matches!(how.opcode, Opcode::Create | Opcode::TemporaryFile) {
                 node = EntryReply::read_from_prefix(body).map_or(0, |(entry, _)| entry.node);
@@ -181,7 +181,7 @@ pub fn replied(
                 at = size_of::<EntryReply>();
             }
             if let Some(Ok((open, _))) = body.get_mut(at..).map(OpenReply::mut_from_prefix) {
-                if let Some(making) = how.making {
+                if let Some(making) = how.create {
                     home.early_locks.made(shared, making, node, open);
                 }
                 home.opened(&shared.files, node, open, how);
@@ -190,7 +190,7 @@ pub fn replied(
                 contents.opened(how.node, reply, how.read_only && !passing)?;
             }
         }
-        Asked::FileSystem { inner } if error == 0 => {
+        PendingRequest::FileSystem { inner } if error == 0 => {
             let Ok((figures, _)) = FileSystemReply::mut_from_prefix(body) else {
                 return Ok(None);
             };
@@ -199,55 +199,55 @@ pub fn replied(
                 std::mem::take(&mut figures.mount_flags),
             );
             if let Some((tid, _)) = shared.guests.find_inner(inner) {
-                return Ok(Some(Box::new(move |reply| Order::Correct {
+                return Ok(Some(Box::new(move |reply| TracerCommand::Correct {
                     tid,
                     correction: Correction::FileSystem { kind, flags },
                     reply,
                 })));
             }
         }
-        Asked::Write {
+        PendingRequest::Write {
             settling: Some(settling),
             ..
         } => shared
             .files
             .write_behind
             .waited(settling, error, body, Instant::now()),
-        Asked::Settle(settling) => {
+        PendingRequest::Settle(settling) => {
             if let Some(errno) = shared.files.write_behind.settled(settling, error) {
                 let unique = ReplyHeader::read_from_prefix(reply).map_or(0, |(header, _)| header.unique);
                 *reply = error_reply(unique, errno);
             }
         }
-        Asked::Flushed(settling) => shared.files.write_behind.confirmed(settling),
-        Asked::Read(reading) => {
+        PendingRequest::Flushed(settling) => shared.files.write_behind.confirmed(settling),
+        PendingRequest::Read(reading) => {
             if let Some(contents) = &shared.files.contents {
-                contents.came(reading, error, reply, passing);
+                contents.read_completed(reading, error, reply, passing);
             }
         }
-        Asked::Fill(filling) if error == 0 => shared.files.snapshots.filled(filling, body),
-        Asked::Readahead(flight) => {
+        PendingRequest::Fill(filling) if error == 0 => shared.files.snapshots.filled(filling, body),
+        PendingRequest::Readahead(flight) => {
             if let Some(contents) = &shared.files.contents {
-                contents.came_ahead(flight, error, reply, passing);
+                contents.readahead_completed(flight, error, reply, passing);
             }
         }
-        Asked::Merge(reading) if error == 0 => {
+        PendingRequest::Merge(reading) if error == 0 => {
             let (head, text) = reply.split_at(size_of::<ReplyHeader>());
             let unique = ReplyHeader::read_from_bytes(head).map_or(0, |header| header.unique);
             *reply = data_reply(unique, &[&proc::merged(shared, &reading, text)]);
         }
-        Asked::Wait { controls: true, .. } if error == 0 => {
+        PendingRequest::Wait { is_ioctl: true, .. } if error == 0 => {
             reply.extend_from_slice(IoctlReply::default().as_bytes());
             let length = (reply.len() as u32).to_ne_bytes();
             reply[..length.len()].copy_from_slice(&length);
         }
-        Asked::Wait {
+        PendingRequest::Wait {
             inner,
             interrupted: true,
             ..
         } if error == -libc::EINTR => {
             if let Some((tid, _)) = shared.guests.find_inner(inner) {
-                return Ok(Some(Box::new(move |reply| Order::ReplyInterrupted {
+                return Ok(Some(Box::new(move |reply| TracerCommand::ReplyInterrupted {
                     tid,
                     reply,
                 })));

@@ -15,14 +15,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, EntryReply, Opcode, ROOT_NODE, ReadRequest, RequestHeader,
+    Attributes, AttributesReply, EntryReply, Opcode, ROOT_INODE, ReadRequest, RequestHeader,
 };
 use afield_guests::descriptors::{CurrentCall, HIDDEN_DIRECTORY, current_call};
 use afield_guests::sys::memory;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
-use crate::session::{Correction, Order, Shared};
+use crate::session::{Correction, Shared, TracerCommand};
 pub use links::descriptor_of_link;
 pub use merge::Merged;
 
@@ -31,7 +31,7 @@ pub const NODE_FACTS: [&str; 6] = ["cpuinfo", "meminfo", "stat", "loadavg", "vms
 
 /// The entries of `/proc/PID` that the node's kernel serves. The first three are natively links; `cwd` is
 /// followed on the node, but `readlink` on it is answered by home.
-const NODES: [&str; 32] = [
+const NODE_ENTRIES: [&str; 32] = [
     "exe",
     "root",
     "cwd",
@@ -66,17 +66,17 @@ const NODES: [&str; 32] = [
     "wchan",
 ];
 
-/// Number of leading entries in `NODES` whose `readlink` result comes from the node's kernel.
+/// Number of leading entries in `NODE_ENTRIES` whose `readlink` result comes from the node's kernel.
 const LINKS: usize = 2;
 
-/// Number of leading entries in `NODES` that are natively symbolic links.
+/// Number of leading entries in `NODE_ENTRIES` that are natively symbolic links.
 const NATIVE_LINKS: usize = 3;
 
 /// Inode ID of `/proc/self`.
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The index, stored above the pid in an inode ID, of the first entry in [`NODES`].
+/// The index, stored above the pid in an inode ID, of the first entry in [`NODE_ENTRIES`].
 const FIRST_NAME: u64 = 3;
 
 /// Maximum size of a merged `/proc` file, and the read size requested from home.
@@ -95,7 +95,7 @@ pub struct Proc {
     /// Home's inode ID of `/proc`, once it has been looked up.
     root: AtomicU64,
     /// Home's inodes of guests' `/proc/PID` directories and of the merged files in them.
-    known: Mutex<HashMap<u64, Known>>,
+    known: Mutex<HashMap<u64, ProcInode>>,
     /// The text of each open merged file, by home's file handle, so that later reads are consistent with the
     /// first.
     texts: Mutex<HashMap<u64, Vec<u8>>>,
@@ -103,7 +103,7 @@ pub struct Proc {
 
 /// The role of a home inode in `/proc`.
 #[derive(Debug, Clone, Copy)]
-enum Known {
+enum ProcInode {
     /// The `/proc/PID` directory of the guest with this pid.
     Directory(u32),
     /// A merged file in the directory of the guest with this pid.
@@ -112,20 +112,20 @@ enum Known {
 
 /// The `/proc` entry that a lookup forwarded to home will resolve.
 #[derive(Debug, Clone, Copy)]
-pub struct Sought(Target);
+pub struct ProcLookup(Target);
 
 #[derive(Debug, Clone, Copy)]
 enum Target {
     Root,
-    Known(Known),
+    Known(ProcInode),
 }
 
 /// A pending read of a `/proc` file that is merged from home's and the node's versions.
 #[derive(Debug)]
-pub struct Reading {
+pub struct MergedRead {
     file: Merged,
     /// The node's version of the file, or `None` if the guest has exited.
-    half: Option<String>,
+    node_text: Option<String>,
     /// The process is reading its own file.
     own: bool,
     offset: u64,
@@ -134,7 +134,7 @@ pub struct Reading {
     handle: u64,
 }
 
-impl Reading {
+impl MergedRead {
     /// Returns the range of `whole` that this read requests.
     fn part<'a>(&self, whole: &'a [u8]) -> &'a [u8] {
         let start = usize::try_from(self.offset).map_or(whole.len(), |offset| offset.min(whole.len()));
@@ -147,7 +147,7 @@ impl Reading {
 #[derive(Debug)]
 pub enum Read {
     /// Home's version of the file must be fetched and merged.
-    Merge(Reading),
+    Merge(MergedRead),
     /// The read is answered with these bytes of the cached text.
     Rest(Vec<u8>),
 }
@@ -159,7 +159,7 @@ enum Link {
     OwnThread,
     /// The unlisted `/proc/TID` entry of a thread.
     Thread(u32),
-    /// An entry of `/proc/PID`: the index into [`NODES`] and the pid.
+    /// An entry of `/proc/PID`: the index into [`NODE_ENTRIES`] and the pid.
     Name(usize, u32),
 }
 
@@ -181,7 +181,7 @@ impl Link {
             2 => Some(Self::OwnThread),
             index => {
                 let index = (index - FIRST_NAME) as usize;
-                (index < NODES.len()).then_some(Self::Name(index, number))
+                (index < NODE_ENTRIES.len()).then_some(Self::Name(index, number))
             }
         }
     }
@@ -189,27 +189,27 @@ impl Link {
 
 impl Proc {
     /// Classifies a lookup if it is for `/proc`, a guest's directory or a merged file.
-    pub fn sought(&self, shared: &Shared, request: &Request<'_>) -> Option<Sought> {
+    pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let node = request.header.node;
-        if node == ROOT_NODE {
-            return (name == b"proc").then_some(Sought(Target::Root));
+        if node == ROOT_INODE {
+            return (name == b"proc").then_some(ProcLookup(Target::Root));
         }
         if node == self.root.load(Ordering::Relaxed) {
             let pid = std::str::from_utf8(name).ok()?.parse().ok()?;
             // A guest that arrives reopens its files before it runs.
             let is_guest = shared.guests.process(pid).is_some();
-            return is_guest.then_some(Sought(Target::Known(Known::Directory(pid))));
+            return is_guest.then_some(ProcLookup(Target::Known(ProcInode::Directory(pid))));
         }
-        let Some(&Known::Directory(pid)) = lock(&self.known).get(&node) else {
+        let Some(&ProcInode::Directory(pid)) = lock(&self.known).get(&node) else {
             return None;
         };
         let file = Merged::named(name)?;
-        Some(Sought(Target::Known(Known::File(pid, file))))
+        Some(ProcLookup(Target::Known(ProcInode::File(pid, file))))
     }
 
     /// Records the inode that home has returned for a `/proc` lookup.
-    pub fn found(&self, sought: Sought, node: u64) {
+    pub fn found(&self, sought: ProcLookup, node: u64) {
         match sought.0 {
             Target::Root => self.root.store(node, Ordering::Relaxed),
             Target::Known(what) => {
@@ -235,7 +235,7 @@ impl Proc {
     /// Returns the guest's pid if an inode is its `/proc/PID` directory.
     fn process_of(&self, shared: &Shared, node: u64) -> Option<u32> {
         match lock(&self.known).get(&node) {
-            Some(&Known::Directory(pid)) => (shared.guests.process(pid) == Some(true)).then_some(pid),
+            Some(&ProcInode::Directory(pid)) => (shared.guests.process(pid) == Some(true)).then_some(pid),
             _ => None,
         }
     }
@@ -247,11 +247,11 @@ impl Proc {
 
     /// If a request reads a guest's merged file, returns the guest's thread group leader and the kind of
     /// file.
-    pub fn half(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
+    pub fn merged_file_of(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
         }
-        let Some(&Known::File(pid, file)) = lock(&self.known).get(&request.header.node) else {
+        let Some(&ProcInode::File(pid, file)) = lock(&self.known).get(&request.header.node) else {
             return None;
         };
         if shared.guests.process(pid) != Some(true) {
@@ -265,7 +265,7 @@ impl Proc {
     /// `half` is the node's version. Returns `None` for other files.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
-            Some(&Known::File(pid, file)) => (pid, file),
+            Some(&ProcInode::File(pid, file)) => (pid, file),
             _ => return None,
         };
         if shared.guests.process(pid) != Some(true) {
@@ -274,9 +274,9 @@ impl Proc {
         let reader = request.header.pid;
         let body = request.bytes.get_mut(size_of::<RequestHeader>()..)?;
         let (read, _) = ReadRequest::mut_from_prefix(body).ok()?;
-        let reading = Reading {
+        let reading = MergedRead {
             file,
-            half,
+            node_text: half,
             own: reader == pid,
             offset: read.offset,
             size: read.size,
@@ -322,15 +322,15 @@ impl Proc {
             };
         }
         let pid = self.process_of(shared, node)?;
-        let index = NODES.iter().position(|known| known.as_bytes() == name)?;
+        let index = NODE_ENTRIES.iter().position(|known| known.as_bytes() == name)?;
         Some(Link::Name(index, pid))
     }
 }
 
 /// Merges home's `text` of a `/proc` file with the node's version, caches the result, and returns the
 /// requested range.
-pub fn merged(shared: &Shared, reading: &Reading, text: &[u8]) -> Vec<u8> {
-    let half = reading.half.as_deref();
+pub fn merged(shared: &Shared, reading: &MergedRead, text: &[u8]) -> Vec<u8> {
+    let half = reading.node_text.as_deref();
     let merged = half.and_then(|half| reading.file.merge(reading.own, text, half));
     let whole = merged.unwrap_or_else(|| text.to_vec());
     let part = reading.part(&whole).to_vec();
@@ -364,7 +364,7 @@ impl Driver for Proc {
                     && let Some(path) = path_not_followed(tid, name < LINKS)
                 {
                     let request = (request.opcode, request.header, request.bytes.to_vec());
-                    look_up_unfollowed(shared, request, link.node(), NODES[name], (tid, path));
+                    look_up_unfollowed(shared, request, link.node(), NODE_ENTRIES[name], (tid, path));
                     return Ok(Outcome::Later);
                 }
                 if let Link::Name(name, _) = link
@@ -372,7 +372,12 @@ impl Driver for Proc {
                     && let Some((tid, _)) = shared.guests.find_inner(header.pid)
                     && let Some(path) = path_opened(tid)
                 {
-                    open_unfollowed(shared, entry(unique, link.node()), NODES[name], (tid, path));
+                    open_unfollowed(
+                        shared,
+                        entry(unique, link.node()),
+                        NODE_ENTRIES[name],
+                        (tid, path),
+                    );
                     return Ok(Outcome::Later);
                 }
                 entry(unique, link.node())
@@ -440,7 +445,7 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
-            return shared.session.order(Order::Correct {
+            return shared.session.order(TracerCommand::Correct {
                 tid,
                 correction: Correction::Opening,
                 reply,
@@ -490,19 +495,19 @@ fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result
         Link::Own => return Ok(answer(unique, &format!("{own}"))),
         Link::OwnThread => return Ok(answer(unique, &format!("{own}/task/{inner}"))),
         Link::Thread(thread) => return Ok(answer(unique, &format!("{hidden}/{thread}"))),
-        Link::Name(index, pid) => (index, pid, format!("{hidden}/{pid}/{}", NODES[index])),
+        Link::Name(index, pid) => (index, pid, format!("{hidden}/{pid}/{}", NODE_ENTRIES[index])),
     };
     let Some(CurrentCall { number, arguments }) = current_call(tid) else {
         return Ok(answer(unique, &followed));
     };
-    let leads_to_descriptors = ["fd", "task"].contains(&NODES[name]);
+    let leads_to_descriptors = ["fd", "task"].contains(&NODE_ENTRIES[name]);
     let [directory, address, buffer, size] = match number as i64 {
         libc::SYS_readlink => [libc::AT_FDCWD as u64, arguments[0], arguments[1], arguments[2]],
         libc::SYS_readlinkat => [arguments[0], arguments[1], arguments[2], arguments[3]],
         libc::SYS_chdir if leads_to_descriptors => {
             let door = Arc::clone(shared);
             let reply = data_reply(unique, &[followed.as_bytes()]);
-            shared.session.order(Order::WatchLinks {
+            shared.session.order(TracerCommand::WatchLinks {
                 tid,
                 then: Box::new(move || door.files.reply(&reply)),
             });
@@ -513,12 +518,12 @@ fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result
     shared.with_memory(Box::new(move |shared| {
         let path = memory::read_string(tid, address, libc::PATH_MAX as usize).unwrap_or_default();
         let last = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let reply = if last != NODES[name].as_bytes() {
+        let reply = if last != NODE_ENTRIES[name].as_bytes() {
             let reply = data_reply(unique, &[followed.as_bytes()]);
             if leads_to_descriptors && descriptor_of_link(tid, own, &path, directory as u32).is_some() {
                 let size = (size as i32).clamp(0, libc::PATH_MAX);
                 let former = memory::read_while_mapped(tid, buffer, size as usize);
-                return shared.session.order(Order::Correct {
+                return shared.session.order(TracerCommand::Correct {
                     tid,
                     correction: Correction::Link { former },
                     reply,
@@ -526,7 +531,7 @@ fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result
             }
             reply
         } else {
-            match shown(shared, pid, NODES[name]) {
+            match link_target(shared, pid, NODE_ENTRIES[name]) {
                 Ok(target) => data_reply(unique, &[&target]),
                 Err(error) => error_reply(unique, afield_guests::sys::errno(&error)),
             }
@@ -541,7 +546,7 @@ fn answer(unique: u64, target: &str) -> Outcome {
 }
 
 /// Reads the target of a guest's `/proc/PID/{name}` link from the node's kernel.
-fn shown(shared: &Shared, pid: u32, name: &str) -> std::io::Result<Vec<u8>> {
+fn link_target(shared: &Shared, pid: u32, name: &str) -> std::io::Result<Vec<u8>> {
     use std::os::unix::ffi::OsStringExt;
     let leader = {
         let register = shared.guests.lock();
@@ -563,7 +568,7 @@ mod tests {
             Link::OwnThread,
             Link::Thread(4_194_304),
             Link::Name(0, 1),
-            Link::Name(NODES.len() - 1, 4_194_304),
+            Link::Name(NODE_ENTRIES.len() - 1, 4_194_304),
         ];
         for link in links {
             assert_eq!(Link::of(link.node()), Some(link));

@@ -88,7 +88,7 @@ impl Registers {
     }
 
     /// Returns whether the call is `restart_syscall`, which hides the original call's number.
-    pub fn continues_another(&self) -> bool {
+    pub fn is_restart_syscall(&self) -> bool {
         self.system_call() == Some(RESTART)
     }
 

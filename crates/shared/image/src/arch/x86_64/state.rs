@@ -9,7 +9,7 @@ use crate::sys::machine;
 /// Size of the legacy FXSAVE area, whose layout is the same on all CPUs.
 const LEGACY_BYTES: usize = 512;
 /// The bytes of the legacy area that the kernel reserves for itself.
-const KERNEL_NOTES: std::ops::Range<usize> = 464..512;
+const SOFTWARE_RESERVED: std::ops::Range<usize> = 464..512;
 /// Location of `XSTATE_BV`, the bitmap of components in use.
 pub(super) const IN_USE: std::ops::Range<usize> = 512..520;
 /// Component number of the protection key rights register (PKRU).
@@ -27,7 +27,7 @@ pub struct ExtendedState {
 }
 
 /// Returns the byte range of a component in this CPU's XSAVE area.
-fn place(part: u8) -> std::ops::Range<usize> {
+fn component_range(part: u8) -> std::ops::Range<usize> {
     const LEAF: u32 = 0xd;
     if super::local_cpu().components & 1 << (part % 64) == 0 {
         return 0..0;
@@ -45,7 +45,7 @@ impl ExtendedState {
             Some(bytes) => u64::from_le_bytes(bytes.try_into().ok()?),
             None => 3,
         };
-        let part = |number: u8| Some((number, state.get(place(number))?.to_vec()));
+        let part = |number: u8| Some((number, state.get(component_range(number))?.to_vec()));
         let numbers = (2..63).filter(|number| in_use & 1 << number != 0);
         let mut parts: Vec<(u8, Vec<u8>)> = numbers.map(part).collect::<Option<_>>()?;
         // Zero is the initial state, so the target need not have these registers.
@@ -77,14 +77,14 @@ impl ExtendedState {
     /// Returns the number of a component that this CPU lacks.
     pub fn fill(&self, state: &mut [u8]) -> Result<(), u8> {
         let mut in_use = self.in_use & 3;
-        let kept = (0..LEGACY_BYTES).filter(|at| !KERNEL_NOTES.contains(at));
+        let kept = (0..LEGACY_BYTES).filter(|at| !SOFTWARE_RESERVED.contains(at));
         for at in kept {
             if let (Some(place), Some(byte)) = (state.get_mut(at), self.legacy.get(at)) {
                 *place = *byte;
             }
         }
         for (number, bytes) in &self.parts {
-            match state.get_mut(place(*number)) {
+            match state.get_mut(component_range(*number)) {
                 Some(place) if !place.is_empty() && place.len() == bytes.len() => {
                     place.copy_from_slice(bytes);
                     in_use |= 1 << (number % 64);

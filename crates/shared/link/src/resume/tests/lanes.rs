@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use zerocopy::IntoBytes;
 
-use super::super::proof::Agreed;
+use super::super::proof::ConnectionParameters;
 use super::super::record::{FIRST, Head, LAST, RecordKind};
 use super::super::{Class, Core, Limits, Phase, ProtocolError};
 use crate::frame::{self, Kind};
@@ -14,7 +14,7 @@ const NOW: Duration = Duration::from_secs(1);
 fn up(limits: Limits) -> Core {
     let window = limits.window_bytes as u64;
     let mut core = Core::new(limits, NOW);
-    let agreed = Agreed {
+    let agreed = ConnectionParameters {
         epoch: 1,
         received: 0,
         window,
@@ -50,7 +50,7 @@ fn a_small_frame_overtakes_bulk_that_was_there_before() {
     }
     // Fragment the start of the bulk data.
     let length: usize = home.transmit().iter().map(|slice| slice.len()).sum();
-    assert!(length <= home.limits().ahead_bytes_max + home.limits().piece_bytes_max + 100);
+    assert!(length <= home.limits().unsent_bytes_max + home.limits().fragment_bytes_max + 100);
     home.send(Class::Ordered, Kind::CallReply, 100, &[b"small"])
         .unwrap();
     home.send(Class::Data { stream: 2 }, Kind::FileReply, 101, &[&bulk])
@@ -116,7 +116,7 @@ fn who_does_not_take_is_not_sent_more_than_there_is_room_for() {
     let (mut home, mut node) = (up(limits.clone()), up(limits));
     let mut sent = 0;
     let part = vec![1; 9_000];
-    while home.has_room(Class::Ordered, part.len()) && sent < 1000 {
+    while home.has_capacity(Class::Ordered, part.len()) && sent < 1000 {
         home.send(Class::Ordered, Kind::CallReply, sent, &[&part])
             .unwrap();
         sent += 1;
@@ -124,8 +124,15 @@ fn who_does_not_take_is_not_sent_more_than_there_is_room_for() {
         home.transmitted(bytes.len());
         node.receive(NOW, &bytes).unwrap();
     }
-    assert!(node.held_bytes() <= 100_000 + 9_100, "{}", node.held_bytes());
-    assert!(home.has_room(Class::Ordered, 100), "small ones have a reserve");
+    assert!(
+        node.buffered_bytes() <= 100_000 + 9_100,
+        "{}",
+        node.buffered_bytes()
+    );
+    assert!(
+        home.has_capacity(Class::Ordered, 100),
+        "small ones have a reserve"
+    );
     let mut taken = 0;
     while node.next_frame().is_some() {
         taken += 1;
@@ -138,7 +145,7 @@ fn who_does_not_take_is_not_sent_more_than_there_is_room_for() {
 }
 
 fn piece(number: u64, flags: u8, slot: u32, bytes: &[u8]) -> Vec<u8> {
-    let mut record = Head::piece(flags, bytes.len(), slot, number, 0)
+    let mut record = Head::fragment(flags, bytes.len(), slot, number, 0)
         .as_bytes()
         .to_vec();
     record.extend_from_slice(bytes);
@@ -178,9 +185,9 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
         refused(&[piece(0, FIRST, 1, &head(6000)), piece(1, FIRST, 2, &head(6000))]),
         ProtocolError::Window
     );
-    let mut other = Head::other(RecordKind::Ping, 1, 1).as_bytes().to_vec();
+    let mut other = Head::control(RecordKind::Ping, 1, 1).as_bytes().to_vec();
     assert_eq!(refused(&[other.clone()]), ProtocolError::Acknowledgement);
-    other = Head::other(RecordKind::Credit, 1, 0).as_bytes().to_vec();
+    other = Head::control(RecordKind::Credit, 1, 0).as_bytes().to_vec();
     assert_eq!(refused(&[other]), ProtocolError::Acknowledgement);
     // An oversized frame is rejected before any allocation.
     let mut long = head(0);
@@ -199,7 +206,7 @@ fn garbage_is_an_error_or_a_frame() {
     for _ in 0..5_000 {
         let limits = Limits {
             window_bytes: 20_000,
-            piece_bytes_max: 100,
+            fragment_bytes_max: 100,
             ..Limits::default()
         };
         let (mut home, mut node) = (up(limits.clone()), up(limits));
@@ -223,7 +230,7 @@ fn garbage_is_an_error_or_a_frame() {
             if node.receive(NOW, part).is_err() {
                 break;
             }
-            assert!(node.held_bytes() <= 20_000 + (64 << 10));
+            assert!(node.buffered_bytes() <= 20_000 + (64 << 10));
         }
         while node.next_frame().is_some() {}
     }

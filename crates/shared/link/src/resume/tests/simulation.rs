@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use super::super::Limits;
-use super::simulator::{Faults, HOME, NODE, Random, World};
+use super::simulator::{Faults, HOME, NODE, Random, Simulator};
 
 /// Prints the seed when a run panics.
-struct Named(u64);
+struct SeedReporter(u64);
 
-impl Drop for Named {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the simulation failed: AFIELD_SIM_SEED={} runs it again", self.0);
@@ -25,8 +25,8 @@ fn limits_of(random: &mut Random) -> Limits {
         data_bytes_max: pick(random, &[300, 4000, 100_000]),
         small_bytes_max: pick(random, &[0, 100]),
         small_reserve_bytes: 500,
-        ahead_bytes_max: pick(random, &[1, 1000, 20_000]),
-        piece_bytes_max: pick(random, &[40, 500, 60 << 10]),
+        unsent_bytes_max: pick(random, &[1, 1000, 20_000]),
+        fragment_bytes_max: pick(random, &[40, 500, 60 << 10]),
         quantum_bytes: pick(random, &[40, 700, 60 << 10]),
         ping_interval: Duration::from_millis(100),
         silence_max: Duration::from_millis(350),
@@ -37,8 +37,8 @@ fn limits_of(random: &mut Random) -> Limits {
 /// Returns an upper bound on the bytes that one end may buffer.
 fn bytes_max(limits: &Limits, frame_max: usize) -> usize {
     // Each frame in the window has at least 48 bytes, and each fragment adds a record header.
-    let kept = 2 * (limits.window_bytes + frame_max) + limits.ahead_bytes_max + (64 << 10);
-    let kept = kept + (limits.window_bytes + frame_max) / limits.piece_bytes_max.min(48) * 24;
+    let kept = 2 * (limits.window_bytes + frame_max) + limits.unsent_bytes_max + (64 << 10);
+    let kept = kept + (limits.window_bytes + frame_max) / limits.fragment_bytes_max.min(48) * 24;
     let waiting =
         limits.ordered_bytes_max + limits.small_reserve_bytes + limits.data_bytes_max + 2 * frame_max;
     kept + 2 * waiting
@@ -59,7 +59,7 @@ enum Ending {
 
 /// Runs one simulation and returns its number of events.
 fn run(seed: u64) -> u64 {
-    let named = Named(seed);
+    let named = SeedReporter(seed);
     let mut random = Random::new(seed ^ 0x5eed);
     let limits = limits_of(&mut random);
     let frame_max = [100, 3000, 30_000][random.below(3) as usize];
@@ -85,9 +85,9 @@ fn run(seed: u64) -> u64 {
     let send_every = 1 + random.below(6);
     let take_every = [1 + random.below(3), 1 + random.below(12)];
     let bound = bytes_max(&limits, frame_max);
-    let mut world = World::new(seed, limits.clone(), faults);
+    let mut world = Simulator::new(seed, limits.clone(), faults);
     let steps = 500 + random.below(4000);
-    let mut work = |world: &mut World, sends: bool| {
+    let mut work = |world: &mut Simulator, sends: bool| {
         for end in [HOME, NODE] {
             if sends && random.one_in(send_every) {
                 for _ in 0..random.below(4) {

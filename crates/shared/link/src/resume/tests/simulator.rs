@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::super::proof::{Agreed, Secret};
+use super::super::proof::{ConnectionParameters, Secret};
 use super::super::{Class, Core, Limits, Phase, Time, Timeout};
 use crate::frame::Kind;
 use crate::preamble::SessionId;
-use crate::resume::handshake::{Greeting, Outcome};
+use crate::resume::handshake::{Handshake, Outcome};
 
 /// A seeded pseudo-random number generator.
 pub struct Random(u64);
@@ -45,8 +45,8 @@ pub const NODE: usize = 1;
 #[derive(Default)]
 struct Pipe {
     /// Data in flight, with arrival times.
-    flying: VecDeque<(u64, Vec<u8>)>,
-    flying_bytes: usize,
+    in_flight: VecDeque<(u64, Vec<u8>)>,
+    in_flight_bytes: usize,
     /// No data is delivered before this time.
     stalled_until: u64,
 }
@@ -61,14 +61,14 @@ struct Connection {
     /// Whether each end has closed the connection.
     closed: [bool; 2],
     delay_us: u64,
-    room: usize,
+    capacity: usize,
     /// Each end's unfinished handshake, and the bytes received of its next message.
-    greetings: [Option<Greeting>; 2],
-    heard: [Vec<u8>; 2],
+    handshakes: [Option<Handshake>; 2],
+    partial_messages: [Vec<u8>; 2],
     /// The handshake deadline.
     give_up_at: u64,
     /// The connection is from an intruder that does not know the secret.
-    false_one: bool,
+    is_intruder: bool,
 }
 
 /// Fault rates: each fault occurs on average once in this many steps; 0 disables it.
@@ -117,7 +117,7 @@ pub struct Receiver {
     data: [u64; 4],
 }
 
-pub struct World {
+pub struct Simulator {
     pub random: Random,
     pub now: u64,
     pub ends: [End; 2],
@@ -136,7 +136,7 @@ pub struct World {
 
 const STREAMS: u64 = 4;
 
-impl World {
+impl Simulator {
     pub fn new(seed: u64, limits: Limits, faults: Faults) -> Self {
         let mut random = Random::new(seed);
         let secret = Secret(std::array::from_fn(|_| random.next() as u8));
@@ -148,7 +148,7 @@ impl World {
                 on: None,
                 dead: false,
                 closed: false,
-                epoch: Agreed::EPOCH_FIRST,
+                epoch: ConnectionParameters::EPOCH_FIRST,
                 attempt_at: 0,
                 back_off: 1000,
                 sender: Sender::default(),
@@ -171,8 +171,8 @@ impl World {
             partition: false,
             held_max: [0; 2],
         };
-        let home = Greeting::home_new(world.limits.clone());
-        let node = Greeting::node_new(world.limits.clone(), SessionId([1; 16]), world.secret);
+        let home = Handshake::home_new(world.limits.clone());
+        let node = Handshake::node_new(world.limits.clone(), SessionId([1; 16]), world.secret);
         // No faults on the first connection: if it failed, there would be no session.
         let faults = std::mem::take(&mut world.faults);
         world.connect(home, node);
@@ -183,7 +183,7 @@ impl World {
         world
     }
 
-    fn connect(&mut self, home: Greeting, node: Greeting) {
+    fn connect(&mut self, home: Handshake, node: Handshake) {
         let first = home.begin();
         let connection = Connection {
             pipes: Default::default(),
@@ -191,26 +191,26 @@ impl World {
             cut: false,
             closed: [false; 2],
             delay_us: 50 + self.random.below(20_000),
-            room: 1 + self.random.below(100_000) as usize,
-            greetings: [Some(home), Some(node)],
-            heard: Default::default(),
+            capacity: 1 + self.random.below(100_000) as usize,
+            handshakes: [Some(home), Some(node)],
+            partial_messages: Default::default(),
             give_up_at: self.now + 200_000 + self.random.below(400_000),
-            false_one: false,
+            is_intruder: false,
         };
         self.connections.push(connection);
         let index = self.connections.len() - 1;
-        self.fly(index, HOME, first);
+        self.send_unbounded(index, HOME, first);
     }
 
     /// Sends bytes on a connection, ignoring its buffer limit.
-    fn fly(&mut self, index: usize, from: usize, bytes: Vec<u8>) {
+    fn send_unbounded(&mut self, index: usize, from: usize, bytes: Vec<u8>) {
         let connection = &mut self.connections[index];
         if connection.cut || bytes.is_empty() {
             return;
         }
         let pipe = &mut connection.pipes[from];
-        pipe.flying_bytes += bytes.len();
-        pipe.flying.push_back((self.now + connection.delay_us, bytes));
+        pipe.in_flight_bytes += bytes.len();
+        pipe.in_flight.push_back((self.now + connection.delay_us, bytes));
     }
 
     /// Advances time by a small random step and processes everything that is due.
@@ -273,7 +273,7 @@ impl World {
             self.connections[index].pipes[direction].stalled_until = until;
         }
         if self.random.one_in(faults.intruder) {
-            let greeting = Greeting::home_resumes(
+            let greeting = Handshake::home_resumes(
                 self.limits.clone(),
                 Secret([0; 32]),
                 1 + self.random.below(1000),
@@ -281,10 +281,10 @@ impl World {
                 [3; 32],
             );
             let nonce = std::array::from_fn(|_| self.random.next() as u8);
-            let node = Greeting::node_resumes(self.limits.clone(), self.secret, nonce);
+            let node = Handshake::node_resumes(self.limits.clone(), self.secret, nonce);
             self.connect(greeting, node);
             if let Some(connection) = self.connections.last_mut() {
-                connection.false_one = true;
+                connection.is_intruder = true;
             }
         }
     }
@@ -299,8 +299,8 @@ impl World {
         }
         for pipe in &mut connection.pipes {
             // Some of the data in flight still arrives.
-            let keep = self.random.below(1 + pipe.flying.len() as u64) as usize;
-            pipe.flying.truncate(keep);
+            let keep = self.random.below(1 + pipe.in_flight.len() as u64) as usize;
+            pipe.in_flight.truncate(keep);
         }
     }
 
@@ -336,7 +336,7 @@ impl World {
         // Home must ignore further input from earlier connections; data it sent on them still arrives.
         let epoch = home.epoch;
         for old in &mut self.connections {
-            if !old.closed[HOME] && !old.false_one {
+            if !old.closed[HOME] && !old.is_intruder {
                 old.closed[HOME] = true;
                 let over = now + self.random.below(50_000);
                 old.over_at[NODE].get_or_insert(over);
@@ -349,9 +349,9 @@ impl World {
         core.down(time);
         let received = core.received();
         let nonce = std::array::from_fn(|_| self.random.next() as u8);
-        let home = Greeting::home_resumes(self.limits.clone(), self.secret, epoch, received, nonce);
+        let home = Handshake::home_resumes(self.limits.clone(), self.secret, epoch, received, nonce);
         let nonce = std::array::from_fn(|_| self.random.next() as u8);
-        let node = Greeting::node_resumes(self.limits.clone(), self.secret, nonce);
+        let node = Handshake::node_resumes(self.limits.clone(), self.secret, nonce);
         self.connect(home, node);
     }
 
@@ -368,18 +368,18 @@ impl World {
                 break;
             }
             let pipe = &mut connection.pipes[from];
-            if pipe.flying.front().is_none_or(|(at, _)| *at > now) {
+            if pipe.in_flight.front().is_none_or(|(at, _)| *at > now) {
                 break;
             }
-            let Some((_, bytes)) = pipe.flying.pop_front() else {
+            let Some((_, bytes)) = pipe.in_flight.pop_front() else {
                 break;
             };
-            pipe.flying_bytes -= bytes.len().min(pipe.flying_bytes);
+            pipe.in_flight_bytes -= bytes.len().min(pipe.in_flight_bytes);
             self.events += 1;
-            self.hear(index, end, &bytes);
+            self.receive(index, end, &bytes);
         }
         let connection = &mut self.connections[index];
-        let greeting_too_long = connection.greetings[end].is_some() && now > connection.give_up_at;
+        let greeting_too_long = connection.handshakes[end].is_some() && now > connection.give_up_at;
         if connection.over_at[end].is_some_and(|at| at <= now) || greeting_too_long {
             self.drop_connection(index, end);
         }
@@ -390,7 +390,7 @@ impl World {
         let now = self.now;
         let connection = &mut self.connections[index];
         connection.closed[end] = true;
-        connection.greetings[end] = None;
+        connection.handshakes[end] = None;
         if !connection.cut {
             let at = now + connection.delay_us;
             connection.over_at[1 - end].get_or_insert(at);
@@ -407,11 +407,11 @@ impl World {
         }
     }
 
-    fn hear(&mut self, index: usize, end: usize, mut bytes: &[u8]) {
+    fn receive(&mut self, index: usize, end: usize, mut bytes: &[u8]) {
         let time = self.local(end);
         while !bytes.is_empty() {
             let connection = &mut self.connections[index];
-            let Some(greeting) = &mut connection.greetings[end] else {
+            let Some(greeting) = &mut connection.handshakes[end] else {
                 if self.ends[end].on == Some(index)
                     && let Some(core) = &mut self.ends[end].core
                 {
@@ -419,28 +419,28 @@ impl World {
                 }
                 return;
             };
-            let heard = &mut connection.heard[end];
-            let (now, rest) = bytes.split_at((greeting.wanted() - heard.len()).min(bytes.len()));
+            let heard = &mut connection.partial_messages[end];
+            let (now, rest) = bytes.split_at((greeting.next_message_bytes() - heard.len()).min(bytes.len()));
             heard.extend_from_slice(now);
             bytes = rest;
-            if heard.len() < greeting.wanted() {
+            if heard.len() < greeting.next_message_bytes() {
                 return;
             }
             let message = std::mem::take(heard);
             let Some(core) = &self.ends[end].core else {
                 return self.drop_connection(index, end);
             };
-            let Ok(step) = greeting.hear(&message, core.received()) else {
-                assert!(connection.false_one, "the right secret is known");
+            let Ok(step) = greeting.handle_message(&message, core.received()) else {
+                assert!(connection.is_intruder, "the right secret is known");
                 return self.drop_connection(index, end);
             };
             if step.outcome.is_some() {
-                connection.greetings[end] = None;
+                connection.handshakes[end] = None;
             }
-            self.fly(index, end, step.say);
+            self.send_unbounded(index, end, step.output);
             if let Some(Outcome { agreed, .. }) = step.outcome {
                 assert!(
-                    !self.connections[index].false_one,
+                    !self.connections[index].is_intruder,
                     "no peer is accepted without the secret"
                 );
                 let end_now = &mut self.ends[end];
@@ -481,7 +481,7 @@ impl World {
             self.ends[end].closed = true;
         }
         if self.random.one_in(16) {
-            let held = core.held_bytes();
+            let held = core.buffered_bytes();
             self.held_max[end] = self.held_max[end].max(held);
         }
     }
@@ -494,7 +494,9 @@ impl World {
         };
         let connection = &mut self.connections[index];
         loop {
-            let room = connection.room.saturating_sub(connection.pipes[end].flying_bytes);
+            let room = connection
+                .capacity
+                .saturating_sub(connection.pipes[end].in_flight_bytes);
             let mut bytes = Vec::new();
             for slice in core.transmit() {
                 bytes.extend_from_slice(&slice);
@@ -510,9 +512,9 @@ impl World {
             self.events += 1;
             if !connection.cut {
                 let pipe = &mut connection.pipes[end];
-                pipe.flying_bytes += taken;
-                let last = pipe.flying.back().map_or(0, |(at, _)| *at);
-                pipe.flying
+                pipe.in_flight_bytes += taken;
+                let last = pipe.in_flight.back().map_or(0, |(at, _)| *at);
+                pipe.in_flight
                     .push_back((last.max(self.now + connection.delay_us), bytes));
             }
         }
@@ -548,7 +550,7 @@ impl World {
             payload.extend_from_slice(&word.to_le_bytes());
         }
         payload.extend((0..size).map(|at| pattern(lane, number, at)));
-        if !core.has_room(class, payload.len()) {
+        if !core.has_capacity(class, payload.len()) {
             return;
         }
         let (first, second) = payload.split_at(payload.len() / 2);

@@ -15,7 +15,7 @@ use afield_home_sys::stream::has_unread;
 use afield_image::{Binding, Image};
 use afield_link::migration::Refusal;
 use afield_link::open_files::{self, Info};
-use afield_link::promotion::{self, Kind, Making};
+use afield_link::promotion::{self, Kind, ObjectSpec};
 use afield_link::recreate;
 use afield_link::sys::compare::same_open_file;
 use afield_link::sys::owner::{self, Owner};
@@ -142,22 +142,22 @@ impl Open {
                     if original.object == Inherited::Proc {
                         image.bindings.push(Binding::Duplicate { number, of, flags });
                     }
-                    Some(Inherited::Same { number: of })
+                    Some(Inherited::Duplicate { number: of })
                 }
                 None if entry.link == EPOLL => {
                     let watched =
                         open_files::epoll_registrations((tid, number), || holders.of_epoll(number))?;
                     image.bind_signal_watches(number, &watched, &signalfds);
-                    Some(Inherited::Watches { flags, watched })
+                    Some(Inherited::Epoll { flags, watched })
                 }
                 None if entry.link == SIGNALFD => {
                     let mask = entry.info.number("sigmask", 16);
                     let mask = mask.ok_or_else(|| entry.refuse(rows::UNKNOWN))?;
                     let making = making(Kind::Signals, [Some(&entry), None], mask);
-                    Some(Inherited::Own {
+                    Some(Inherited::NodeLocal {
                         object: number.into(),
                         end: 0,
-                        making,
+                        spec: making,
                     })
                 }
                 None => entry.process_file(pid, image),
@@ -290,7 +290,7 @@ impl Entry {
 }
 
 fn making(kind: Kind, ends: [Option<&Entry>; 2], value: u64) -> Vec<u8> {
-    let making = Making {
+    let making = ObjectSpec {
         kind: (kind as u32).into(),
         flags: ends.map(|end| end.map_or(0, |end| end.info.flags()).into()),
         padding: 0.into(),
@@ -344,10 +344,10 @@ fn private_pipes(tid: i32, entries: &[Entry], holders: &Holders) -> Vec<Descript
             };
             Descriptor {
                 number,
-                object: Inherited::Own {
+                object: Inherited::NodeLocal {
                     object: first.into(),
                     end,
-                    making,
+                    spec: making,
                 },
             }
         }))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use afield_abi::syscalls::nr;
 use afield_link::frame::Kind;
-use afield_link::streams::BEHIND;
+use afield_link::streams::WRITES_PENDING;
 use afield_link::wire::CallHeader;
 use rustix::net::sockopt;
 
@@ -20,7 +20,7 @@ fn full() -> (TcpStream, TcpStream, Streams, usize) {
     (guest, peer, streams, written)
 }
 
-fn call(streams: &Streams, id: u64, number: u32, argument: i32) -> Passing {
+fn call(streams: &Streams, id: u64, number: u32, argument: i32) -> Disposition {
     let header = CallHeader {
         pid: PID.into(),
         tid: PID.into(),
@@ -49,17 +49,26 @@ fn what_comes_is_told_and_read_meanwhile() {
     let payload = told(&streams);
     let news = only(&payload);
     assert_eq!(news.data, b"read me first");
-    assert_eq!(news.head.flags.get() & (BEHIND | UNKNOWN), BEHIND);
+    assert_eq!(news.head.flags.get() & (WRITES_PENDING | UNKNOWN), WRITES_PENDING);
     assert_eq!(news.head.ready.get(), IN);
     for (id, op) in [HandleOp::Read, HandleOp::Receive, HandleOp::Poll, HandleOp::Ioctl]
         .into_iter()
         .enumerate()
     {
-        assert_eq!(ask(&streams, op, 60 + id as u64), Passing::On);
+        assert_eq!(ask(&streams, op, 60 + id as u64), Disposition::Forward);
     }
-    assert_eq!(call(&streams, 70, nr::GETSOCKOPT, libc::SOL_SOCKET), Passing::On);
-    assert_eq!(call(&streams, 71, nr::SETSOCKOPT, libc::SOL_TCP), Passing::On);
-    assert_eq!(call(&streams, 72, nr::SHUTDOWN, libc::SHUT_RD), Passing::On);
+    assert_eq!(
+        call(&streams, 70, nr::GETSOCKOPT, libc::SOL_SOCKET),
+        Disposition::Forward
+    );
+    assert_eq!(
+        call(&streams, 71, nr::SETSOCKOPT, libc::SOL_TCP),
+        Disposition::Forward
+    );
+    assert_eq!(
+        call(&streams, 72, nr::SHUTDOWN, libc::SHUT_RD),
+        Disposition::Forward
+    );
     drop(guest);
 }
 
@@ -68,33 +77,36 @@ fn who_does_not_wait_writes_nothing() {
     let (_guest, _peer, streams, _) = full();
     let mut header = operation(HandleOp::Write, libc::O_NONBLOCK);
     let write = streams.pass_operation(HandleOp::Write, &header, 60, header.as_bytes());
-    assert_eq!(write, Passing::Failed(libc::EAGAIN));
+    assert_eq!(write, Disposition::Failed(libc::EAGAIN));
     header = operation(HandleOp::Send, 0);
     header.argument = (libc::MSG_DONTWAIT as u64).into();
     let send = streams.pass_operation(HandleOp::Send, &header, 61, header.as_bytes());
-    assert_eq!(send, Passing::Failed(libc::EAGAIN));
+    assert_eq!(send, Disposition::Failed(libc::EAGAIN));
 }
 
 #[test]
 fn who_is_interrupted_waits_no_longer() {
     let (_guest, _peer, streams, _) = full();
     for id in [60, 61] {
-        assert_eq!(ask(&streams, HandleOp::Write, id), Passing::Kept);
+        assert_eq!(ask(&streams, HandleOp::Write, id), Disposition::Kept);
     }
-    assert_eq!(streams.cancel(60), Some(Cancelled::Kept(Kind::Handle)));
+    assert_eq!(streams.cancel(60), Some(Cancelled::Deferred(Kind::Handle)));
     assert_eq!(streams.cancel(60), None);
-    assert_eq!(streams.cancel(61), Some(Cancelled::Kept(Kind::Handle)));
+    assert_eq!(streams.cancel(61), Some(Cancelled::Deferred(Kind::Handle)));
 }
 
 #[test]
 fn the_end_comes_behind_what_was_written() {
     let (guest, peer, streams, written) = full();
-    assert_eq!(ask(&streams, HandleOp::Write, 60), Passing::Kept);
-    let Passing::Ended(writers) = call(&streams, 61, nr::SHUTDOWN, libc::SHUT_WR) else {
+    assert_eq!(ask(&streams, HandleOp::Write, 60), Disposition::Kept);
+    let Disposition::Ended(writers) = call(&streams, 61, nr::SHUTDOWN, libc::SHUT_WR) else {
         panic!("it waits");
     };
     assert_eq!(writers.iter().map(|writer| writer.id).collect::<Vec<_>>(), [60]);
-    assert_eq!(ask(&streams, HandleOp::Write, 62), Passing::Failed(libc::EPIPE));
+    assert_eq!(
+        ask(&streams, HandleOp::Write, 62),
+        Disposition::Failed(libc::EPIPE)
+    );
     assert!(streams.pass_close(HANDLE, PID, b"close"));
     drop(guest);
     assert_eq!(read(peer, &streams), written);

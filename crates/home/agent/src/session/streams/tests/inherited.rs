@@ -12,9 +12,9 @@ use crate::stats::explain::Job;
 /// Registers an inherited file, whose state is pushed to the node from its first use.
 fn begin(streams: &Streams, file: OwnedFd) {
     streams.inherited(PID, HANDLE);
-    assert_eq!(ask(streams, HandleOp::Write, 1), Passing::Begin);
+    assert_eq!(ask(streams, HandleOp::Write, 1), Disposition::Begin);
     streams.answered(1);
-    let course = course_of(file.as_fd());
+    let course = snapshot_of(file.as_fd());
     streams.begin(HANDLE, file, course);
 }
 
@@ -38,16 +38,16 @@ fn what_is_printed_arrives_and_counts() {
     let (mut reader, writer) = output(&streams);
     let payload = told(&streams);
     let first = only(&payload).head;
-    assert_eq!((first.flags.get(), first.ready.get()), (WHOLE | OUTPUT, OUT));
+    assert_eq!((first.flags.get(), first.ready.get()), (FULL_STATE | OUTPUT, OUT));
     let room = first.limit.get() as usize;
     assert!(streams.append(HANDLE, Some(PID), &vec![b'x'; room]).unwrap());
     assert!(is_clear(&streams));
     // The pipe has not been read, so there is no new credit and further writes go through the deputy.
     assert_eq!(told(&streams), []);
-    assert!(!streams.keep_exit(exit()));
+    assert!(!streams.defer_exit(exit()));
     reader.read_exact(&mut vec![0; room]).unwrap();
     streams.append(HANDLE, Some(PID), b"more").unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), WHOLE | OUTPUT);
+    assert_eq!(only(&told(&streams)).head.flags.get(), FULL_STATE | OUTPUT);
     drop(reader);
     await_hang_up(&writer);
     assert_eq!(only(&told(&streams)).head.flags.get() & UNKNOWN, UNKNOWN);
@@ -78,8 +78,8 @@ fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waitin
             ..exit()
         },
     ];
-    assert!(others.iter().all(|other| !streams.keep_exit(*other)));
-    assert!(streams.keep_exit(exit()));
+    assert!(others.iter().all(|other| !streams.defer_exit(*other)));
+    assert!(streams.defer_exit(exit()));
     // Another writer's lines may interleave, but must not split any line.
     let other = std::thread::spawn(move || {
         for _ in 0..50 {
@@ -115,28 +115,28 @@ fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
     );
     assert!(!streams.awaits(HANDLE, &deputy));
     for text in ["first ", "second ", "last"] {
-        deputy.tell(0, &ToDeputy::Reap { pid: 1 }, None).unwrap();
+        deputy.send_message(0, &ToDeputy::Reap { pid: 1 }, None).unwrap();
         assert!(streams.awaits(HANDLE, &deputy) && !streams.awaits(HANDLE, &deputy));
         streams.append(HANDLE, Some(PID), text.as_bytes()).unwrap();
         told(&streams);
         assert!(!is_clear(&streams));
         if text == "first " {
             // `fstat` depends on the pending write, but a read does not.
-            assert_eq!(ask(&streams, HandleOp::Stat, 70), Passing::Kept);
-            assert_eq!(ask(&streams, HandleOp::Read, 71), Passing::On);
+            assert_eq!(ask(&streams, HandleOp::Stat, 70), Disposition::Kept);
+            assert_eq!(ask(&streams, HandleOp::Read, 71), Disposition::Forward);
             streams.answered(71);
         }
         match text {
-            "first " => streams.is_done(&deputy),
+            "first " => streams.confirm(&deputy),
             // The deputy may itself be waiting for this exit.
-            "second " => assert!(!streams.keep_exit(exit())),
+            "second " => assert!(!streams.defer_exit(exit())),
             _ => streams.left(PID),
         }
         told(&streams);
         let free = streams.next_free().map(|waiting| waiting.id);
         assert_eq!(free, (text == "first ").then_some(70));
     }
-    assert!(streams.next_free().is_none() && lock(&streams.known).entries.is_empty());
+    assert!(streams.next_free().is_none() && lock(&streams.table).entries.is_empty());
     let mut all = String::new();
     reader.read_to_string(&mut all).unwrap();
     assert_eq!(all, "first second last");
@@ -148,7 +148,7 @@ fn who_stays_still_prints_without_waiting_when_another_has_left() {
     streams.inherited(PID, HANDLE);
     streams.forked_at_once(PID, PID + 1);
     assert_eq!(streams.leaves(PID + 1), [HANDLE]);
-    assert_eq!(ask(&streams, HandleOp::Write, 1), Passing::Begin);
+    assert_eq!(ask(&streams, HandleOp::Write, 1), Disposition::Begin);
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
     begin(&streams, reader.try_clone().unwrap().into());
     // No read-ahead while other processes may read the pipe.
     assert_eq!(told(&streams), []);
-    streams.know_others(HANDLE, Others::default());
+    streams.set_other_readers(HANDLE, OtherReaders::default());
     let payload = told(&streams);
     let news = only(&payload);
     assert_eq!((news.data, news.head.ready.get()), (&b"first "[..], IN));
@@ -203,7 +203,7 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
 fn a_guest_that_moves_back_finds_no_room_left_from_before() {
     let streams = Streams::new(None).unwrap();
     let _ends = output(&streams);
-    assert_eq!(only(&told(&streams)).head.flags.get(), WHOLE | OUTPUT);
+    assert_eq!(only(&told(&streams)).head.flags.get(), FULL_STATE | OUTPUT);
     streams.left(PID);
     streams.inherited(PID, HANDLE);
     let head = only(&told(&streams)).head;

@@ -12,13 +12,13 @@ use super::*;
 fn told_of(streams: &Streams) -> (UnixStream, UnixStream) {
     let (guest, peer) = UnixStream::pair().unwrap();
     streams.connected(PID, HANDLE, None, true);
-    for id in 1..=MOVES_MIN.into() {
+    for id in 1..=TRANSFERS_MIN.into() {
         let passing = ask(streams, HandleOp::Read, id);
-        assert_eq!(passing == Passing::Begin, id == u64::from(MOVES_MIN));
+        assert_eq!(passing == Disposition::Begin, id == u64::from(TRANSFERS_MIN));
         streams.answered(id);
     }
     let copy = OwnedFd::from(guest.try_clone().unwrap());
-    let course = course_of(copy.as_fd());
+    let course = snapshot_of(copy.as_fd());
     streams.begin(HANDLE, copy, course);
     (guest, peer)
 }
@@ -31,7 +31,7 @@ fn they_are_read_ahead_and_not_written_behind() {
     let first = only(&payload).head;
     assert_eq!(
         (first.flags.get(), first.ready.get(), first.limit.get()),
-        (WHOLE, OUT, 0)
+        (FULL_STATE, OUT, 0)
     );
     for round in 0..3 {
         peer.write_all(b"hello").unwrap();
@@ -69,5 +69,5 @@ fn who_sends_more_than_bytes_is_asked() {
     rustix::net::sendmsg(&peer, &[IoSlice::new(b"x")], &mut gift, SendFlags::empty()).unwrap();
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     // The data has not been consumed.
-    assert_eq!(afield_home_sys::stream::waiting(guest.as_fd()), Ok(1));
+    assert_eq!(afield_home_sys::stream::unread_bytes(guest.as_fd()), Ok(1));
 }

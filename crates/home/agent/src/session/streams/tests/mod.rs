@@ -9,12 +9,12 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 
 use afield_home_sys::stream::ready_for;
-use afield_link::fd_channel::Given;
+use afield_link::fd_channel::DescriptorId;
 use afield_link::streams::{
-    EAGER_BYTES, EVENT, HERE, MORE, News, UNKNOWN, WHOLE, WINDOW_BYTES, cost, decode,
+    DIRECT, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, StreamUpdate, UNKNOWN, WINDOW_BYTES, cost, decode,
 };
 use afield_link::wire::{HandleHeader, HandleOp};
-use afield_streams::backlog::Passing;
+use afield_streams::backlog::Disposition;
 use rustix::event::{PollFd, PollFlags, poll};
 use zerocopy::IntoBytes;
 
@@ -54,15 +54,15 @@ fn operation(op: HandleOp, flags: i32) -> HandleHeader {
     }
 }
 
-fn ask(streams: &Streams, op: HandleOp, id: u64) -> Passing {
+fn ask(streams: &Streams, op: HandleOp, id: u64) -> Disposition {
     let header = operation(op, 0);
     streams.pass_operation(op, &header, id, header.as_bytes())
 }
 
 fn is_clear(streams: &Streams) -> bool {
-    let known = lock(&streams.known);
+    let known = lock(&streams.table);
     let flow = known.entries[&HANDLE].flow.as_ref();
-    flow.is_some_and(|flow| flow.is_clear())
+    flow.is_some_and(|flow| flow.is_drained())
 }
 
 /// Writes until a backlog remains while the peer is not reading. Returns the number of bytes written.
@@ -87,25 +87,25 @@ fn fill(streams: &Streams, guest: &TcpStream) -> usize {
 
 fn begin(streams: &Streams, guest: &TcpStream) {
     streams.connected(PID, HANDLE, guest.local_addr().ok(), true);
-    for id in 1..MOVES_MIN.into() {
-        assert_eq!(ask(streams, HandleOp::Read, id), Passing::On);
+    for id in 1..TRANSFERS_MIN.into() {
+        assert_eq!(ask(streams, HandleOp::Read, id), Disposition::Forward);
         streams.answered(id);
     }
-    let last = MOVES_MIN.into();
-    assert_eq!(ask(streams, HandleOp::Write, last), Passing::Begin);
+    let last = TRANSFERS_MIN.into();
+    assert_eq!(ask(streams, HandleOp::Write, last), Disposition::Begin);
     streams.answered(last);
     let copy = OwnedFd::from(guest.try_clone().unwrap());
-    let course = course_of(copy.as_fd());
+    let course = snapshot_of(copy.as_fd());
     streams.begin(HANDLE, copy, course);
 }
 
 fn told(streams: &Streams) -> Vec<u8> {
     let mut payload = Vec::new();
-    streams.tell(&mut payload);
+    streams.write_updates(&mut payload);
     payload
 }
 
-fn only(payload: &[u8]) -> News<'_> {
+fn only(payload: &[u8]) -> StreamUpdate<'_> {
     let news = decode(payload).unwrap();
     assert_eq!(news.len(), 1, "{news:?}");
     news[0]
@@ -118,7 +118,10 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     begin(&streams, &guest);
     let payload = told(&streams);
     let first = only(&payload).head;
-    assert_eq!((first.flags.get(), first.after.get()), (WHOLE, MOVES_MIN.into()));
+    assert_eq!(
+        (first.flags.get(), first.after.get()),
+        (FULL_STATE, TRANSFERS_MIN.into())
+    );
     assert_eq!(first.ready.get(), OUT);
     assert!(first.limit.get() > cost(1000));
     assert_eq!(told(&streams), []);
@@ -135,12 +138,12 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     assert_eq!(guest.peek(&mut rest).unwrap(), 5);
     assert_eq!(&rest[..5], b"there");
     // A request invalidates the node's state, so a full update follows.
-    assert_eq!(ask(&streams, HandleOp::Ioctl, 99), Passing::On);
+    assert_eq!(ask(&streams, HandleOp::Ioctl, 99), Disposition::Forward);
     assert_eq!(told(&streams), []);
     streams.answered(99);
     let payload = told(&streams);
     let news = only(&payload);
-    assert_eq!((news.data, news.head.flags.get()), (&b"there"[..], WHOLE));
+    assert_eq!((news.data, news.head.flags.get()), (&b"there"[..], FULL_STATE));
     assert_eq!(news.head.after.get(), 99);
     // The node claims to have read more than exists.
     assert!(streams.consume(HANDLE, 1 << 40));
@@ -211,7 +214,7 @@ fn what_is_written_arrives_and_counts() {
     let mut bytes = [0; 6];
     peer.read_exact(&mut bytes).unwrap();
     assert_eq!(&bytes, b"answer");
-    assert_eq!(ask(&streams, HandleOp::Poll, 50), Passing::On);
+    assert_eq!(ask(&streams, HandleOp::Poll, 50), Disposition::Forward);
     streams.answered(50);
     // The same credit is granted on top of what was written.
     assert_eq!(only(&told(&streams)).head.limit.get(), before + cost(6));
@@ -226,7 +229,7 @@ fn what_finds_no_room_goes_before_all_that_follows() {
     told(&streams);
     let written = fill(&streams, &guest);
     for id in [60, 61] {
-        assert_eq!(ask(&streams, HandleOp::Write, id), Passing::Kept);
+        assert_eq!(ask(&streams, HandleOp::Write, id), Disposition::Kept);
     }
     assert!(streams.pass_close(HANDLE, PID, b"close"));
     assert!(streams.next_free().is_none());
@@ -243,10 +246,10 @@ fn what_finds_no_room_goes_before_all_that_follows() {
             assert!(!streams.pass_close(HANDLE, PID, &waiting.payload));
             break;
         }
-        assert_eq!(ask(&streams, HandleOp::Write, waiting.id), Passing::On);
+        assert_eq!(ask(&streams, HandleOp::Write, waiting.id), Disposition::Forward);
         if passed.len() == 1 {
             // New requests queue behind the deferred ones.
-            assert_eq!(ask(&streams, HandleOp::Write, 62), Passing::Kept);
+            assert_eq!(ask(&streams, HandleOp::Write, 62), Disposition::Kept);
         }
     }
     assert_eq!(passed, [60, 61, 0]);
@@ -262,7 +265,7 @@ fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
     begin(&streams, &guest);
     told(&streams);
     fill(&streams, &guest);
-    assert_eq!(ask(&streams, HandleOp::Write, 60), Passing::Kept);
+    assert_eq!(ask(&streams, HandleOp::Write, 60), Disposition::Kept);
     // Reset the connection with data in flight.
     rustix::net::sockopt::set_socket_linger(&peer, Some(std::time::Duration::ZERO)).unwrap();
     drop(peer);
@@ -271,7 +274,7 @@ fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
     }
     assert_eq!(streams.next_free().map(|waiting| waiting.id), Some(60));
     let errno = match ask(&streams, HandleOp::Write, 60) {
-        Passing::Failed(errno) => Some(errno),
+        Disposition::Failed(errno) => Some(errno),
         _ => guest.take_error().unwrap().and_then(|error| error.raw_os_error()),
     };
     assert_eq!(errno, Some(libc::ECONNRESET));
@@ -305,7 +308,7 @@ fn a_connection_ends_with_the_last_who_has_it() {
     streams.hold(HANDLE, Holder::Agent);
     assert!(!streams.pass_close(HANDLE, PID + 1, b""));
     assert!(is_open(&mut peer) && !streams.is_empty());
-    streams.let_go(HANDLE, Holder::Agent);
+    streams.remove_holder(HANDLE, Holder::Agent);
     // Another test's child also holds the socket until it calls `execve`.
     peer.set_read_timeout(Some(std::time::Duration::from_secs(20)))
         .unwrap();
@@ -342,17 +345,17 @@ fn what_was_seen_before_the_kernel_said_so_is_told_once() {
     );
     let mut told = |happened| {
         let (mut payload, mut scratch) = (Vec::new(), Vec::new());
-        let mut notes = Notes {
+        let mut notes = UpdateBuffer {
             payload: &mut payload,
             budget: 1000,
             scratch: &mut scratch,
             fd_channel: None,
         };
         let guests = Guests {
-            has_news: &|| false,
+            has_pending_events: &|| false,
             is_limited: &|| false,
         };
-        flow.tell(HANDLE, 0, happened, &guests, &mut notes);
+        flow.write_update(HANDLE, 0, happened, &guests, &mut notes);
         let news = decode(&payload).unwrap();
         let told = news
             .iter()
@@ -363,7 +366,7 @@ fn what_was_seen_before_the_kernel_said_so_is_told_once() {
         peer.write_all(b"abc").unwrap();
         while guest.peek(&mut [0; 99]).unwrap() < total {}
     };
-    assert_eq!(told(false), [(WHOLE, Vec::new())]);
+    assert_eq!(told(false), [(FULL_STATE, Vec::new())]);
     arrive(&mut peer, 3);
     assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
     assert_eq!(told(true), []);
@@ -387,35 +390,35 @@ fn who_has_the_connection_is_told_how_much_has_come() {
     peer.write_all(b"ab").unwrap();
     begin(&streams, &guest);
     // The socket is not put in the channel, which would keep it open, before the first update.
-    assert!(node.take().unwrap().is_none());
+    assert!(node.receive().unwrap().is_none());
     let come = || {
         let payload = told(&streams);
         let news = only(&payload);
-        (news.head.flags.get(), news.here())
+        (news.head.flags.get(), news.direct_bytes())
     };
-    assert_eq!(come(), (WHOLE | HERE, Some(2)));
-    let (what, there) = node.take().unwrap().unwrap();
+    assert_eq!(come(), (FULL_STATE | DIRECT, Some(2)));
+    let (what, there) = node.receive().unwrap().unwrap();
     let mut there = TcpStream::from(there.unwrap());
-    assert_eq!(what, Given::Connection(HANDLE));
+    assert_eq!(what, DescriptorId::Connection(HANDLE));
     peer.write_all(b"hello").unwrap();
-    assert_eq!(come(), (EVENT | HERE, Some(7)));
+    assert_eq!(come(), (EVENT | DIRECT, Some(7)));
     let mut bytes = [0; 10];
     assert_eq!(there.read(&mut bytes[..3]).unwrap(), 3);
     peer.write_all(b"more").unwrap();
     // The update counts the bytes received, not the bytes still unread.
-    assert_eq!(come(), (EVENT | HERE, Some(11)));
-    assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
+    assert_eq!(come(), (EVENT | DIRECT, Some(11)));
+    assert_eq!(ask(&streams, HandleOp::Read, 90), Disposition::Forward);
     assert_eq!((&guest).read(&mut bytes[..2]).unwrap(), 2);
     assert_eq!(told(&streams), []);
     streams.answered(90);
-    assert_eq!(come(), (WHOLE | HERE, Some(6)));
+    assert_eq!(come(), (FULL_STATE | DIRECT, Some(6)));
     // The node closes its copy of the socket.
     drop(there);
-    assert!(streams.consume(HANDLE, streams::NOT_HERE));
+    assert!(streams.consume(HANDLE, streams::NOT_DIRECT));
     let payload = told(&streams);
     let news = only(&payload);
-    assert_eq!((news.head.flags.get(), news.data), (WHOLE, &b"lomore"[..]));
-    assert!(!streams.consume(HANDLE, streams::NOT_HERE));
+    assert_eq!((news.head.flags.get(), news.data), (FULL_STATE, &b"lomore"[..]));
+    assert!(!streams.consume(HANDLE, streams::NOT_DIRECT));
     assert_eq!(told(&streams), []);
     assert!(!streams.consume(HANDLE, 2));
     assert_eq!(guest.peek(&mut bytes).unwrap(), 4);
@@ -445,7 +448,7 @@ fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
     // This report was in flight when the invalidation was sent.
     assert!(!streams.consume(HANDLE, 2));
-    assert_eq!(ask(&streams, HandleOp::Read, 90), Passing::On);
+    assert_eq!(ask(&streams, HandleOp::Read, 90), Disposition::Forward);
     let mut rest = [0; 10];
     assert_eq!((&guest).read(&mut rest).unwrap(), 4);
     assert_eq!(&rest[..4], b"cdef");
@@ -453,7 +456,7 @@ fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
 
 #[test]
 fn what_is_of_no_use_is_not_told_for_ever() {
-    use afield_link::streams::HELD;
+    use afield_link::streams::WITHHELD;
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
@@ -465,10 +468,10 @@ fn what_is_of_no_use_is_not_told_for_ever() {
         bytes += news.data.len();
         assert_eq!(
             news.data.is_empty(),
-            news.head.flags.get() & (HELD | MORE) == HELD | MORE
+            news.head.flags.get() & (WITHHELD | MORE) == WITHHELD | MORE
         );
         assert_eq!(news.head.ready.get(), IN | OUT);
-        assert_eq!(ask(&streams, HandleOp::Poll, id), Passing::On);
+        assert_eq!(ask(&streams, HandleOp::Poll, id), Disposition::Forward);
         streams.answered(id);
     }
     assert!((WINDOW_BYTES / 2..WINDOW_BYTES).contains(&bytes), "{bytes}");
@@ -481,23 +484,23 @@ fn what_cannot_be_told_at_once_is_not_forgotten() {
     begin(&streams, &guest);
     // Another thread is writing to the link.
     let busy = || Ok::<_, ()>(false);
-    assert_eq!(streams.tell_on(busy), Ok(true));
+    assert_eq!(streams.send_updates(busy), Ok(true));
     let mut payload = Vec::new();
     let mut tell = || {
-        streams.tell(&mut payload);
+        streams.write_updates(&mut payload);
         Ok::<_, ()>(true)
     };
-    assert_eq!(streams.tell_on(&mut tell), Ok(false));
-    let count = 3 * EAGER_BYTES;
+    assert_eq!(streams.send_updates(&mut tell), Ok(false));
+    let count = 3 * LOW_WATER_BYTES;
     let writer = std::thread::spawn(move || peer.write_all(&vec![1; count]).map(|()| peer));
     let mut come = 0;
     let mut turns = 0;
     while come < count {
         // In each round, only the second attempt finds the link free.
-        assert_eq!(streams.tell_on(busy), Ok(true));
+        assert_eq!(streams.send_updates(busy), Ok(true));
         assert!(streams.is_unfinished());
         let mut payload = Vec::new();
-        streams.tell(&mut payload);
+        streams.write_updates(&mut payload);
         let news: usize = decode(&payload).unwrap().iter().map(|news| news.data.len()).sum();
         come += news;
         if news > 0 {
@@ -534,7 +537,7 @@ fn a_connection_with_urgent_data_is_not_told_of_any_more() {
     // The urgent mark remains after the byte is read, and the kernel's count of readable bytes stops there.
     rustix::net::recv(&guest, &mut [0; 1][..], rustix::net::RecvFlags::OOB).unwrap();
     (&peer).write_all(b"behind it").unwrap();
-    assert_eq!(ask(&streams, HandleOp::Poll, 60), Passing::On);
+    assert_eq!(ask(&streams, HandleOp::Poll, 60), Disposition::Forward);
     streams.answered(60);
     assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
 }
@@ -556,7 +559,7 @@ fn who_hears_of_a_change_has_been_told_of_it() {
     let streams = Arc::new(Streams::new(None).unwrap());
     begin(&streams, &guest);
     told(&streams);
-    let teller = Teller {
+    let teller = LinkPiggyback {
         facts: Arc::default(),
         files: Some(Arc::new(Changer(peer, guest))),
         streams: Arc::clone(&streams),

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use afield_link::fd_channel::Connection;
 use afield_link::streams::{
-    self, BEHIND, EAGER_BYTES, EVENT, HELD, MORE, OUTPUT, UNKNOWN, WHOLE, WINDOW_BYTES, WRITE_BYTES_MAX, cost,
+    self, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, OUTPUT, UNKNOWN, WINDOW_BYTES, WITHHELD, WRITE_BYTES_MAX,
+    WRITES_PENDING, cost,
 };
 
 use super::IN;
@@ -29,17 +30,17 @@ pub(super) struct Flow {
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// The cached state is valid: home has sent an update, and no request has been sent since.
-    pub(super) known: bool,
+    pub(super) is_valid: bool,
     /// The stream is one of the job's outputs, for which home reports write credit but not readiness.
     pub(super) output: bool,
     /// The `struct stat` of an output stream, or empty if home has not sent one.
     pub(super) status: Vec<u8>,
     /// The frame ID of the last request about the stream.
     pub(super) last: u64,
-    pub(super) ahead: Come,
+    pub(super) ahead: ReadaheadBuffer,
     /// The socket itself, if home has handed it over; used instead of `ahead`. Only bytes that home has
     /// announced may be read from it.
-    pub(super) here: Option<Here>,
+    pub(super) direct: Option<DirectSocket>,
     /// Home has more data than it has sent.
     pub(super) more: bool,
     /// Home will not send its remaining data without a request.
@@ -50,7 +51,7 @@ pub(super) struct State {
     /// yet.
     pub(super) written: bool,
     /// Number of consecutive writes made synchronous so that home catches up.
-    pub(super) settling: u32,
+    pub(super) sync_writes: u32,
     /// Total write credit used by asynchronous writes.
     pub(super) spent: u64,
     pub(super) limit: u64,
@@ -74,16 +75,16 @@ impl std::fmt::Debug for Parked {
 
 /// A socket that a home on the same machine has handed over to the session.
 #[derive(Debug)]
-pub(super) struct Here {
+pub(super) struct DirectSocket {
     pub(super) connection: Arc<Connection>,
     /// Number of bytes that home has announced since its last full update; `taken` counts those consumed.
-    pub(super) come: u64,
+    pub(super) announced: u64,
     pub(super) taken: u64,
 }
 
 /// A stream's read-ahead buffer, as a queue of chunks.
 #[derive(Debug, Default)]
-pub(super) struct Come {
+pub(super) struct ReadaheadBuffer {
     pub(super) pieces: VecDeque<Vec<u8>>,
     /// Number of bytes already consumed from the first chunk.
     pub(super) start: usize,
@@ -92,13 +93,13 @@ pub(super) struct Come {
     pub(super) all: Arc<AtomicUsize>,
 }
 
-impl Drop for Come {
+impl Drop for ReadaheadBuffer {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
-impl Come {
+impl ReadaheadBuffer {
     pub(super) fn clear(&mut self) {
         self.all.fetch_sub(self.length, Ordering::Relaxed);
         (self.start, self.length) = (0, 0);
@@ -106,7 +107,7 @@ impl Come {
     }
 
     /// Returns whether `bytes` more bytes fit within the per-stream and per-session limits.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.length + bytes <= WINDOW_BYTES && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX
     }
 
@@ -141,16 +142,16 @@ impl Come {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait for data in flight. Home pushes up to `EAGER_BYTES`
+    /// Returns whether a read of `size` bytes should wait for data in flight. Home pushes up to `LOW_WATER_BYTES`
     /// whether or not they are read.
     pub(super) fn expects(&self, size: usize) -> bool {
-        self.known && self.more && !self.held && self.there() < size && size <= EAGER_BYTES
+        self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
 
     /// Returns the number of bytes that can be read without a round trip.
-    pub(super) fn there(&self) -> usize {
-        match &self.here {
-            Some(here) => usize::try_from(here.come.saturating_sub(here.taken)).unwrap_or(usize::MAX),
+    pub(super) fn available(&self) -> usize {
+        match &self.direct {
+            Some(here) => usize::try_from(here.announced.saturating_sub(here.taken)).unwrap_or(usize::MAX),
             None => self.ahead.length,
         }
     }
@@ -168,7 +169,7 @@ impl State {
     }
 
     pub(super) fn forget(&mut self) {
-        self.known = false;
+        self.is_valid = false;
         self.status.clear();
         self.ahead.clear();
     }
@@ -176,7 +177,7 @@ impl State {
     /// Clears `POLLIN` if all received data has been read.
     pub(super) fn note_empty(&mut self) {
         // At end of file a socket stays readable, whereas a pipe reports only `POLLHUP`.
-        if self.there() == 0 && !self.more && self.ready & ENDED == 0 {
+        if self.available() == 0 && !self.more && self.ready & ENDED == 0 {
             self.ready &= !IN;
         }
     }
@@ -187,8 +188,8 @@ impl State {
         self.last = id;
     }
 
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.known
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
+        self.is_valid
             && self.ready & BROKEN == 0
             && (self.output || bytes <= WRITE_BYTES_MAX)
             && self.spent.saturating_add(self.cost(bytes)) <= self.limit
@@ -203,12 +204,12 @@ impl State {
     }
 
     /// Returns whether the cached readiness and read-ahead data are valid.
-    pub(super) fn is_told(&self) -> bool {
-        self.known && !self.output
+    pub(super) fn has_read_state(&self) -> bool {
+        self.is_valid && !self.output
     }
 
     /// Applies a stream update from home. Returns true if pollers must be woken.
-    pub(super) fn hear(&mut self, news: &streams::News<'_>) -> bool {
+    pub(super) fn apply_update(&mut self, news: &streams::StreamUpdate<'_>) -> bool {
         let flags = news.head.flags.get();
         // The update is current if home has seen the last request, whose reply directly follows the update.
         let current = self.last == news.head.after.get();
@@ -218,8 +219,8 @@ impl State {
             }
             return !self.output;
         }
-        let whole = flags & WHOLE != 0;
-        if !current || !(whole || self.known) {
+        let whole = flags & FULL_STATE != 0;
+        if !current || !(whole || self.is_valid) {
             // The state is stale, but home reports an edge only once, and the reply to the request may come
             // without an update.
             return flags & EVENT != 0;
@@ -228,7 +229,7 @@ impl State {
             if news.data.len() == STAT_BYTES {
                 self.status = news.data.to_vec();
             }
-            (self.known, self.output) = (true, true);
+            (self.is_valid, self.output) = (true, true);
             self.limit = news.head.limit.get();
             return false;
         }
@@ -236,16 +237,16 @@ impl State {
         let before = self.ready;
         if whole {
             self.ahead.clear();
-            self.written = flags & BEHIND != 0;
+            self.written = flags & WRITES_PENDING != 0;
         }
-        if !self.ahead.has_room(news.data.len()) {
+        if !self.ahead.has_capacity(news.data.len()) {
             // Home has exceeded the window, or the session's buffers are full: fall back to requests.
             self.forget();
             return true;
         }
-        match (news.here(), &mut self.here) {
+        match (news.direct_bytes(), &mut self.direct) {
             (Some(come), Some(here)) => {
-                here.come = come;
+                here.announced = come;
                 if whole {
                     here.taken = 0;
                 }
@@ -257,9 +258,9 @@ impl State {
                 return true;
             }
         }
-        self.known = true;
+        self.is_valid = true;
         self.more = flags & MORE != 0;
-        self.held = flags & HELD != 0;
+        self.held = flags & WITHHELD != 0;
         self.ready = news.head.ready.get();
         self.limit = news.head.limit.get();
         self.note_empty();

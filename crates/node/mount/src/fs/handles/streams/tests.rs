@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use afield_link::streams::{EVENT, HERE, WHOLE, WINDOW_BYTES};
+use afield_link::streams::{DIRECT, EVENT, FULL_STATE, WINDOW_BYTES};
 
 use super::flow::*;
 use super::*;
@@ -33,21 +33,21 @@ fn what_has_come_is_taken_from_the_connection_itself() {
     let mut peer = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (guest, _) = listener.accept().unwrap();
     let ready = libc::POLLIN | libc::POLLOUT;
-    let come = |count: u64, flags| news(0, HERE | flags, ready, &count.to_le_bytes());
+    let come = |count: u64, flags| news(0, DIRECT | flags, ready, &count.to_le_bytes());
     // Without the socket, reads must go to home.
-    assert!(hear(&mut lock(&flow.state), &come(5, WHOLE)));
-    assert!(!lock(&flow.state).known);
+    assert!(hear(&mut lock(&flow.state), &come(5, FULL_STATE)));
+    assert!(!lock(&flow.state).is_valid);
     let copy = || std::os::fd::OwnedFd::from(guest.try_clone().unwrap());
     streams.take_over(vec![(1, copy()), (2, copy())]);
-    assert!(hear(&mut lock(&flow.state), &come(0, WHOLE)));
+    assert!(hear(&mut lock(&flow.state), &come(0, FULL_STATE)));
     peer.write_all(b"hello").unwrap();
     guest.peek(&mut [0; 5]).unwrap();
     // Only bytes that home has announced are read.
-    assert_eq!(lock(&flow.state).there(), 0);
+    assert_eq!(lock(&flow.state).available(), 0);
     assert!(hear(&mut lock(&flow.state), &come(4, EVENT)));
-    let take = |count, how: How, wanted: &[u8], result| {
+    let take = |count, how: ReadOptions, wanted: &[u8], result| {
         let connection = lock(&flow.state)
-            .here
+            .direct
             .as_ref()
             .map(|here| Arc::clone(&here.connection));
         streams.take(&flow, &connection.unwrap(), (count, how), |bytes| {
@@ -55,42 +55,45 @@ fn what_has_come_is_taken_from_the_connection_itself() {
             result
         })
     };
-    let how = How::default();
-    let (stays, all) = (How { peek: true, ..how }, How { all: true, ..how });
+    let how = ReadOptions::default();
+    let (stays, all) = (
+        ReadOptions { peek: true, ..how },
+        ReadOptions { all: true, ..how },
+    );
     assert_eq!(take(3, stays, b"hel", Ok(())), Read::Some(3));
     assert_eq!(take(3, all, b"hel", Ok(())), Read::Some(3));
-    assert_eq!(lock(&flow.state).there(), 1);
+    assert_eq!(lock(&flow.state).available(), 1);
     assert_eq!(take(1, how, b"l", Ok(())), Read::Some(1));
     let (there, left) = {
         let state = lock(&flow.state);
-        (state.there(), state.ready)
+        (state.available(), state.ready)
     };
     assert_eq!((there, left), (0, OUT));
     // Data stays in the socket if copying it to the reader fails.
     assert!(hear(&mut lock(&flow.state), &come(5, EVENT)));
-    assert_eq!(take(1, how, b"o", Err(libc::EFAULT)), Read::Ask);
-    assert!(!lock(&flow.state).known);
+    assert_eq!(take(1, how, b"o", Err(libc::EFAULT)), Read::Forward);
+    assert!(!lock(&flow.state).is_valid);
     assert_eq!(guest.peek(&mut [0; 5]).unwrap(), 1);
     // End of file counts as one byte.
     drop(peer);
-    hear(&mut lock(&flow.state), &come(2, WHOLE));
-    assert_eq!(take(2, all, b"", Ok(())), Read::Ask);
-    assert!(!lock(&flow.state).known);
-    hear(&mut lock(&flow.state), &come(2, WHOLE));
+    hear(&mut lock(&flow.state), &come(2, FULL_STATE));
+    assert_eq!(take(2, all, b"", Ok(())), Read::Forward);
+    assert!(!lock(&flow.state).is_valid);
+    hear(&mut lock(&flow.state), &come(2, FULL_STATE));
     assert_eq!(take(2, how, b"o", Ok(())), Read::Some(1));
-    assert!(lock(&flow.state).known);
-    assert_eq!(take(1, how, b"", Ok(())), Read::Ask);
-    assert!(!lock(&flow.state).known);
+    assert!(lock(&flow.state).is_valid);
+    assert_eq!(take(1, how, b"", Ok(())), Read::Forward);
+    assert!(!lock(&flow.state).is_valid);
     // Inline data is rejected while the session holds the socket.
-    assert!(hear(&mut lock(&flow.state), &news(0, WHOLE, ready, b"o")));
-    assert!(!lock(&flow.state).known);
+    assert!(hear(&mut lock(&flow.state), &news(0, FULL_STATE, ready, b"o")));
+    assert!(!lock(&flow.state).is_valid);
 }
 
 fn hear(state: &mut State, payload: &[u8]) -> bool {
     streams::decode(payload)
         .unwrap()
         .iter()
-        .any(|news| state.hear(news))
+        .any(|news| state.apply_update(news))
 }
 
 #[test]
@@ -101,10 +104,19 @@ fn what_is_asked_makes_void_what_is_known() {
     let ask = |id| lock(&flow.state).begin(id);
     ask(5);
     // These updates crossed the request in flight.
-    assert!(!hear(&mut lock(&flow.state), &news(4, WHOLE, libc::POLLOUT, b"")));
-    assert!(!hear(&mut lock(&flow.state), &news(4, WHOLE, libc::POLLOUT, b"")));
+    assert!(!hear(
+        &mut lock(&flow.state),
+        &news(4, FULL_STATE, libc::POLLOUT, b"")
+    ));
+    assert!(!hear(
+        &mut lock(&flow.state),
+        &news(4, FULL_STATE, libc::POLLOUT, b"")
+    ));
     assert!(!hear(&mut lock(&flow.state), &news(5, 0, libc::POLLOUT, b"")));
-    assert!(hear(&mut lock(&flow.state), &news(5, WHOLE, libc::POLLOUT, b"")));
+    assert!(hear(
+        &mut lock(&flow.state),
+        &news(5, FULL_STATE, libc::POLLOUT, b"")
+    ));
     assert!(streams.may_write(1, 1000));
     assert!(hear(
         &mut lock(&flow.state),
@@ -115,47 +127,53 @@ fn what_is_asked_makes_void_what_is_known() {
     assert!(!streams.may_write(1, 1));
     assert_eq!(lock(&flow.state).ahead.length, 0);
     ask(7);
-    assert!(!hear(&mut lock(&flow.state), &news(6, WHOLE, libc::POLLOUT, b"")));
+    assert!(!hear(
+        &mut lock(&flow.state),
+        &news(6, FULL_STATE, libc::POLLOUT, b"")
+    ));
     // Pollers already know this readiness, so only a new event wakes them.
-    assert!(!hear(&mut lock(&flow.state), &news(7, WHOLE, libc::POLLOUT, b"")));
+    assert!(!hear(
+        &mut lock(&flow.state),
+        &news(7, FULL_STATE, libc::POLLOUT, b"")
+    ));
     assert!(hear(&mut lock(&flow.state), &news(7, EVENT, libc::POLLOUT, b"")));
 }
 
 #[test]
 fn an_edge_that_crosses_a_request_wakes_pollers() {
     let mut state = State::default();
-    hear(&mut state, &news(4, WHOLE, libc::POLLOUT, b""));
+    hear(&mut state, &news(4, FULL_STATE, libc::POLLOUT, b""));
     state.begin(5);
     let arrival = news(4, EVENT, libc::POLLIN | libc::POLLOUT, b"abc");
     assert!(hear(&mut state, &arrival));
-    assert!(!state.known && state.ahead.length == 0);
+    assert!(!state.is_valid && state.ahead.length == 0);
 }
 
 #[test]
 fn room_is_not_spent_twice() {
     let mut state = State::default();
-    assert!(!state.has_room(1));
-    assert!(hear(&mut state, &news(0, WHOLE, libc::POLLOUT, b"")));
+    assert!(!state.has_capacity(1));
+    assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLOUT, b"")));
     for _ in 0..2 {
-        assert!(state.has_room(1000));
+        assert!(state.has_capacity(1000));
         state.spent += state.cost(1000);
     }
-    assert!(!state.has_room(10_000));
+    assert!(!state.has_capacity(10_000));
     // The credit limit is absolute, not incremental.
     hear(&mut state, &news(0, 0, libc::POLLOUT, b""));
-    assert!(!state.has_room(10_000));
+    assert!(!state.has_capacity(10_000));
     hear(&mut state, &news(0, 0, libc::POLLOUT | libc::POLLRDHUP, b""));
-    assert!(!state.has_room(1));
+    assert!(!state.has_capacity(1));
 }
 
 #[test]
 fn a_window_is_the_most() {
     let mut state = State::default();
     let much = vec![0; WINDOW_BYTES];
-    assert!(hear(&mut state, &news(0, WHOLE, libc::POLLIN, &much)));
-    assert!(state.known);
+    assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLIN, &much)));
+    assert!(state.is_valid);
     assert!(hear(&mut state, &news(0, 0, libc::POLLIN, b"1")));
-    assert!(!state.known && state.ahead.length == 0);
+    assert!(!state.is_valid && state.ahead.length == 0);
 }
 
 #[test]
@@ -168,8 +186,8 @@ fn what_waits_on_all_streams_is_bounded() {
         streams.opened(handle);
         let flow = streams.flow(handle).unwrap();
         let mut state = lock(&flow.state);
-        assert!(hear(&mut state, &news(0, WHOLE, libc::POLLIN, &much)));
-        assert_eq!(state.known, handle < most);
+        assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLIN, &much)));
+        assert_eq!(state.is_valid, handle < most);
     }
     assert_eq!(waiting(&streams), AHEAD_BYTES_MAX);
     lock(&streams.flow(0).unwrap().state).ahead.take(10, true);
@@ -184,7 +202,7 @@ fn what_waits_on_all_streams_is_bounded() {
 
 #[test]
 fn pieces_are_one_stream() {
-    let mut come = Come::default();
+    let mut come = ReadaheadBuffer::default();
     for piece in [&b"abc"[..], b"", b"de", b"fghij"] {
         come.push(piece);
     }
