@@ -550,7 +550,7 @@ Commands:
 
 Options:
       --config <FILE>      Configuration file
-      --runtime-dir <DIR>  Directory where agent and jobs meet
+      --runtime-dir <DIR>  Directory for the agent's sockets
   -h, --help               Print help
   -V, --version            Print version
 ";

@@ -260,7 +260,7 @@ mod tests {
         for value in [0, 1, 2] {
             check(&[vec![write(1), write(2)], vec![read(value)]]).unwrap();
         }
-        refused(&[vec![write(1)], vec![read(7)]], "nobody");
+        refused(&[vec![write(1)], vec![read(7)]], "no process");
     }
 
     #[test]
