@@ -67,7 +67,7 @@ pub struct Cluster {
     /// The simulated link between home and each node.
     pub line: LinkProfile,
     directory: PathBuf,
-    /// The relay and the daemon of each node, in drop order.
+    /// Each node's delaying TCP relay and its daemon, in the order in which they are killed.
     nodes: Vec<[Program; 2]>,
 }
 

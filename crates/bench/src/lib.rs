@@ -478,7 +478,7 @@ fn workload_command(work: Name) -> Result<Vec<OsString>, Failure> {
 }
 
 /// Builds the command line that runs `command` on the node `on`. It uses `--stay`, because most workloads
-/// only wait for home and would be moved there.
+/// spend their time in calls to home and would otherwise be migrated there automatically.
 fn afield(on: &str, command: &[OsString]) -> Result<Vec<OsString>, Failure> {
     let mut words = vec![own_program()?];
     words.extend(["run", "--stay", "--on", on, "--"].map(OsString::from));

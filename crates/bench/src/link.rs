@@ -45,9 +45,9 @@ pub enum Transport {
     Raw,
     /// TCP with only encryption added. Used for bulk transfer only.
     Sealed,
-    /// The link without encryption, which is never used in production.
+    /// afield's home-to-node protocol without encryption, which is never used in production.
     Plain,
-    /// The encrypted link.
+    /// afield's home-to-node protocol with encryption, as used in production.
     Secure,
 }
 

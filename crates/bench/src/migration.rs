@@ -1,7 +1,8 @@
 //! Benchmarks the downtime and total duration of a process move, against a plain copy of as many bytes over
 //! the same link.
 //!
-//! Processes move from a node behind a relay to the embedded node, so their memory crosses the link once.
+//! Processes move from a node behind a delaying relay to a node embedded at home, so their memory crosses the
+//! link once.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};

@@ -9,14 +9,14 @@ use rustix::io::retry_on_intr;
 
 use crate::{Error, Hub, LockOptions, Reply};
 
-/// An event that occurs while acquiring or holding a majority lock.
+/// An event that occurs while acquiring or holding a lock granted by a majority of lock servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     /// The lock was acquired, with this fencing token.
     Granted(u64),
     /// Another client is waiting for the lock.
     Wanted,
-    /// The caller's additional connection is readable.
+    /// The extra connection that the caller asked to poll along with the lock servers is readable.
     Other,
 }
 

@@ -70,7 +70,7 @@ pub enum Error {
     /// The mailbox is full.
     #[error("the mailbox is full")]
     Full,
-    /// A direct message was sent while no receiver was waiting.
+    /// No receiver was waiting, and the sender had asked not to queue the message.
     #[error("the mailbox has no receiver")]
     NobodyReceives,
     /// The receiver exited without replying or became unreachable. It may have processed the message.
@@ -131,7 +131,7 @@ pub fn runtime_directory() -> PathBuf {
     }
 }
 
-/// A connection to the agent.
+/// A connection to the agent, the daemon at home that serves locks, mailboxes and service names.
 #[derive(Debug)]
 pub struct Hub {
     socket: OwnedFd,

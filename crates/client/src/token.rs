@@ -1,10 +1,10 @@
-//! A majority lock that is passed between homes like a token. The last home to acquire it caches it for many
-//! short local acquisitions ("turns") until another home asks for it.
+//! A lock granted by a majority of lock servers and passed between homes like a token. The last home to
+//! acquire it caches it for many short local acquisitions ("turns") until another home asks for it.
 //!
-//! A [keeper](keep) in home's agent holds the majority lock. A program first takes a local lock at home, so
-//! programs ask the keeper for a [turn](TokenLock) one at a time and in arrival order. The keeper takes the
-//! same local lock before releasing the majority lock, so earlier local waiters are served before the other
-//! home.
+//! A thread in home's daemon, the [keeper](keep), holds the majority lock. A program first takes a local lock
+//! at home, so programs ask the keeper for a [turn](TokenLock) one at a time and in arrival order. The keeper
+//! takes the same local lock before releasing the majority lock, so earlier local waiters are served before
+//! the other home.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -17,29 +17,31 @@ use crate::agreed::Event;
 use crate::mailbox::failure;
 use crate::{AgreedLock, Error, Hub, LineWriter, Lock, LockOptions, Reply, seconds};
 
-/// Number of fencing tokens reserved with the majority lock. Each local acquisition uses one.
+/// Number of fencing tokens that home reserves when it acquires the lock from the lock servers. Each
+/// acquisition by a local program uses one.
 const NUMBERS: u64 = 1 << 20;
 
-/// Idle time after which home releases a cached majority lock.
+/// Idle time after which home returns a cached lock to the lock servers.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Requests to the lock's keeper in the agent: `turn` asks for a fencing token, and `watch` for notice if the
-/// lock is lost.
+/// Requests to the thread that caches a distributed lock at home: `turn` asks for a fencing token, and
+/// `watch` for a notification if the lock is lost.
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 
-/// One program's hold on a majority lock that home caches. It is released on drop.
+/// One program's hold on a distributed lock that home caches between uses. It is released on drop.
 #[derive(Debug)]
 pub struct TokenLock {
     local: Lock,
-    /// The connection on which the agent's lock keeper reports the loss of the majority lock.
+    /// The connection on which home's daemon reports that it no longer holds the lock on a majority of the
+    /// lock servers.
     keeper: Hub,
     token: u64,
 }
 
 impl TokenLock {
-    /// Acquires the lock. `name` is the name of the local lock at home, and `travel` is the request that
-    /// makes the agent start a keeper for the majority lock.
+    /// Acquires the lock. `name` is its name at home, and `travel` is the request that makes home's daemon
+    /// obtain it from the lock servers and cache it.
     pub fn take(
         (local, mut keeper): (Hub, Hub),
         name: &str,
@@ -67,8 +69,8 @@ impl TokenLock {
         self.token
     }
 
-    /// Blocks until the majority lock is lost, or the local lock is lost because this machine was
-    /// unreachable.
+    /// Blocks until the lock is lost: either home no longer holds it on a majority of the lock servers, or
+    /// this machine was unreachable from home.
     pub fn wait_until_lost(mut self) -> Error {
         let mut polls = [self.local.connection(), &self.keeper].map(|hub| PollFd::new(hub, PollFlags::IN));
         if let Err(errno) = retry_on_intr(|| poll(&mut polls, None)) {
@@ -82,12 +84,12 @@ impl TokenLock {
     }
 }
 
-/// Returns the name of the mailbox on which a token lock's keeper receives requests.
+/// Returns the name of the mailbox for requests to the thread that caches the lock `name` at home.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }
 
-/// Waits for the next reply from the lock's keeper.
+/// Waits for the next reply from the thread that caches the distributed lock at home.
 fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
     loop {
         let reply = keeper.receive()?;
@@ -151,14 +153,16 @@ struct Keeper<'a> {
     desk: &'a mut Hub,
     name: &'a str,
     local: &'a str,
-    /// The majority lock, while this home holds it.
+    /// The lock as granted by a majority of the lock servers, while this home holds it.
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// Message numbers of the pending `turn` request and of the last holder's `watch` request.
+    /// Message numbers of two unanswered requests: one for a fencing token (`turn`), and the last holder's
+    /// request to be notified if the lock is lost (`watch`).
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether the keeper is waiting for the local lock in order to release the majority lock.
+    /// Whether this thread has queued behind the lock's local waiters, to return the lock to the lock servers
+    /// after them.
     lets_go: bool,
 }
 
@@ -179,7 +183,8 @@ impl Keeper<'_> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Queues for the local lock, so that the majority lock is released after the current waiters are served.
+    /// Queues behind the lock's current waiters at home, so that it is returned to the lock servers once they
+    /// have been served.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());
@@ -188,7 +193,8 @@ impl Keeper<'_> {
             .send(&LineWriter::new("lock").word(self.local).finish(), &[])
     }
 
-    /// Handles a message from the agent. Returns `false` if the keeper is idle and should exit.
+    /// Handles a message from home's daemon. Returns `false` if the cached lock is idle and its thread should
+    /// exit.
     fn hear(&mut self, reply: &Reply) -> Result<bool, Error> {
         match reply.line().verb() {
             "message" => {

@@ -61,9 +61,9 @@ pub struct Arena {
     more_nodes: Vec<Running>,
     /// An optional proxy between home and the node that injects faults or latency.
     relay: Option<Running>,
-    /// Value of `AFIELD_LINK_GRACE_SECONDS`.
+    /// Seconds that a session waits for a reconnection (`AFIELD_LINK_GRACE_SECONDS`).
     grace: &'static str,
-    /// The values of `AFIELD_CPU_WITHOUT` at home and on the node.
+    /// The CPU features to hide at home and on the node (`AFIELD_CPU_WITHOUT`).
     masked_features: Option<(&'static str, &'static str)>,
     watch: Watch,
 }
@@ -296,7 +296,7 @@ impl Arena {
         }
     }
 
-    /// Returns the `afield run … --` prefix that runs a command on this mode's node.
+    /// Returns the `afield run … --` prefix that runs a command on the test's node.
     pub fn prefix(&self) -> Vec<OsString> {
         let mut words = vec![self.bin().join("afield").into(), "run".into()];
         if self.mode.place == Place::Tcp {
@@ -331,7 +331,7 @@ impl Arena {
         job
     }
 
-    /// Builds a job that runs a shell script on this mode's node.
+    /// Builds a job that runs a shell script on the test's node.
     pub fn afield_script(&self, script: &str) -> Job {
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = self.prefix();
@@ -339,7 +339,7 @@ impl Arena {
         job
     }
 
-    /// Returns the user and namespaces with which home's processes start in this mode.
+    /// Returns the user and namespaces with which the test starts processes at home.
     fn at_home(&self) -> ChildSetup {
         ChildSetup {
             user: self.mode.user.then_some(USER),
@@ -467,7 +467,7 @@ impl Arena {
         assert!(report.is_empty(), "{}\n{}", report.join("\n"), self.logs());
     }
 
-    /// Starts the node daemon, in the modes that have one.
+    /// Starts the node daemon, if the test reaches its node over TCP.
     pub fn start_node(&mut self) {
         let Some(network) = &self.network else { return };
         let namespaces = network.node.clone();
@@ -597,7 +597,7 @@ impl Arena {
         self.trust(&self.node_address(), &node);
     }
 
-    /// Stops the node daemons with `SIGTERM` and reports any leftovers.
+    /// Stops the node daemons with `SIGTERM` and reports anything that they failed to clean up.
     pub fn stop_node(&mut self) -> Vec<String> {
         let mut report = Vec::new();
         for node in self
@@ -641,7 +641,7 @@ impl Arena {
         self.node.as_ref().map(Running::pid)
     }
 
-    /// Stops the agent and nodes, and reports any leftovers.
+    /// Stops home's agent daemon and the nodes, and reports anything that they failed to clean up.
     pub fn finish(&mut self) -> Vec<String> {
         let mut report = Vec::new();
         if self.agent().is_some() {

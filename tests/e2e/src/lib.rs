@@ -66,7 +66,7 @@ pub fn rounds<T>(short: T, long: T) -> T {
 pub enum Place {
     /// Without afield (`AFIELD_E2E_NATIVE`).
     Native,
-    /// On the embedded node, which `afield run` uses without a configuration.
+    /// On the node that `afield run` starts on home's own machine when none is configured.
     Embedded,
     /// A node daemon in another network namespace, reached over TCP.
     Tcp,
@@ -81,7 +81,8 @@ pub struct Mode {
 }
 
 impl Mode {
-    /// Returns the mode for a differential test, honouring `AFIELD_E2E_NATIVE`.
+    /// Returns where and as which user to run a case. If `AFIELD_E2E_NATIVE` is set, it runs without afield
+    /// regardless of `place`.
     pub fn of_case(place: Place, user: bool) -> Self {
         let is_native = std::env::var_os("AFIELD_E2E_NATIVE").is_some();
         let place = if is_native { Place::Native } else { place };
@@ -94,7 +95,8 @@ impl Mode {
     }
 }
 
-/// Turns cases into tests: `name: Case;` gives `name::tcp`, and `name::embedded` for the long run.
+/// Turns cases into tests: `name: Case;` gives `name::tcp`, and `name::embedded`, which runs only with
+/// `--include-ignored`.
 #[macro_export]
 macro_rules! cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -131,8 +133,8 @@ macro_rules! far_cases {
     )* };
 }
 
-/// Like [`cases!`], but the short run uses an unprivileged user (`name::tcp_user`). The other modes are part
-/// of the long run.
+/// Like [`cases!`], but by default runs each case as an unprivileged user (`name::tcp_user`). The other
+/// variants run only with `--include-ignored`.
 #[macro_export]
 macro_rules! user_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -149,8 +151,8 @@ macro_rules! user_cases {
     )* };
 }
 
-/// Like [`user_cases!`], but all modes are part of the short run. For smoke tests and the few cases in which
-/// root behaves differently.
+/// Like [`user_cases!`], but all variants run by default. For smoke tests and the few cases in which root
+/// behaves differently.
 #[macro_export]
 macro_rules! every_place {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -167,7 +169,7 @@ macro_rules! every_place {
     )* };
 }
 
-/// Like [`cases!`], but only for the long run.
+/// Like [`cases!`], but the tests run only with `--include-ignored`.
 #[macro_export]
 macro_rules! long_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(

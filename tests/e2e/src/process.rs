@@ -25,7 +25,7 @@ pub struct Backoff(Duration);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 impl Backoff {
-    /// Starts at the shortest interval.
+    /// Creates a backoff that starts at the shortest polling interval.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         Self(POLL_INTERVAL)
@@ -137,12 +137,12 @@ impl Process {
         self.inner_pid.is_some_and(|pid| pid != 1) && !self.is_revalidator()
     }
 
-    /// Returns whether this is a sandbox's revalidation helper.
+    /// Returns whether this is the node's helper process that revalidates cached files.
     pub fn is_revalidator(&self) -> bool {
         self.inner_pid.is_some() && self.comm == "afield-looker"
     }
 
-    /// Returns whether this is a sandbox's init.
+    /// Returns whether this is pid 1 of the namespace in which a node runs guests.
     pub fn is_init(&self) -> bool {
         self.inner_pid == Some(1)
     }
@@ -265,11 +265,11 @@ impl Process {
     }
 }
 
-/// The owner of a process, which never changes.
+/// The test that a process belongs to, if any. This never changes.
 enum Owner {
-    /// The process is older than the suite.
+    /// The process started before the test suite, so it belongs to no test.
     Machine,
-    /// The process belongs to the test with this environment marker.
+    /// The process belongs to the test that sets `AFIELD_E2E` to this value.
     Test(Vec<u8>),
 }
 
@@ -329,7 +329,8 @@ impl Watch {
     /// Returns whether a process belongs to this test. Owners are cached, because tests poll this for every
     /// process on the machine.
     fn owns(&self, pid: i32, inode: u64, sessions: &[i32]) -> bool {
-        /// Cached owners, keyed by pid and the inode of `/proc/PID`, which changes when a pid is reused.
+        /// Caches which test each process belongs to, keyed by pid and the inode of `/proc/PID`, which
+        /// changes when a pid is reused.
         static OWNERS: LazyLock<Mutex<HashMap<(i32, u64), Owner>>> = LazyLock::new(Mutex::default);
         let is_own = |owner: &Owner| matches!(owner, Owner::Test(marker) if *marker == self.marker);
         if let Some(owner) = OWNERS.lock().unwrap().get(&(pid, inode)) {

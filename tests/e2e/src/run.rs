@@ -76,13 +76,14 @@ impl Outcome {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Panics unless the run exited with `code` and `trouble` is empty.
+    /// Panics unless the run exited with `code`, closed its output and left no processes behind.
     #[track_caller]
     pub fn expect_exit(&self, code: i32) {
         self.expect(Ended::Exit(code));
     }
 
-    /// Panics unless the run was killed by this signal without a core dump and `trouble` is empty.
+    /// Panics unless the run was killed by this signal without a core dump, closed its output and left no
+    /// processes behind.
     #[track_caller]
     pub fn expect_signal(&self, number: i32) {
         self.expect(Ended::Signal { number, core: false });

@@ -63,7 +63,8 @@ fn check(result: i64) -> io::Result<()> {
     }
 }
 
-/// Writes `text` to `path`, followed by `ID 1` if `id` is given.
+/// Writes `text` to `path` without allocating. If `id` is given, appends it and a count of 1, completing a
+/// `uid_map` or `gid_map` line.
 fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
     let mut line = [0_u8; 32];
     let mut length = text.len();

@@ -460,7 +460,7 @@ impl Pair {
         }
     }
 
-    /// Returns normalized snapshots of both terminals.
+    /// Returns snapshots of the native and the afield terminal, with output that varies between runs masked.
     fn snapshots(&self) -> [Snapshot; 2] {
         let mut looks = [self.native.snapshot(), self.afield.snapshot()];
         let [native, afield] = &self.folders;
@@ -587,8 +587,8 @@ impl Pair {
     }
 }
 
-/// Turns functions that take a [`Mode`] into tests: over TCP, and embedded in the long run. Attributes apply
-/// to the TCP test.
+/// Turns functions that take a [`Mode`] into two tests: one with a node over TCP, and one with a local node
+/// that runs only with `--include-ignored`. Attributes apply to the TCP test.
 #[macro_export]
 macro_rules! sessions {
     ($($(#[$attribute:meta])* $name:ident;)*) => { $(

@@ -1,4 +1,5 @@
-//! `afield bench files` measures its baselines and leaves nothing behind.
+//! Checks that `afield bench files` also measures native and sshfs access for comparison, and cleans up
+//! afterwards.
 
 use std::path::Path;
 use std::time::Duration;

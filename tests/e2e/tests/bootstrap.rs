@@ -501,8 +501,8 @@ fn killed(site: &Site) {
     site.run("exit 4").expect_exit(4);
 }
 
-/// Generates tests for deficient machines from a setup script, run in the server's namespaces, and the
-/// expected error text.
+/// Generates tests for ssh hosts that cannot run a node. Each takes a script that breaks a prerequisite in
+/// the ssh server's namespaces, and the expected error text.
 macro_rules! poor_machines {
     ($($(#[$meta:meta])* $name:ident: $setup:literal, $words:expr;)*) => { $(
         $(#[$meta])*
@@ -526,15 +526,16 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     no_room_there: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// Enough inodes for the program, but not for the bridge's first file, the daemon's log or the journal
-    /// entry, respectively.
+    /// The remote cache directory has enough inodes to install afield, but not for the first file that it
+    /// creates. The next two cases run out later, at the daemon's log and at the journal entry.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];
     read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be created or written", "XDG_CACHE_HOME"];
 }
 
-/// Runs unprivileged only: for root, user namespaces could only be disabled machine-wide.
+/// An ssh host with user namespaces disabled gives a clear error. Runs unprivileged only: for root, they
+/// could only be disabled machine-wide.
 #[test]
 fn no_user_namespaces_there() {
     let user = rustix::process::getuid().is_root();

@@ -1,4 +1,5 @@
-//! Direct mailbox messages between guests, which bypass home. Only their latency may differ.
+//! Tests `afield mail` messages that travel directly between guests. Apart from latency, they must behave
+//! like messages routed through home.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ const PROGRAM: &str = include_str!("../programs/circuits.py");
 /// The mailbox client in Go, whose runtime polls all sockets.
 const GO_PROGRAM: &str = include_str!("../programs/circuits.go");
 
-/// Covers a server that dies during a call, a receiver that leaves messages to a successor, and a third
-/// sender. `$ON1` and `$ON2` run commands on nodes.
+/// Script that tests a mailbox with a server that dies during a call, a receiver that leaves messages for the
+/// next one, and an additional sender at home. `$ON1` and `$ON2` run commands on nodes.
 const EXCHANGES: &str = r#"
     use="python3 circuits.py $($AFIELD mail open box)"
     $ON1 $use serve $COUNT & server=$!
@@ -69,7 +70,7 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
     outcome.output()
 }
 
-/// Command that counts how often a mailbox switched to direct delivery.
+/// Command that counts how often a mailbox's messages began to bypass home.
 const COUNT_DIRECT: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
@@ -122,20 +123,21 @@ fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     Some(arena)
 }
 
-/// Returns how often a mailbox has switched to direct delivery.
+/// Returns how often a mailbox's messages began to bypass home.
 fn direct_count(arena: &Arena) -> u32 {
     let printed = prints(arena, &[], &format!("{COUNT_DIRECT}; true"));
     printed.trim().parse().expect("a number")
 }
 
-/// Script that exchanges messages until delivery becomes direct.
+/// Script that exchanges mailbox messages between guests until they bypass home.
 const UNTIL_DIRECT: &str = r#"
     count() { $AFIELD log | grep -c 'bypass home'; }
     before=$(count); rm -f enough; use="python3 circuits.py $($AFIELD mail open direct)"
     $ON1 $use echo 0 & $ON2 $use ask 0 & until [ "$(count)" -gt "$before" ]; do sleep 0.05; done
     touch enough; wait"#;
 
-/// Covers sockets used with an event loop, edge-triggered polling and timeouts.
+/// Mailbox messages also bypass home when the sockets are used with an event loop, edge-triggered polling or
+/// timeouts.
 #[test]
 fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     let test = "programs_that_do_not_wait_in_a_call_exchange_messages_without_home";
@@ -165,7 +167,7 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Covers timed-out, non-blocking, peeking and truncated reads.
+/// Script that tests timed-out, non-blocking, peeking and truncated reads of a mailbox socket.
 const READS: &str = r#"
     use="python3 circuits.py $($AFIELD mail open reads)"; rm -f waited
     $ON1 $use watch 40 & $ON2 $use delay 40; wait"#;
@@ -214,8 +216,8 @@ fn programs_in_go_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Moves a caller and a server alternately. Delivery must become direct after each move, as quickly the last
-/// time as the first.
+/// Migrates a mailbox's client and server alternately. Their messages must bypass home again after each move,
+/// as quickly the last time as the first.
 #[test]
 fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     let test = "messages_do_not_pass_home_again_when_their_programs_have_moved";
@@ -244,7 +246,7 @@ fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     arena.expect_clean();
 }
 
-/// The reader moves to the sender's node and then to a third.
+/// Mailbox messages stay in order while their reader migrates to the sender's node and then to a third.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_in_order_while_their_reader_moves() {
@@ -295,7 +297,8 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// Home loses only the server's node, which the caller's node can still reach.
+/// A mailbox client learns that its server is gone when home loses the server's node, although the client's
+/// node can still reach it.
 #[test]
 #[ignore = "long run"]
 fn a_caller_hears_that_its_servers_node_is_cut_off() {

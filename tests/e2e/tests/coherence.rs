@@ -17,8 +17,8 @@ exec 3<>to 4<>from; say() { echo "$1" >&3; read -r answer <&4; }; say look
 END
 "#;
 
-/// Sets up a program that compares mapped files, needing two pages per instruction, and a process that keeps
-/// opening those files and the program.
+/// Sets up a program that compares mapped files with an instruction that needs pages of two files at once,
+/// and a process that keeps opening those files and the program's executable.
 const COMPARE: &str = r#"
 cat > compare.c <<'END'
 #include <fcntl.h>
@@ -262,8 +262,8 @@ user_cases! {
     names: home_changes("echo new > n; mv n f;; rm f;; mkdir f;; rmdir f; echo back > f;; ln f g;; echo both >> g;; rm g;; ln -sfn d/g l;; echo target >> d/g;; rm l;; echo file > l;; mv d moved;; echo x >> moved/g;; mkdir d; echo other > d/g;; rm -r moved;; mv d/g d/new;; ln -s new d/g; echo via >> d/new;; python3 -c 'import os; os.link(\"f\",\"d/hard\")';; echo by the other name >> d/hard");
     attributes: home_changes("chmod 640 f;; chmod +x f;; touch -d '2001-02-03 04:05:06 UTC' f;; touch -h -d '2002-02-03 04:05:06.5 UTC' f;; chmod 700 d;; chmod 755 d; chmod g-r d/g;; ln f g; rm g;; setfattr -n user.a -v b f 2>/dev/null").mask(without_directory_sizes);
     rights: Case::home("($AF bash guest > out) & . ./home; id -u > /dev/null; chmod 000 f; say look; chmod 644 f; say look; chmod 000 d; say look; chmod 755 d; say look; echo end >&3; wait; cat out; rm -rf out").setup(GUEST).mask(without_directory_sizes);
-    /// Write access to a directory is cached until invalidated, but `chattr +i` (root only) raises no event
-    /// at home.
+    /// A guest's check for write access to a directory must follow `chmod` and `chattr +i` (root only) at
+    /// home. The node caches the result, and `chattr` raises no change notification.
     written_to_no_more: Case::home("mkdir d; mkfifo to from; ($AF sh -c 'while read x; do test -w d; a=$?; test -w d; echo $a $? > from; done < to') & exec 4>to; for step in : 'chattr +i d' 'chattr -i d' 'chmod 555 d' 'chmod 755 d'; do $step 2> /dev/null; echo >&4; cat from; done; exec 4>&-; wait; rm -r d to from");
     own_rights: Case::guest(". ./look; see; see; chmod 000 f; see; chmod 644 f; see; chmod 600 d; see; chmod 755 d; see; mkdir -m 000 p; ls p; stat p/x; chmod 755 p; echo x > p/x; cat p/x; chmod 000 p; cat p/x; chmod 755 p; rm -r p d").setup(GUEST).mask(without_directory_sizes);
     /// ACLs, extended attributes, link targets and birth times are prefetched for a whole directory and
@@ -289,11 +289,13 @@ user_cases! {
     working_directories: home_changes("say 'cd d; pwd; ls'; mv d dd; say 'pwd -P; ls; cat g; cd ..; ls d dd; cd dd; pwd -P'; mv dd d; say 'cd ..; pwd -P'");
     /// `getcwd` stays correct while home and guests rename and remove the directory and its ancestors.
     where_it_works: Case::home_bash(WHERE).tools(&["python3"]).seconds(60);
-    /// Large files, which the embedded node reads directly.
+    /// Reads of a large file see home's changes, even when a node on the same machine reads the file
+    /// directly.
     read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
     /// A file's size and contents are correct right after one change and right before the next.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Each kind of change, immediately followed by others to the same files.
+    /// Each kind of file change is visible to the other side once announced, even if further changes to the
+    /// same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");
@@ -304,7 +306,8 @@ user_cases! {
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 
-/// Test programs, each documented in its source file.
+/// A program that checks that announced file changes are visible despite concurrent activity on the same
+/// files.
 const OVERTAKEN: &str = include_str!("../programs/overtaken.py");
 const SAID_OVER_TCP: &str = include_str!("../programs/said_over_tcp.py");
 const DATABASE: &str = include_str!("../programs/database.py");

@@ -1,6 +1,6 @@
 //! Third-party file system tests: `fsx`, which verifies reads while randomly writing, mapping and truncating
-//! a file, and `pjdfstest`, which checks POSIX semantics. `tests/install --long` builds both for the long
-//! run.
+//! a file, and `pjdfstest`, which checks POSIX semantics. `tests/install --long` builds both, and
+//! `--include-ignored` runs them.
 
 use afield_e2e::{Case, Mode, Place, check};
 

@@ -51,7 +51,8 @@ fn homes_share_a_lock_of_several_nodes() {
     arena.expect_clean();
 }
 
-/// A token lock alternates between two homes, and a service is found while one of its nodes is down.
+/// Script in which two homes take turns holding an `afield lock --kind token`, and one looks up a name that
+/// the other publishes, while one of three nodes is down.
 const TRAVELLING: &str = r#"
     kill $node1
     for turn in 1 2 3; do for home in a b; do

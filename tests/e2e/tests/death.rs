@@ -25,7 +25,7 @@ enum Part {
     Deputy,
     Guest,
     Init,
-    /// The sandbox's revalidation helper.
+    /// The node's helper process that revalidates cached files.
     Revalidator,
     Agent,
     Node,
@@ -240,7 +240,8 @@ fn kill_during_startup(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Kills a random process during a build: more than fifty times across the long run's four modes.
+/// Kills a random process during a build. With `--include-ignored`, the four variants of this test do so more
+/// than fifty times in total.
 fn kills(mode: Mode) {
     if !need("kills", "make") || !need("kills", "cc") {
         return;

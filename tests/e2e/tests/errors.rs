@@ -169,7 +169,7 @@ fn peer_of_another_version() {
     });
 }
 
-/// An agent that stops while waiting for a node's welcome closes the session explicitly.
+/// If home's agent stops while waiting for a node's handshake reply, it closes the session explicitly.
 #[test]
 fn agent_that_ends_meanwhile() {
     let mut arena = Arena::new(EMBEDDED);
@@ -197,7 +197,7 @@ fn agent_that_ends_meanwhile() {
     arena.expect_clean();
 }
 
-/// A node with another protocol version refuses in its reply to the preamble.
+/// A node with another protocol version refuses the connection in reply to home's first bytes.
 #[test]
 fn peer_of_another_protocol() {
     peer(|mut socket| {

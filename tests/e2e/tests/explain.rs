@@ -64,7 +64,8 @@ impl Stepped {
         }
     }
 
-    /// Runs the next step and returns the increase of each counter, given as `[whose, cause, operation]`.
+    /// Runs the job's next step and returns the increase of each round-trip counter in `what`. A counter is
+    /// named by scope (`process` or `all`), cause and operation, as in `afield explain --json`.
     fn step<const N: usize>(&mut self, arena: &Arena, done: &str, what: [[&str; 3]; N]) -> [u64; N] {
         self.go.write_all(b"x").expect("the FIFO is open");
         self.job.until_output(&format!("{done}\n"));

@@ -17,7 +17,7 @@ far_modes! {
 /// Job timeout, generous enough for slow machines.
 const BOUND: Duration = Duration::from_secs(120);
 
-/// Creates an arena whose node has a 10 ms delay in each direction.
+/// Creates a test fixture whose node has a 10 ms delay in each direction.
 fn far(mode: Mode) -> Option<Arena> {
     if !need("forks", "python3") {
         return None;

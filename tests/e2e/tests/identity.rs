@@ -41,8 +41,8 @@ fn held(script: &str) -> Case {
 const CHILD: &str =
     "sleep 100 & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ";
 
-/// `execve` closes one of home's descriptors, which must reach home before the program starts, while another
-/// process reads the child's `/proc` entry.
+/// Script in which a child's `execve` closes a descriptor inherited from home while its parent reads the
+/// child's `/proc` entry. The close must reach home before the new program starts.
 const CLOSED_BY_EXECUTING: &str = r#"printf text > file; $AF python3 -c '
 import mmap, os
 os.set_inheritable(3, False)
@@ -152,8 +152,8 @@ resource.setrlimit(resource.RLIMIT_NPROC, (3000, 4000)); show("with a limit")
 os.waitpid(child(lambda: show("the last")), 0)
 "#;
 
-/// Cached process attributes follow changes made at home: a limit set by another process, and the parent's
-/// exit.
+/// Process attributes that the node caches follow changes made at home: a resource limit set by another
+/// process, and the parent's exit.
 const CHANGED_BY_HOME: &str = r#"run 'import resource'
 see() { run 'print(resource.getrlimit(resource.RLIMIT_NPROC), os.getppid() == int(open("parent").read()), flush=True)'; }
 echo $$ > parent; see; see; prlimit --pid $S --nproc=3500:4000; see; prlimit --pid $S --nproc=3400; see
@@ -208,8 +208,8 @@ cases! {
     /// Readiness notifications continue after the deputy renumbers a polled descriptor.
     held_and_polled: held("run 'import select, threading; a = open(\"f\"); s = socket.create_server((\"127.0.0.1\", 0)); a.close(); b = open(\"d/x\", \"w\"); e = select.epoll(); e.register(s, select.EPOLLIN); l = select.epoll(); l.register(s, select.EPOLLIN | select.EPOLLET); print(e.poll(0), l.poll(0)); x = socket.create_server((\"127.0.0.1\", 0)); os.dup2(x.fileno(), 60); os.close(x.detach()); e.register(60, select.EPOLLIN)'; settled; listed; \
         run 'c = socket.create_connection(s.getsockname()); print(len(e.poll(9)), len(l.poll(9))); p, _ = s.accept(); print(e.poll(0)); e.register(p, select.EPOLLIN); os.dup2(p.fileno(), 50); e.register(50, select.EPOLLIN); os.close(p.detach())'; settled; listed; run 'threading.Timer(0.2, lambda: c.send(b\"x\")).start(); print(e.poll(9), os.read(50, 1), e.poll(0)); y = socket.socket(fileno=60); k = socket.create_connection(y.getsockname()); print(e.poll(9)); y.accept()[0].close(); print(k.recv(1))'; settled; listed; cat out; end");
-    /// Closed files disappear from `lsof`, and unlinked ones are shown. A close takes effect without waiting
-    /// for that update.
+    /// Files that a guest closes disappear from `lsof` at home, and open but unlinked ones are listed. The
+    /// close itself takes effect without waiting for the listing to change.
     held_no_longer: held("run 'a = open(\"f\"); g = open(\"g\", \"w\")'; settled; seen f; seen g; rm g; lsof -nP -p $S -a -d 4 -F n | grep ^n; run 'a.close()'; settled; seen f; run 'b = open(\"f\")'; settled; seen f; run 'b.close(); g.close()'; settled; seen f; listed; \
         mkfifo q; { cat q; echo ended; } > ended & W=$!; run 'o = os.open(\"q\", os.O_WRONLY); w = open(\"w\", \"w\"); os.dup2(o, 33)'; settled; listed; run 'os.write(o, b\"word\"); os.close(33); os.close(o)'; wait $W; cat ended; \
         run 'x = os.open(\"x\", os.O_WRONLY | os.O_CREAT, 0o755); os.write(x, b\"#!/bin/sh\\necho executed\\n\")'; settled; seen x; run 'os.close(x)'; ./x; end q w x ended");

@@ -29,7 +29,8 @@ pub fn output(arena: &Arena, script: &str) -> String {
     outcome.output()
 }
 
-/// Moves `programs/suspended.c` along a route. Returns the errors of the moves and the program's output.
+/// Migrates `programs/suspended.c`, which simulates a suspend of home, to each machine named in `route`.
+/// Returns any migration errors and the program's output.
 fn after_suspension(arguments: &str, route: &str) -> Option<String> {
     let mut arena = arena(false)?;
     arena.install_program("suspended");
@@ -122,11 +123,11 @@ fn taskset_limits_the_number_of_cpus_across_moves() {
     arena.expect_clean();
 }
 
-/// A control group with one limit, removed when dropped.
+/// A cgroup with a CPU or memory limit, removed when dropped.
 pub struct Limit(PathBuf);
 
 impl Limit {
-    /// `None` if this machine does not allow it.
+    /// Creates a cgroup limited to `percent` of one CPU. Returns `None` if this machine does not allow it.
     pub fn cpu(name: &str, percent: u32) -> Option<Self> {
         Self::new(
             name,

@@ -119,7 +119,8 @@ fn transfer(mode: Mode) {
     check("transfer", case, mode, CUTS);
 }
 
-/// Replayed or modified bytes cost only the current connection.
+/// Replayed or modified bytes break only the current connection; the link reconnects and the job is
+/// unaffected.
 fn tampered(mode: Mode) {
     let case = Case::guest(
         "for i in 1 2 3 4 5 6 7 8; do seq $i 100000 > numbers; md5sum numbers; sort -rn numbers | md5sum; done; rm numbers",

@@ -1,8 +1,10 @@
-//! Programs whose processes share memory. Each starts at home, takes all three routes at random moments, and survives the end of its node.
+//! Migrates programs whose processes share memory. Each moves from home to a node, between nodes and back
+//! home at random moments, and survives the shutdown of its node.
 
 use afield_e2e::{Arena, Case, Ended, Mode, Place, Random, check_with, far_cases, rounds};
 
-/// `tour.py PID` waits for the file `begun`, moves a process, drains its last node, and creates `enough`. Natively it moves nothing.
+/// `tour.py PID` waits for the file `begun`, migrates the process between home and two nodes, shuts down the
+/// node it ends on, and creates the file `enough`. The native run moves nothing.
 const TOUR: &str = r"
 import os, random, select, signal, subprocess, sys, time
 afield, *rest = os.environ['AF'].split() or ['']
@@ -23,7 +25,8 @@ finally:
     open('enough', 'w').close()
 ";
 
-/// `rounds()` counts until the tour is over, and then once more.
+/// Python prelude whose generator `rounds()` yields a counter until all migrations are done, and then once
+/// more.
 const PRELUDE: &str = r"
 import itertools, os, sys
 def rounds():
@@ -34,7 +37,8 @@ def rounds():
         if is_last: return
 ";
 
-/// `start` runs a program in the background and sets `p` to the process that is moved.
+/// Checks that a program behaves as it does natively while it is migrated repeatedly. The shell command
+/// `start` runs it in the background and sets `p` to the pid to migrate.
 fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static str]) {
     let (seed, tours) = (Random::seeded(name).number(), rounds(1, 20));
     let script =
@@ -67,7 +71,8 @@ fn python(name: &str, program: &str, argument: &str, modules: &[&'static str]) {
 
 const TQDM: &str = "/usr/lib/python3/dist-packages/tqdm";
 
-/// Workers count in a shared value. They are replaced from time to time, so new ones open the semaphores and map the value after a move.
+/// A Python pool whose workers increment a counter in shared memory. They are replaced periodically, so new
+/// ones open the semaphores and map the counter after a migration.
 const POOL: &str = r"
 import multiprocessing, time, tqdm
 def begin(value):
@@ -121,7 +126,8 @@ fn joblib() {
     python("joblib", JOBLIB, "", &modules);
 }
 
-/// Batches travel as in PyTorch's data loader: a worker fills a removed file in `/dev/shm` and passes its descriptor.
+/// A program that imitates PyTorch's data loader: a worker fills an unlinked file in `/dev/shm` and passes
+/// its descriptor.
 const LOADER: &str = r"
 import mmap, multiprocessing, multiprocessing.reduction, tempfile
 tasks, batches = multiprocessing.Queue(), multiprocessing.Queue()
@@ -147,7 +153,8 @@ fn data_loader() {
     python("data_loader", LOADER, "", &[]);
 }
 
-/// tqdm creates a semaphore. A limit that changes all the time invalidates every pre-copy, so the move has to start over.
+/// A program that uses tqdm, which creates a semaphore. With an argument it keeps changing `RLIMIT_CPU`,
+/// which invalidates every pre-copy, so the migration has to start over.
 const PROGRESS_BAR: &str = r"
 import resource, time, tqdm
 for count in tqdm.tqdm(rounds(), file=open(os.devnull, 'w')):
@@ -165,7 +172,8 @@ fn discarded_precopy() {
     python("discarded_precopy", PROGRESS_BAR, "changing", &[TQDM]);
 }
 
-/// The descriptor of a locked file stays with the deputy, so on a node this maps a handle.
+/// A program that repeatedly maps a locked file. The lock keeps the descriptor with the deputy, so this tests
+/// `mmap` on a node of a descriptor held at home.
 const LOCKED_FILE: &str = r"
 import fcntl, mmap, tempfile, time
 file = tempfile.TemporaryFile(dir='.'); file.truncate(4096); fcntl.flock(file, fcntl.LOCK_EX)
@@ -182,7 +190,8 @@ fn mapped_handle() {
     python("mapped_handle", LOCKED_FILE, "", &[]);
 }
 
-/// Small messages pass through the ranks' shared segments, and large ones by `process_vm_readv`.
+/// An MPI program whose ranks exchange small messages through shared memory, and large ones by
+/// `process_vm_readv`.
 const RANKS: &str = r#"
 #include <mpi.h>
 #include <stdio.h>

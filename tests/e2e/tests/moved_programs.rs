@@ -26,15 +26,16 @@ if rest:
 open('enough', 'w').close()
 ";
 
-/// `to_node` moves a process that has started at home to the node where `wander` expects it.
+/// Defines the shell function `to_node`, which moves process `$p` from home to the first node, where the
+/// random migrations of `wander.py` begin.
 const TO_NODE: &str =
     r#"to_node() { local on=${AF#*--on }; [ -z "$AF" ] || ${AF%% run*} move $p ${on%% *} > /dev/null; }"#;
 
 /// Common prelude of the Python programs.
 const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.path.exists('enough')\n";
 
-/// Runs `script` at home with the Python `programs` installed. In the script, `wander` moves process `$p`,
-/// usually `tool`.
+/// Runs `script` at home with the Python `programs` installed. The script calls `wander` to migrate process
+/// `$p`, usually an instance of `tool`, at random moments.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
     let mode = Mode::of_case(Place::Tcp, false);
     if !mode.is_wanted(name) {
@@ -108,8 +109,8 @@ for each in clients: each.start()
 for each in clients: each.join()
 print('wrong:', wrong)";
 
-/// One thread polls a socket that a move turns into a home object, while another forks children that share
-/// the epoll instance.
+/// A program in which one thread polls a socket that migration transfers from the node's kernel to home's,
+/// while another forks children that share the epoll instance.
 const POLLING: &str = r"
 import select, socket, subprocess
 def others():
@@ -205,14 +206,15 @@ fn relocking() {
     moved("relocking", "python3", script, &programs, (0, 0));
 }
 
-/// Locks a byte through a descriptor that it has twice and that a child inherits.
+/// A program that locks one byte of a file whose descriptor it has duplicated and passes on to a child.
 const LOCK_HOLDER: &str = r"
 import fcntl, subprocess
 file = os.open('data', os.O_RDWR); os.dup(file); fcntl.lockf(file, fcntl.LOCK_EX, 1, 0)
 with subprocess.Popen('cat', stdin=subprocess.PIPE, pass_fds=[file]):
     open('gate', 'w').close(); open('gate2').read()";
 
-/// Each route leaves the deputy with other descriptors of the file, and closing any of them would release the lock.
+/// A record lock survives repeated migrations. Each leaves the deputy with different descriptors of the file,
+/// and closing any of them would release the lock.
 #[test]
 fn lock_over_many_moves() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 holder.py & p=$!; : < gate
@@ -222,7 +224,8 @@ fn lock_over_many_moves() {
     moved("lock_over_many_moves", "python3", script, &programs, (0, 0));
 }
 
-/// Uses the buffers of inherited pipes, and looks up mount ids.
+/// A program that calls `tee` or `vmsplice` on inherited pipes, and looks up the mount ids from `statx` in
+/// `mountinfo`.
 const HOME_KERNEL: &str = r"
 import ctypes, struct
 libc, status = ctypes.CDLL(None), ctypes.create_string_buffer(256)
@@ -289,7 +292,7 @@ fn database(name: &str, mode: &str, counts: (u32, u32)) {
     moved(name, "python3", &script, &[("base.py", DATABASE)], counts);
 }
 
-/// In WAL mode, SQLite permanently holds a lock on a mapped file.
+/// Migrates SQLite in WAL mode, in which it permanently holds a lock on a mapped file.
 #[test]
 fn sqlite() {
     database("sqlite", "wal", (5, 300));
@@ -340,7 +343,7 @@ fn in_terminal(name: &str, tool: &'static str, command: &str, dialog: &str) {
     );
 }
 
-/// The shell's children stay on the machine where they were forked.
+/// Migrates an interactive bash, whose children stay on the machine where they were forked.
 #[test]
 fn bash() {
     let dialog = r"
@@ -435,7 +438,8 @@ def client():
         if is_last: return os.write(1, b'served\n')
 for _ in range(5): threading.Thread(target=client).start()";
 
-/// One server starts at home and one on a node, so the runtime's descriptors are home's in one and the node's in the other.
+/// Migrates a tokio server started at home, then one started on a node, to cover runtime descriptors created
+/// by either kernel.
 #[test]
 fn tokio() {
     let server = env!("CARGO_BIN_EXE_tokio-server");
@@ -455,7 +459,7 @@ fn tokio() {
     );
 }
 
-/// The server starts at home and writes to the master side of its pane's terminal.
+/// Migrates a tmux server that starts at home and writes to the master side of its pane's terminal.
 #[test]
 fn tmux() {
     let script = "t() { tmux -S socket -f /dev/null \"$@\"; }
@@ -489,7 +493,7 @@ fn find() {
     moved("find", "find", script, &[("reader.py", SLOW_READER)], (5, 100));
 }
 
-/// Go programs need their thread IDs preserved.
+/// Migrates a Go server, whose runtime needs its thread IDs preserved.
 #[test]
 #[ignore = "long run"]
 fn go() {
@@ -503,7 +507,7 @@ func main() { l, e := net.Listen("tcp", "127.0.0.1:" + os.Getenv("PORT")); if e 
     lines("go", "go", &prepare, "./server");
 }
 
-/// The JVM holds a file lock for its whole life.
+/// Migrates a Java server; the JVM holds a file lock for its whole life.
 #[test]
 #[ignore = "long run"]
 fn java() {
@@ -604,7 +608,8 @@ fn ffmpeg() {
     moved("ffmpeg", "ffmpeg", script, &[], (10, 100_000));
 }
 
-/// Runs cells that build on each other, start a shell command, and are interrupted, and checks their output.
+/// A program that runs notebook cells and checks their output. The cells build on each other, start a shell
+/// command, and are interrupted.
 const NOTEBOOK: &str = r"
 import signal
 from jupyter_client import BlockingKernelClient

@@ -1,8 +1,10 @@
-//! Process state over several moves in a row, and under conditions that the probes of `state` do not cover.
+//! Checks that process state survives several migrations in a row, and conditions that the tests in
+//! `state.rs` do not cover.
 
 use afield_e2e::{Arena, Case, Mode, Place, check_with};
 
-/// `go PID PLACE...` moves a process to each place in turn; natively it does nothing. `$far` is the first node.
+/// Defines `go PID PLACE...`, which migrates a process to each named machine in turn, and `$far`, the first
+/// node. The native run moves nothing.
 const GO: &str = r#"
 far=${AF#*--on }; far=${far%% *}
 go() {
@@ -91,7 +93,7 @@ fn ctrl_z_move_fg() {
     check("ctrl_z", &case);
 }
 
-/// The process goes home to dump core, with the signal pending.
+/// `SIGTRAP` kills a guest, which migrates home with the signal pending in order to dump core.
 #[test]
 fn sigtrap_ends_a_process() {
     let text =

@@ -30,7 +30,8 @@ fn in_the_middle(call: &str) -> Case {
     )
 }
 
-/// Echoes enough messages for the connection to count as heavily used.
+/// Python code for the peer that echoes bytes until it receives `!`, so that afield sees enough traffic to
+/// treat the connection as heavily used.
 const ECHOES: &str = "while (b := c.recv(1)) != b\"!\": c.send(b)\nc.send(b\"x\" * 50)";
 const CALLS: &str = "import fcntl, termios, threading\nfor _ in range(500): c.send(b\"x\"); c.recv(1)\n";
 
@@ -45,7 +46,8 @@ fcntl.ioctl(c, termios.TIOCOUTQ, bytes(4))
 other = socket.create_connection(c.getpeername()); caller.join()
 "#;
 
-/// The last `send` calls libc directly, because Python's would retry after the signal.
+/// A program that fills a socket's send buffer and then makes other calls on it. The last `send` calls libc
+/// directly, because Python's would retry after a signal.
 const FULL_CONNECTION: &str = r#"
 import ctypes
 signal.signal(signal.SIGALRM, lambda *_: None)
@@ -103,8 +105,8 @@ cases! {
     reset_while_reading: against_peer(&format!("c.sendall(b\"x\" * 10000); time.sleep(0.05); {RESET}"), "p = select.poll(); p.register(c, select.POLLRDHUP)\nprint([e for _, e in p.poll(10000)]); n = 0\ntry:\n    while b := c.recv(3000): n += len(b)\nexcept OSError as error: print(n, error)\nprint(c.recv(10))\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
     reset_while_waiting: against_peer(&format!("time.sleep(0.2); {RESET}"), "try: print(c.recv(10))\nexcept OSError as error: print(error)\nprint(c.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))");
     reset_while_writing: against_peer(&format!("n = 0\nwhile n < 1000000: n += len(c.recv(65536))\n{RESET}"), "try:\n    while True: c.sendall(b\"x\" * 50000)\nexcept OSError as error: print(error)\ntry: c.sendall(b\"x\")\nexcept OSError as error: print(error)\nprint(c.recv(10))");
-    /// The kernel splits a long `write` into several FUSE requests, and the error may occur between two of
-    /// them.
+    /// The peer resets the connection during a long `write`. The kernel splits the write into several FUSE
+    /// requests, so the error may occur between two of them.
     reset_while_writing_much: against_peer(&format!("for i in range(20):\n    n = 0\n    while n < i * 200000 + 1: n += len(c.recv(65536))\n    {RESET}\n    if i < 19: c, _ = l.accept()"), "data = bytes(32 << 20); place = c.getpeername()\nfor i in range(20):\n    if i: c = socket.create_connection(place)\n    for _ in range(3):\n        try: print(0 < os.write(c.fileno(), data) < len(data))\n        except OSError as error: print(error)");
     /// A reset during a long call gives a partial count, and the next call returns the error.
     reset_in_the_middle_of_sending: in_the_middle("data = bytes(32 << 20)\ndef call(): return c.send(data)\ndef waits(): return not select.select([], [c], [], 0)[1]");
@@ -259,7 +261,7 @@ fn listeners(mode: Mode) {
     arena.expect_clean();
 }
 
-/// When the sandbox dies, a peer at home sees EOF, as it would when a process dies.
+/// When the node's sandbox for guests dies, their socket peers at home see EOF, as when a process dies.
 fn connections(mode: Mode) {
     if !need("connections", "python3") {
         return;

@@ -9,7 +9,7 @@ use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Place, Running};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-/// Creates an arena with a running TCP node.
+/// Creates a test fixture with a running node, reached over TCP.
 fn arena() -> Option<Arena> {
     let mode = Mode {
         place: Place::Tcp,

@@ -29,8 +29,8 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// The agent is killed while its session process is stopped and cannot notice. The next agent's first job
-/// must remove the old session.
+/// Home's agent is killed while the node process that serves it is stopped and cannot notice. The next
+/// agent's first job must remove the old session.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

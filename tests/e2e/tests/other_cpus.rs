@@ -1,13 +1,15 @@
 //! Machines with different kernel builds and CPUs, imitated by a changed vDSO and masked feature lists.
 //!
-//! No instruction really fails on only one side here. An instruction that is invalid everywhere shows the
-//! same path: the process moves before it gets its `SIGILL`. `tests/machines/try` uses emulated CPUs.
+//! Both sides really have the same CPU, so the tests use an instruction that is invalid everywhere. It takes
+//! the same code path as one that only the node lacks: the process migrates before it gets its `SIGILL`.
+//! `tests/machines/try` uses emulated CPUs.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place};
 
-/// `start [PREFIX...]` runs `other_machine` as `$p`, `ask WORD` prints its answer, and `stop` its exit status.
+/// Shell prelude: `start [PREFIX...]` runs the test program `other_machine` with pid `$p`, `ask WORD` sends
+/// it a command and prints the reply, and `stop` ends it and prints its exit status.
 const PRELUDE: &str = r#"
 exec 2>&1; PATH=$BIN:$PATH; mkfifo in out
 start() { "$@" other_machine < in > out & p=$!; exec 3> in 4< out; ask ready > /dev/null; }
@@ -22,7 +24,8 @@ spread() {
 }
 "#;
 
-/// Runs `script` with features masked at home and on the node, and compares its output.
+/// Runs `script` with the given CPU features hidden at home and on the node, and compares its output with
+/// `expected`.
 #[track_caller]
 fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, expected: &[&str]) {
     let mode = Mode {

@@ -144,8 +144,8 @@ fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     running
 }
 
-/// Home and the node independently declare the session dead. The next holder of the orphan's lock sees
-/// everything written under it.
+/// In a lasting partition, home and the node independently declare the session dead. The next process to take
+/// a lock that the lost guest held sees everything written under it.
 fn lasts(mode: Mode) {
     let mut arena = Arena::new(mode);
     let grace = 2 * SECOND;

@@ -16,18 +16,20 @@ user_cases! {
     ownership: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
     roots: Case::program("roots");
-    /// At `RLIMIT_NPROC`, `fork` fails but `execve` still works. Root is exempt, so the script waits for its
-    /// child.
+    /// At `RLIMIT_NPROC`, `fork` fails but `execve` still works. For root, `fork` succeeds, so the script
+    /// also waits for a child.
     last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; wait; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
 }
 
 cases! {
     attaching: Case::program("attaching");
-    /// The result of each call on each kind of descriptor, path and process.
+    /// System calls give the same results as natively on each kind of descriptor. The next cases cover paths
+    /// and processes.
     edges_of_descriptors: Case::program("edges").arguments(&["descriptors"]);
     edges_of_paths: Case::program("edges").arguments(&["paths"]);
     edges_of_processes: Case::program("edges").arguments(&["processes"]);
-    /// Trying to create the sandbox's node-local mount points leaves them intact for later jobs.
+    /// A guest's `mkdir` of `/dev` or `/proc`, which the node mounts locally, leaves those mounts intact for
+    /// later jobs.
     names_with_mounts: Case::home_bash("$AF mkdir /dev/null /dev /proc; $AF mknod /dev/zero p; $AF sh -c 'echo x > /dev/null; cat /dev/null; head -c 3 /dev/zero | wc -c'");
     /// Uses `/proc/self/ns` as `ip netns identify` and Go's netns package do.
     namespaces: Case::guest("for n in net pid user; do [ \"$(readlink /proc/self/ns/$n)\" = \"$n:[$(stat -L -c %i /proc/self/ns/$n)]\" ] && exec 3< /proc/self/ns/$n && echo opened; done; stat -L /proc/self/ns/none; ls /proc/self/ns | wc -l");
@@ -71,7 +73,7 @@ cases! {
     watches_of_guests: Case::home_bash("mkdir d; inotifywait -q -m -e create,modify,close_write,move,attrib,delete --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; $AF sh -c 'echo x > d/a; mv d/a d/b; chmod 600 d/b; rm d/b'; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; cat out").tools(&["inotifywait"]);
     /// Prefetching does not open recently modified files, which inotify would reveal.
     watches_of_guesses: Case::home_bash("mkfifo go; $AF sh -c 'echo > up; read x < go; test -d d; test -e d/none' & j=$!; until [ -e up ]; do sleep 0.01; done; mkdir d; inotifywait -q -m --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; echo > go; wait $j; mkdir d/z; rmdir d/z; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; grep -v ISDIR out; rm out").tools(&["inotifywait"]);
-    /// I/O on descriptors inherited from home.
+    /// Timer signals do not interrupt reads and writes of regular files inherited from home.
     ticking: Case::home_bash("seq $((1500 * SCALE)) > in; $AF $BIN/ticking < in > out; cmp in out").with_program("ticking");
     /// With `ulimit -c`, a fatal signal sets the core flag and writes the dump in the usual place.
     core_flag: Case::home_bash("ulimit -c unlimited; $AF bash -c 'kill -ABRT $$'; echo $?; ls; readelf -h core* | grep -E 'Class|Type|Machine|program headers:'; readelf -nW core* | grep -oE 'NT_[A-Z_0-9]+|/[^ ]+$' | sort | uniq -c; rm -f core*; ulimit -c 0; $AF bash -c 'kill -ABRT $$'; echo $?; ls").tools(&["readelf"]).mask(mask::numbers);

@@ -42,7 +42,8 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
     serde_json::from_slice(&outcome.stdout).expect("JSON")
 }
 
-/// Creates an arena with enough link delay that the node counts as distant even on a busy machine.
+/// Creates a test fixture with enough link delay that latency-bound jobs migrate home, even on a busy
+/// machine.
 fn far(mode: Mode) -> Option<Arena> {
     if !need("configure", "cc") {
         return None;
@@ -68,7 +69,8 @@ fn configure(mode: Mode) {
     come_home(mode, &[]);
 }
 
-/// With Yama, the job's supervisor is its parent; everything else behaves the same.
+/// A job also migrates home when Yama lets only ancestors trace it. The afield process that supervises the
+/// job is then its parent.
 fn traced_by_ancestors(mode: Mode) {
     come_home(mode, &[ANCESTORS_TRACE]);
 }
@@ -129,8 +131,8 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
     arena.expect_clean();
 }
 
-/// With Yama, the caller knows only the supervisor's pid, so signals and the exit status must pass through
-/// the supervisor.
+/// With Yama's ptrace restriction, the job runs as the child of a supervising afield process. The caller
+/// knows only that process's pid, so it must forward signals and the exit status.
 fn signals(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     let start = |arena: &mut Arena, script: &str| {

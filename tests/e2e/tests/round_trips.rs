@@ -33,15 +33,16 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// Number of runs within the limits that pass a command, or of undisturbed runs beyond them that fail it.
+/// A command passes after this many runs within its round-trip limits, and fails after this many above them.
+/// Runs that other tests disturbed do not count as failures.
 const RUNS: u32 = 3;
 
-/// Commands with their round-trip limits from the third run on: misses and revalidations (excluding reads),
-/// modifications, and forks (including the shell's). Waiting for a child must cost no round trip.
+/// Commands with their round-trip limits from the third run on: cache misses and revalidations (excluding
+/// reads), modifications, and forks (including the shell's). Waiting for a child must cost no round trip.
 ///
-/// All but one of `gcc`'s are inherently synchronous. It checks write access to the temporary directory
-/// (which can change without notification); creates, opens and removes a temporary file; removes and creates
-/// its output; and forks twice.
+/// All but one of `gcc`'s round trips are inherently synchronous. It checks write access to the temporary
+/// directory (which can change without notification); creates, opens and removes a temporary file; removes
+/// and creates its output; and forks twice.
 const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("python3 -c pass", 0, 0, 1),
     ("git -C tree status", 1, 4, 1),
@@ -65,7 +66,7 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
 /// (constantly on VMs with `kdamond`). A cold run reads far more.
 const READS_MAX: u64 = FILES / 4;
 
-/// Longer than home keeps an unused file open.
+/// Idle period between runs, longer than home keeps an unused file open.
 const IDLE: Duration = Duration::from_secs(7);
 
 fn trips(arena: &Arena, pid: i32) -> Value {
@@ -222,7 +223,7 @@ print("done", flush=True)
 go.readline()
 "#;
 
-/// Number of counted requests.
+/// Number of echo requests over which round trips are counted.
 const REQUESTS: u64 = 200;
 
 /// A guest serves requests without round trips: incoming data is pushed to the node, and writes are
@@ -284,8 +285,8 @@ fn walked(mode: Mode) {
 /// Number of lines, which are read byte by byte and written one at a time.
 const LINES: usize = 2000;
 
-/// Maximum round trips for the shell's roughly 13,000 reads and writes. They are needed until home has
-/// detected the pattern and that there is no other reader.
+/// Maximum round trips for the shell's roughly 13,000 reads and writes. Each call needs one until home has
+/// detected the access pattern and that there is no other reader.
 const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
@@ -327,8 +328,8 @@ const LARGE: &str = "head -c 64M /dev/zero > large";
 /// Maximum read round trips for the large file, including a cold program start.
 const READS_OF_LARGE: u64 = 150;
 
-/// A sequentially read large file is fetched in large chunks, or not at all: the embedded node gets its
-/// descriptor.
+/// A sequentially read large file is fetched in large chunks. A node on home's own machine instead gets the
+/// descriptor and reads it directly.
 fn sequential_read(mode: Mode) {
     with_trip_report(mode, LARGE, "cat large > /dev/null", |explained| {
         let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();
@@ -382,8 +383,8 @@ fn listed(mode: Mode) {
 /// Number of times that the minimal job is run.
 const JOBS: usize = 6;
 
-/// A warm job needs one frame from home, the start request. Everything else is sent by the node without
-/// waiting.
+/// With warm caches, a job needs only one frame from home, the start request. The node sends everything else
+/// without waiting for a reply.
 fn warm_start(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -71,7 +71,8 @@ redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest 
 /// Gives the test user a passwd entry through nss_wrapper.
 const NAMED: &str = "printf 'afield:x:%d:%d::%s:/bin/sh\\n' $(id -u) $(id -g) $PWD > passwd; echo afield:x:$(id -g): > group; export NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group LD_PRELOAD=libnss_wrapper.so; ";
 
-/// The PostgreSQL case. `initdb` takes as long as all the rest, so it runs on the node only in the long run.
+/// Builds the PostgreSQL case. `initdb` takes as long as all the rest, so it runs on the node only with
+/// `--include-ignored`.
 fn postgres() -> Case {
     at_home(&format!("PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; {NAMED}
 $([ $SCALE = 1 ] || echo $AF) initdb --no-sync -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'
@@ -368,9 +369,9 @@ kill $server; wait $server; echo $?
 rm -r run picture.png
 "#;
 
-/// An X server and an image viewer that exchange System V shared memory IDs. Home first takes the low IDs, so
-/// that a mix-up shows as zeros. `feh` can miss a signal that arrives just before it blocks, so it is killed
-/// repeatedly.
+/// An X server and an image viewer (`feh`) that exchange System V shared memory IDs. Home first allocates the
+/// low IDs, so that attaching the wrong machine's segment shows as zeros. `feh` can miss a signal that
+/// arrives just before it blocks, so it is killed repeatedly.
 const X11: &str = r#"
 numbers=$(for i in {1..100}; do ipcmk -M 400000; done | sed 's/.* //')
 shoot() { xwd -root -silent | tail -c 480000 > $1; }
@@ -408,7 +409,7 @@ long_cases! {
     redis_benchmark: at_home(&format!("{REDIS}redis_up \"$AF\"; redis-benchmark -p $PORT -n 5000 -c 20 -q -t ping,set,get,lpush,lrange_100 | sed 's/: .* requests/ requests/; s/,.*//' | tr '\\r' '\\n' | grep -a 'per second' | cut -d: -f1 | sort -u; redis-benchmark -s $PWD/socket -n 20000 -P 16 -c 10 -q -t set,get > /dev/null; echo $?; $AF redis-benchmark -p $PORT -n 1000 -c 10 -q -t set > /dev/null; echo $?; redis dbsize; redis subscribe ch > subscribed 2> /dev/null & W=$!; until redis pubsub numsub ch | grep -q '^1'; do sleep 0.05; done; redis publish ch one; redis publish ch two; redis publish ch three; redis client kill type pubsub; wait $W; cat subscribed; redis shutdown; wait; rm -rf subscribed log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
     redis_both: afield(&format!("{REDIS}redis_up; for i in $(seq 100); do echo \"set k$i $i\"; done | redis | sort | uniq -c; redis dbsize; redis-benchmark -p $PORT -n 2000 -c 10 -q -t set > /dev/null; echo $?; redis shutdown; wait; rm -rf log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
     nginx_without_sendfile: web(&format!("{WEB}web off; $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/large | cmp - www/large && echo same; curl -s --limit-rate 30M $URL/large | cmp - www/large && echo same slowly; curl -s -m 0.2 --limit-rate 100k $URL/large > /dev/null; echo $?; curl -s $URL/small; kill $!; wait $!; echo $?"));
-    /// No request may fail under full load from home.
+    /// nginx on a node answers every request under full load from clients at home.
     nginx_under_load: web(&format!("{WEB}web on; $AF nginx -p $PWD -c nginx.conf & until_served; wrk -t 2 -c 50 -d 1 --timeout 30 $URL/small > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; grep -c Requests/sec wrk.out; wrk -t 2 -c 8 -d 1 --timeout 30 $URL/large > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; curl -s $URL/large | cmp - www/large && echo same; kill -QUIT $!; wait $!; echo $?"));
     tls_both: afield(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
 nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; curl -s $S/small; echo $?; kill $!; wait $!; echo $?{CLEAN}")).tools(&["nginx", "curl", "openssl"]).seconds(120);

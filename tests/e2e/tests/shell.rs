@@ -35,7 +35,8 @@ cases! {
     functions_and_arithmetic: Case::guest("f() { [ $1 -le 1 ] && echo 1 && return; echo $(($1 * $(f $(($1 - 1))))); }; f 6");
     trap_exit: Case::guest("trap 'echo bye' EXIT; echo hello; exit 3");
     trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never");
-    /// Signal only once `sh` is in `sigsuspend`; an earlier signal would not interrupt `wait`.
+    /// A trapped signal interrupts the shell's `wait`. It is sent only once `sh` is in `sigsuspend`, since an
+    /// earlier one would not interrupt it.
     trap_in_wait: Case::guest("trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; exec sleep 1) & wait $!; echo $?; wait; echo done");
     trap_of_child: Case::guest_bash("exec 2> /dev/null; set -m; trap 'echo child' CHLD; true & wait; trap - CHLD; echo end");
     background_and_wait: Case::guest("(exit 3) & a=$!; (exit 4) & b=$!; wait $b; echo $?; wait $a; echo $?; wait; echo $?");
@@ -55,18 +56,18 @@ cases! {
     /// A guest shell consumes only its own lines from a pipe that it shares with home's shell and with its
     /// children.
     standard_input_shared: Case::home_bash("seq 9 | (read a; $AF sh -c 'read b; sh -c \"read c; echo child \\$c\"; read d; echo $b $d'; read e; echo $a $e; $AF cat)");
-    /// The script is piped from a file: bash would write it line by line, and `sh` reads whatever is
-    /// available.
+    /// A guest `sh` reads its script from a pipe. `cat` writes it all at once: bash would write it line by
+    /// line, and how much `sh` reads would depend on timing.
     script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
     /// Lines from several writers stay intact with a slow reader.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
     /// Writing to a running executable fails with `ETXTBSY`, wherever it runs. The case does not poll by
-    /// opening the file, because home cannot start protecting a file that is open for writing.
+    /// opening the file, because home cannot start denying writes to a file that is open for writing.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
     /// A nested `afield run` executes its program on the caller's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");
-    /// A job sees its caller's mount namespace, not that of an agent outside it.
+    /// A job sees its caller's mount namespace, even if home's agent daemon was started in another one.
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");

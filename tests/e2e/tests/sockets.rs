@@ -27,7 +27,8 @@ user_cases! {
 const CABLE_IS_UP: &str =
     "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
 
-/// Builds a case with a server and a client, each run at home or with `$AF`, and prints both outputs.
+/// Builds a case with a server and a client, and prints both outputs. `server` and `caller` are command
+/// prefixes: `$AF` to run on the node, empty to run at home.
 fn client_server_case(server: &str, caller: &str, kind: &str) -> Case {
     Case::home(&format!(
         "{server} $BIN/meeting serve {kind} place > served 2>&1 & {caller} $BIN/meeting call {kind} place > called 2>&1; echo $?; wait $!; echo $?; cat served called; ls"
@@ -35,7 +36,8 @@ fn client_server_case(server: &str, caller: &str, kind: &str) -> Case {
     .with_program("meeting")
 }
 
-/// Builds a case in which one process passes an open file to another, each run at home or with `$AF`.
+/// Builds a case in which one process passes an open file to another. `giver` and `taker` are command
+/// prefixes: `$AF` to run on the node, empty to run at home.
 fn descriptor_passing_case(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("handing", (giver, taker), kind)
 }
@@ -157,7 +159,8 @@ peer.send(b'y')
 END
 "#;
 
-/// Builds a case in which a guest passes a node-local object to a process at home.
+/// Builds a case in which a guest passes a descriptor of an object in the node's kernel, such as a pipe, to a
+/// process at home.
 fn handing_home(program: &'static str, kind: &str) -> Case {
     handing_by(program, ("$AF", ""), kind)
 }
@@ -177,7 +180,8 @@ fn python_handing(programs: &str) -> Case {
 }
 
 cases! {
-    /// The receiver at home reuses the pid of an earlier guest of the session. Only root can arrange that.
+    /// A guest passes a pipe to a process at home that has reused the pid of an earlier guest. Only root can
+    /// arrange that.
     pipe_entrusted_to_who_has_a_guests_number: Case::home(
         "$AF sh -c 'echo $$ > number'; $AF $BIN/entrusting give reading place > given 2>&1 & $BIN/again $(cat number) $BIN/entrusting take reading place > taken 2> told; \
          echo $?; wait $!; echo $?; cat given taken; [ $(id -u) != 0 ] || cat told; rm number told",
@@ -202,7 +206,8 @@ user_cases! {
     timers_entrusted: promotion_case("timers");
     watches_entrusted: promotion_case("watches");
     child_entrusted: promotion_case("child");
-    /// A descriptor that cannot be passed (unlike natively) stays intact, and the reason is reported.
+    /// If afield cannot pass a guest's descriptor to a process at home, the descriptor stays intact and the
+    /// reason is reported.
     refused_to_be_entrusted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
     common_memory_of_home: shared_memory_case("", "$AF", "plain");
     common_memory_of_guests: shared_memory_case("$AF", "$AF", "plain");
@@ -254,7 +259,7 @@ cases! {
     tcp_server_at_home: client_server_case("", "$AF", "tcp");
     tcp_caller_at_home: client_server_case("$AF", "", "tcp");
     tcp_both_afield: client_server_case("$AF", "$AF", "tcp");
-    /// With both ends in one job, each peer's pid also exists on the node.
+    /// Server and client run in the same job, so each socket's peer pid also exists on the node.
     both_in_one_job: Case::guest("$BIN/meeting serve plain place > served & $BIN/meeting call plain place > called; echo $?; wait $!; echo $?; cat served called").with_program("meeting");
     /// The guest inherits a TCP connection from home as descriptor 3.
     inherited: Case::home_bash("$BIN/meeting serve tcp place > served & while ! [ -e place ]; do sleep 0.01; done; exec 3<>/dev/tcp/127.0.0.1/$(cat place); $AF python3 -c 'import socket\ns = socket.socket(fileno=3)\nprint(s.family, s.type, s.getpeername()[0], s.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE))\ns.shutdown(socket.SHUT_WR)\n'; exec 3>&-; wait; tail -n 1 served").with_program("meeting").tools(&["python3"]);

@@ -19,7 +19,8 @@ fn spread(script: &str) -> Case {
 user_cases! {
     programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
-    /// A surviving process can still execute programs after the supervisor has exited or was killed.
+    /// A process left behind by a `--spread` job can still execute programs after the afield process that
+    /// intercepts its `execve` calls has exited or was killed.
     left_behind: spread("mkfifo a b; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c 'echo $PPID > ppid; read x < a; /bin/echo alive; ./burn 4; echo > b' & until [ -s ppid ]; do sleep 0.01; done; kill -9 ${AF:+$!}${AF:-$$$$$$} 2>/dev/null; echo > a; read x < b; rm a b ppid").tools(&["awk"]);
 }
 
@@ -184,7 +185,7 @@ cmake -S p -B out -G Ninja -DCMAKE_BUILD_TYPE=RelWithDebInfo > log"#,
     compare(mode, &build);
 }
 
-/// Go runs one compiler process per package.
+/// Spreads a Go build, which runs one compiler process per package, over nodes.
 #[test]
 #[ignore = "long run: compiles a part of the standard library"]
 fn a_project_in_go() {
@@ -214,7 +215,8 @@ cd .."#,
     compare(mode, &build);
 }
 
-/// Runs as the suite's user, in whose home directory cargo and rustc are installed.
+/// Spreads a cargo build over nodes. Runs as the suite's user, in whose home directory cargo and rustc are
+/// installed.
 #[test]
 #[ignore = "long run"]
 fn a_project_in_rust() {

@@ -1,11 +1,12 @@
-//! Programs that share memory, build servers and `time` below `afield run --spread`.
+//! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
 use afield_e2e::{Arena, Mode, Place, need};
 
 use crate::limits::output;
 
-/// `sent NAME COMMAND…` repeats a command until a program of that name has started on a node, which
-/// takes part only once it is connected and while it has room. Prints each distinct line of output once.
+/// Defines `sent NAME COMMAND…`, which repeats a command until program `NAME` has started on a node, and
+/// prints each distinct output line once. Repeating is needed because a node is used only once it is
+/// connected and has free capacity.
 const FUNCTIONS: &str = r#"
 set -eo pipefail
 starts() { afield log | grep -E ' start +[0-9]+ on ' | grep -cw -- "$1" || :; }
@@ -55,7 +56,8 @@ fn a_preloaded_library_is_not_held_against_the_program() {
     check(&[], script, &"sysv 3000000\n".repeat(2));
 }
 
-/// Runs `pool.py METHOD`, first with the main program at home and then with that sent to a node, too.
+/// Runs a Python worker pool with this start method under `--spread`, first with the parent process at home
+/// and then with it on a node too.
 fn python(method: &str) {
     const SETUP: &str = r#"ln -s /usr/bin/python3 parent; cat > pool.py <<'END'
 import multiprocessing, sys
@@ -162,7 +164,8 @@ fn a_build_server_serves_later_jobs() {
     check(&["sccache", "gcc", "ss"], script, "1\n");
 }
 
-/// The program measures itself, so the bounds hold on any machine.
+/// `time` includes the CPU time and memory used on nodes. The program runs until it has used a fixed CPU
+/// time, so the expected values hold on any machine.
 #[test]
 fn time_includes_what_was_used_on_nodes() {
     let script = r#"cat > burn.py <<'END'

@@ -1,7 +1,9 @@
-//! Tests each row of the state table on each route, with the probes in `programs/state_AREA.c`.
+//! Tests migration of each kind of process state listed in `docs/state.md`: to a node, between nodes and back
+//! home. A probe, a test function in `programs/state_AREA.c`, sets up one kind of state and prints it after
+//! the move.
 //!
-//! The move must succeed or be refused as the row says, and in both cases the probe must print what it prints natively.
-//! `AFIELD_E2E_ROWS=A,B` selects the probes whose names contain one of these words.
+//! The move must succeed or be refused as documented, and in both cases the probe must print what it prints
+//! natively. `AFIELD_E2E_ROWS=A,B` selects the probes whose names contain one of these words.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,9 +12,10 @@ use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
 use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Place, Running, rounds, skip};
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
-/// How a probe ends when `OPTIONAL` fails.
+/// Exit status of a test program when this machine lacks a feature that it needs (a call wrapped in
+/// `OPTIONAL` fails).
 const UNSUPPORTED: Ended = Ended::Exit(77);
-/// How a probe ends when `MUST` fails.
+/// Exit status of a test program when a required call (wrapped in `MUST`) fails.
 const SETUP_FAILED: Ended = Ended::Exit(99);
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -53,7 +56,8 @@ fn row_name(probe: &str) -> &str {
     probe.split_once("__").map_or(probe, |(row, _)| row)
 }
 
-/// Runs an area's probes as an ordinary user, or those that need root as root. In the long run root runs all of them.
+/// Runs the migration tests for one category of process state: as an ordinary user, or as root for those that
+/// need it. With `--include-ignored`, root runs all of them.
 fn check_area(area: &str, program: &'static str, user: bool) {
     let mode = Mode {
         place: Place::Tcp,
@@ -135,7 +139,7 @@ fn check_route(arena: &Arena, job: &Job, row: &Row, route: Route, native: &Trial
     }
 }
 
-/// The result of one run of a probe.
+/// The result of one run of a program that checks whether a kind of process state survives migration.
 struct Trial {
     /// The result of `afield move`, if it was run.
     moved: Option<Result<(), String>>,
@@ -143,7 +147,7 @@ struct Trial {
     ended: Ended,
 }
 
-/// Runs a probe and moves it along a route, or runs it natively.
+/// Runs a test program and migrates it in the direction `route`, or runs it natively if that is `None`.
 fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
     if matches!(route, Some(Route::NodeToNode | Route::NodeToHome)) {
         let mut prefix = arena.afield(&["run", "--stay", "--on", &arena.node_address()]);
@@ -186,7 +190,8 @@ fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
     }
 }
 
-/// Waits for a probe's request: the process to move, and the one to signal afterwards.
+/// Waits for the test program to print its `@move` line. Returns the pid to migrate and the pid to signal
+/// afterwards.
 fn await_request(running: &Running) -> Option<(String, Pid)> {
     let deadline = Instant::now() + PROBE_TIME_MAX;
     let mut pace = Backoff::new();

@@ -16,7 +16,8 @@ find . -exec touch -h -d '2020-02-02 02:02:02.123456789 UTC' {} +
 cd .."#;
 
 every_place! {
-    /// Operations that need root. Other users must get the same errors as natively.
+    /// Sets file capabilities and `trusted` extended attributes, which needs root. Other users must get the
+    /// same errors as natively.
     capabilities_of_files: Case::guest("cp /bin/true f; setcap cap_net_raw,cap_chown+ep f; echo $?; getcap f; cp --preserve=all f g 2>&1; getcap g; tar --xattrs --xattrs-include='*' -cf t.tar f; mkdir x; tar --xattrs --xattrs-include='*' -xf t.tar -C x 2>&1; getcap -r .; echo y >> f; getcap f; setcap -r g; echo $?; setfattr -n trusted.overlay.opaque -v y x; getfattr -d -m '^trusted' x; rm t.tar").tools(&["setcap", "getcap", "setfattr"]);
     locked_by_flags: Case::guest("echo x > f; mkdir d; chattr +i f d 2>&1; lsattr f; lsattr -d d; echo y >> f; echo z > d/z; rm -f f 2>&1; touch d/y 2>&1; mv f g 2>&1; chattr -R -i f d g; chattr +a g 2>&1; echo more >> g; echo over > g; truncate -s 0 g 2>&1; chattr -a g; cat g; ls").tools(&["chattr"]);
     devices: Case::guest("mknod c c 1 3; mknod -m 640 b b 7 200; mkfifo p; stat -c '%A %t %T %n' c b p; tar cf t.tar c b p; mkdir x; tar xf t.tar -C x 2>&1; ls -l x | awk '{print $1, $5, $6}' | cut -c1-20; cp -a c d 2>&1; stat -c '%A %t %T' d; rm -rf t.tar x");

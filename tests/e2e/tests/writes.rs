@@ -20,7 +20,8 @@ user_cases! {
     truncated_by_home: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do printf %05d $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4; do echo $n >&4; read x <&5; : > f; echo $n >&4; read x <&5; od -An -c f; done; rm f; echo 9 >&4; read x <&5; exec 4>&-; wait $!; ls");
     /// A guest reads back its own writes and home's later changes, through existing and new descriptors.
     read_again: Case::home_bash(READ_AGAIN).tools(&["python3"]).seconds(60);
-    /// Creates names, existing or not, that the node has not looked up before.
+    /// A guest tries to create directory entries that the node has not looked up before, some of which
+    /// already exist.
     making: Case::home("mkdir -p d x/x x/x/x loop up y/y z ro many; ln -s . loop/loop; ln -s .. up/up; ln -s d l; ln -s x/x far; echo f > file; echo y > y/y/y; ln -s file soft; touch $(seq -f many/%g 2000); for d in . d ro many; do (cd $d; echo o > old0; mkdir old1; ln -s nosuch old2; echo o > old3; mkfifo old4); done; chmod 555 ro; $AF \"$BIN\"/making '' ./ d/ l/ d/../ far/ \"$PWD/d//\" many/ ro/; chmod 755 ro; rm -r many; find . | LC_ALL=C sort").with_program("making").seconds(60);
     /// Attributes that a guest sets on a file it is writing are visible to itself and at home.
     said_of_files: Case::home_bash(SET_ATTRIBUTES).tools(&["python3"]).seconds(60);

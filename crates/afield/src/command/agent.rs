@@ -16,7 +16,7 @@ use super::{become_daemon, output};
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
-/// Runs the agent until it is stopped or reaches its idle timeout.
+/// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
 pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     become_daemon(settings)?;
     let mut node_arguments = vec!["node".into()];

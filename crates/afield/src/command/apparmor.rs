@@ -15,14 +15,15 @@ use std::process::{Command, Stdio};
 use super::output;
 use crate::failure::{Failure, error_text};
 
-/// Holds a subdirectory for each exempt build.
+/// Directory for the copies of afield that AppArmor allows to create user namespaces, with one subdirectory
+/// per build.
 const COPIES: &str = "/opt/afield/apparmor";
 
 const PROFILES: &str = "/etc/apparmor.d";
 
 const HEADER: &str = "# Written by `afield setup --apparmor`. Allows user namespaces and confines nothing.\n";
 
-/// Profiles of earlier versions, which matched paths that users can write.
+/// AppArmor profiles installed by earlier afield versions, which matched paths that users can write.
 const OBSOLETE_PROFILES: [&str; 2] = ["afield-node", "afield-node-cache"];
 
 fn profile() -> String {
@@ -37,14 +38,16 @@ fn profile() -> String {
     )
 }
 
-/// Returns the path of the exempt copy of `program`. The hash need not resist attacks, since only root creates copies.
+/// Returns the path of the copy of `program` that AppArmor allows to create user namespaces. The content hash
+/// in the path need not resist attacks, since only root creates copies.
 fn copy_of(program: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     hasher.write(program);
     format!("{COPIES}/{:016x}/afield", hasher.finish())
 }
 
-/// Executes the exempt copy of this build with the same arguments. Returns if there is none, or if this process is that copy.
+/// Executes, with the same arguments, the copy of this binary that AppArmor allows to create user namespaces.
+/// Returns if there is none, or if this process is that copy.
 pub fn use_exempt_copy() {
     if is_exempt_copy() || !Path::new(COPIES).exists() {
         return;
@@ -67,7 +70,8 @@ fn is_exempt_copy() -> bool {
         .is_ok_and(|copies| std::env::current_exe().is_ok_and(|path| path.starts_with(copies)))
 }
 
-/// Returns the path of this program before [`use_exempt_copy`].
+/// Returns the path of the binary that the user started, even after [`use_exempt_copy`] has executed a copy
+/// of it.
 pub fn original_program() -> io::Result<PathBuf> {
     match std::env::args_os().next() {
         Some(path) if is_exempt_copy() => Ok(path.into()),
@@ -75,7 +79,8 @@ pub fn original_program() -> io::Result<PathBuf> {
     }
 }
 
-/// Installs the copy and the profile, and loads the profile. With a prefix, only writes the files below it.
+/// Installs a root-owned copy of afield and an AppArmor profile that lets it create user namespaces, and
+/// loads the profile. With a prefix, only writes the files below it.
 pub fn install(prefix: Option<&Path>) -> Result<u8, Failure> {
     let program = fs::read("/proc/self/exe").map_err(|error| Failure::internal(error_text(&error)))?;
     let copy = copy_of(&program);
@@ -109,7 +114,8 @@ fn failed(path: &Path, error: &io::Error) -> Failure {
     Failure::internal(format!("{}: {}", path.display(), error_text(error)))
 }
 
-/// Fails if another user than root could put a program at `path`, or if the profile would not match it.
+/// Fails if a user other than root could put a program at `path`, or if afield's AppArmor profile would not
+/// match that path.
 fn check_owners(path: &Path) -> Result<(), Failure> {
     // A symbolic link has mode 0777.
     let is_open = |part: &&Path| {

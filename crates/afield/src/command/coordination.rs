@@ -36,7 +36,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// The coordination server that a command uses: this home's agent, or a node's hub shared between homes.
+/// The server for locks, mailboxes and service names that a command uses: this home's daemon, or one on a
+/// node that several homes share.
 #[derive(Debug)]
 pub struct Authority<'a> {
     /// The command-line options.
@@ -45,7 +46,7 @@ pub struct Authority<'a> {
 }
 
 impl<'a> Authority<'a> {
-    /// Selects the hub of `node`, or home's agent if `node` is `None`.
+    /// Selects the lock and mailbox server on `node`, or home's own if `node` is `None`.
     pub fn new(options: &'a Options, node: Option<String>) -> Self {
         Self { options, node }
     }
@@ -67,7 +68,7 @@ impl<'a> Authority<'a> {
     }
 }
 
-/// A node that hosts a shared coordination hub.
+/// A node that serves locks, mailboxes and service names to several homes.
 struct HubNode {
     name: String,
     address: String,
@@ -105,8 +106,8 @@ fn connect_at(options: &Options, node: &str) -> Result<Hub, Failure> {
         .map_err(Failure::internal)
 }
 
-/// Resolves node names and sorts the nodes by key, so that all homes use the same order whatever their local
-/// names.
+/// Resolves node names and sorts the nodes by key fingerprint, so that all homes use the same order whatever
+/// they call the nodes.
 fn find_all(options: &Options, names: &[String]) -> Result<Vec<HubNode>, Failure> {
     let found: Result<Vec<_>, _> = names.iter().map(|name| HubNode::find(options, name)).collect();
     let mut nodes = found?;
@@ -115,8 +116,8 @@ fn find_all(options: &Options, names: &[String]) -> Result<Vec<HubNode>, Failure
     Ok(nodes)
 }
 
-/// Returns the local name of a token lock, which `nodes` grant and this home caches for its programs, and the
-/// request that sets the lock up in the agent.
+/// Builds the request that makes home's daemon acquire the lock `name` from `nodes` and cache it for local
+/// programs. Returns the lock's name at home and that request.
 pub fn token_lock_request(
     options: &Options,
     name: &str,
@@ -132,7 +133,7 @@ pub fn token_lock_request(
     Ok((here, line.finish()))
 }
 
-/// Connects to the hubs of several nodes in parallel.
+/// Connects in parallel to the lock and mailbox servers of the named nodes.
 pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<Hub, Error>>, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
     let nodes = find_all(options, names)?;
@@ -153,7 +154,7 @@ pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<
     }))
 }
 
-/// Connects to the agent, starting it if needed.
+/// Connects to the lock and mailbox server in home's daemon, starting the daemon if needed.
 pub fn connect(options: &Options) -> Result<Hub, Failure> {
     let settings = Settings::load(options)?;
     let runtime = settings.runtime();
@@ -170,7 +171,7 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
     })
 }
 
-/// Connects to the agent if it is running.
+/// Connects to the lock and mailbox server in home's daemon. Returns `None` if the daemon is not running.
 pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
     let settings = Settings::load(options)?;
     match Hub::connect_in(settings.runtime().path()) {

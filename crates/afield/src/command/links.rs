@@ -21,8 +21,8 @@ pub fn links(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Converts a link to JSON. Times are in seconds. Unknown times and all transport statistics of an embedded
-/// node are null.
+/// Converts the status of a connection to a node to JSON. Times are in seconds. Unknown times are null, as
+/// are all transport statistics of an embedded node (one that runs on home itself).
 fn object(link: &Link) -> serde_json::Value {
     let transport = link.transport.as_ref();
     let seconds = |span: Duration| span.as_secs_f64();

@@ -21,7 +21,8 @@ use crate::failure::Failure;
 /// some time before its deputy does.
 const END_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Moves a process, its tree or its job to the target in `settings`.
+/// Migrates a process, optionally with its descendants or its whole job, to the machine selected in
+/// `settings`.
 pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<u8, Failure> {
     let place = match settings.target()? {
         Target::Home => None,

@@ -16,7 +16,7 @@ use crate::config::Settings;
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
-/// Runs the node daemon on `address`, serving admitted homes.
+/// Runs the node daemon on `address`, serving the homes whose keys are authorized.
 pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Failure> {
     let address: SocketAddr = address.parse().map_err(|_| {
         Failure::internal(format!(
@@ -100,8 +100,8 @@ fn cache_policy(settings: &Settings) -> Policy {
     }
 }
 
-/// Bridges an ssh login to this account's node daemon. Until the link starts, status is reported in
-/// `afield-bootstrap` lines.
+/// Relays the standard streams of an ssh login to this account's node daemon. Before relaying starts, reports
+/// its status in output lines that begin with `afield-bootstrap`.
 pub fn bridge(settings: &Settings, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
     become_daemon(settings)?;
     match connect_bridge(settings, home, apart) {
@@ -133,7 +133,7 @@ fn connect_bridge(
     Ok((identity.fingerprint(), way))
 }
 
-/// Serves one session on an inherited descriptor.
+/// Runs a node on the home machine itself, serving the one connection inherited as `descriptor`.
 pub fn embedded(settings: &Settings, descriptor: i32) -> Result<u8, Failure> {
     let descriptor = sys::process::adopt_descriptor(descriptor)
         .map_err(|error| Failure::internal(format!("--embedded-fd {descriptor}: {}", error_text(&error))))?;

@@ -80,8 +80,8 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
     Ok(places)
 }
 
-/// Returns the total CPU count of the reachable nodes that are not draining. Falls back to this machine's
-/// count, so that `make -j$(afield nodes --cpus)` always works.
+/// Returns the total CPU count of the reachable nodes that still accept new programs. Falls back to this
+/// machine's count, so that `make -j$(afield nodes --cpus)` always works.
 fn cpus(states: &[NodeState]) -> u32 {
     let open = states.iter().filter_map(|state| state.load.as_ref().ok());
     let sum: u32 = open
@@ -187,7 +187,7 @@ fn table(states: &[NodeState]) -> String {
     align(&rows, 2)
 }
 
-/// A second table with the kernel and CPU of each reachable node.
+/// Formats a table of the kernel and CPU of each reachable node.
 fn platforms(states: &[NodeState]) -> String {
     let mut rows = vec![["NODE", "KERNEL", "CPU", "MOVES"].map(str::to_owned)];
     for state in states {

@@ -14,7 +14,7 @@ use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_te
 use crate::sys;
 
 /// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
-/// waits for free capacity and runs the command there.
+/// waits in the job queue and runs the command on a machine with free capacity.
 pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     let agent_arguments = agent_arguments(options);
@@ -107,7 +107,8 @@ fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsStri
     }
 }
 
-/// Returns the supervisor settings for a job whose programs may run on `nodes`.
+/// Returns the settings for a job's supervisor, the process that places each program that the job executes at
+/// home or on one of `nodes`.
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
@@ -127,7 +128,7 @@ fn execute(command: &[OsString]) -> u8 {
     failure.code
 }
 
-/// Returns the arguments for starting an agent, except for its runtime directory.
+/// Returns the command-line arguments for starting home's daemon, except for its runtime directory.
 pub fn agent_arguments(options: &Options) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = vec!["agent".into(), "run".into()];
     if let Some(file) = &options.config {

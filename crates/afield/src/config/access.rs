@@ -4,7 +4,8 @@ use std::fmt;
 
 use afield_proto::place::{Place, Shell, is_ssh};
 
-/// Default idle time after which a node started by a launch command is released.
+/// Default idle time after which home releases a node that it started with a configured command, such as
+/// `srun`.
 pub const IDLE_SECONDS: u32 = 60;
 
 /// The method of reaching a configured node.
@@ -18,7 +19,7 @@ pub enum NodeAccess {
         words: Vec<String>,
         /// Number of node instances that the command provides.
         count: u32,
-        /// Seconds without a job after which an instance is released.
+        /// Seconds without a job after which home releases a node that the command started.
         idle_seconds: u32,
     },
 }
@@ -40,7 +41,8 @@ impl NodeAccess {
         }
     }
 
-    /// Returns the number of node instances that this entry provides.
+    /// Returns the number of nodes that this configuration entry stands for. A launch command can start
+    /// several.
     pub fn count(&self) -> u32 {
         match self {
             Self::Address(_) => 1,

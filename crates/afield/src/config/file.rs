@@ -36,7 +36,7 @@ pub struct File {
     pub files: Files,
     pub contents: Contents,
     node: BTreeMap<Spanned<String>, Node>,
-    /// The `node` tables after validation.
+    /// The file's `node` tables after validation, by node name.
     #[serde(skip)]
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
 }
@@ -66,7 +66,7 @@ pub struct Files {
     pub asked: Entry<PathBuf>,
 }
 
-/// The `[contents]` table.
+/// The `[contents]` table, which configures a node's on-disk cache of homes' files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Contents {
@@ -157,7 +157,7 @@ fn check_range(entry: &Entry<u64>, max: u64) -> Result<(), Invalid> {
 }
 
 impl File {
-    /// Checks what the types do not express, and fills in `nodes`.
+    /// Validates the log filter, numeric ranges and paths, and converts the `node` tables into `nodes`.
     fn validate(mut self, text: &str) -> Result<Self, Invalid> {
         check(&self.log, |filter| log_filter(filter).err())?;
         check_range(&self.agent.readers, READERS_MAX)?;

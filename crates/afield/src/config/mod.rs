@@ -30,7 +30,7 @@ use file::with_line;
 /// Built-in target names that cannot be used as node names.
 pub const RESERVED_NAMES: [&str; 2] = ["embedded", "home"];
 
-/// Maximum number of reader threads per link.
+/// Maximum number of threads at home that read and serve one node's requests.
 pub const READERS_MAX: u64 = 64;
 
 /// Default time that a session waits for a reconnection, long enough for a laptop closed over lunch.
@@ -39,11 +39,12 @@ const GRACE_SECONDS_DEFAULT: u64 = 3600;
 /// Whether nodes cache home's files and their metadata by default.
 const CACHE_DEFAULT: bool = true;
 
-/// Default limit on prefetched file replies per program. A compiler makes a few hundred requests for its
-/// headers.
+/// Default limit on the file system replies that home sends to a node in advance for one program. A compiler
+/// makes a few hundred requests for its headers.
 const AHEAD_ANSWERS_MAX_DEFAULT: u64 = 1024;
 
-/// Default limit on the total size of prefetched file replies per program.
+/// Default limit on the total size of the file system replies that home sends to a node in advance for one
+/// program.
 const AHEAD_BYTES_MAX_DEFAULT: u64 = 1 << 20;
 
 /// Maximum configurable time that a session waits for a reconnection.
@@ -158,7 +159,7 @@ pub struct Settings {
     pub on: Setting<String>,
     /// Whether to run the command at home and distribute the programs that it executes over nodes.
     pub spread: Setting<bool>,
-    /// Whether to hide a node's extra CPU features from jobs.
+    /// Whether to hide from jobs the CPU features that a node has and home lacks.
     pub portable: Setting<bool>,
     /// Names of programs that always stay at home with `--spread`.
     pub stay: Setting<Vec<String>>,
@@ -172,15 +173,15 @@ pub struct Settings {
     pub runtime_dir: Setting<PathBuf>,
     /// Seconds without a job after which the agent exits.
     pub idle_seconds_max: Setting<u64>,
-    /// Number of reader threads per link at home.
+    /// Number of threads at home that read and serve each node's requests.
     pub readers: Setting<u64>,
     /// How long a session waits for a lost connection to be replaced.
     pub grace_seconds: Setting<u64>,
     /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
-    /// Maximum number of file replies prefetched to a node for one program.
+    /// Maximum number of file system replies that home sends to a node in advance for one program.
     pub ahead_answers_max: Setting<u64>,
-    /// Maximum total size of the file replies prefetched for one program.
+    /// Maximum total size of the file system replies that home sends to a node in advance for one program.
     pub ahead_bytes_max: Setting<u64>,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub asked: Setting<PathBuf>,
@@ -190,7 +191,7 @@ pub struct Settings {
     pub contents_directory: Setting<PathBuf>,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
-    /// The directory that holds the key and the trust lists.
+    /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
     folder: PathBuf,
     /// The directory for state that must survive a reboot.
     pub state: PathBuf,
@@ -203,7 +204,7 @@ pub enum Target {
     Home,
     /// Run on this node.
     Node(Place),
-    /// Run on any of several node instances, given as the first instance and their count.
+    /// Run on any of the nodes that one launch command provides. Holds the first such node and their count.
     Any(Place, u32),
 }
 
@@ -529,7 +530,7 @@ impl Settings {
         file::log_filter(&self.log.value)
     }
 
-    /// Returns the runtime directory.
+    /// Returns the directory with the sockets through which commands reach home's daemon.
     pub fn runtime(&self) -> RuntimeDir {
         match self.runtime_dir.source {
             Source::Default => RuntimeDir::from_environment(),

@@ -25,7 +25,7 @@ pub enum Role {
 /// Whether a feature is required or optional.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// The machine cannot take the role without this feature.
+    /// The machine cannot act as home or as node, whichever is being checked, without this feature.
     Required,
     /// afield is slower or less convenient without this feature.
     Optional,
@@ -38,13 +38,15 @@ pub struct Check {
     name: &'static str,
     /// Tests the feature, returning details on success and the reason on failure.
     probe: Box<dyn FnOnce() -> Result<String, String>>,
-    /// The kinds of obstacle that can make the probe fail, most specific first.
+    /// The kinds of system restriction that can make this feature's probe fail, most specific first.
     causes: &'static [Prevents],
-    /// The remedy to show if none of `causes` is present.
+    /// The advice to show if the probe fails and none of the restrictions in `causes` is found on this
+    /// machine.
     remedy: String,
 }
 
-/// Returns the advice for the first of `causes` that is present.
+/// Returns the advice for the first of `causes` that matches one of `obstacles`, the restrictions found on
+/// this machine.
 fn advice_for(causes: &[Prevents], obstacles: &[Obstacle]) -> Option<String> {
     causes.iter().find_map(|cause| {
         let present = obstacles.iter().filter(|obstacle| obstacle.prevents == *cause);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::check;
 
-/// Maximum size of a probe's report to its parent.
+/// Maximum size of the result that a child running an `afield doctor` check sends to its parent.
 const REPORT_BYTES_MAX: usize = 4096;
 
 /// Executes a command, searching `PATH` and leaving signal dispositions, signal mask and descriptors

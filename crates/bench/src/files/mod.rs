@@ -51,7 +51,8 @@ pub struct Files<'a> {
 }
 
 impl<'a> Files<'a> {
-    /// Creates the fixture for the node `on`, which belongs to the cluster `far` if that is given.
+    /// Creates the input files for benchmarks on the node `on`. `far` is the temporary cluster that the node
+    /// belongs to, if any.
     pub fn new(on: &'a str, far: Option<&'a Cluster>) -> Result<Self, Failure> {
         let tree = Tree::new().map_err(Failure::workload_command)?;
         // A local sshfs mount is no valid baseline for a node on another machine.
@@ -171,7 +172,8 @@ impl<'a> Files<'a> {
         prepared.map_err(Failure::workload_command)
     }
 
-    /// Ends the session and, on a benchmark-owned node, clears the content cache.
+    /// Ends home's session with the node and, if the benchmark started that node, clears its on-disk file
+    /// cache.
     fn clear_caches(&self, name: Name) -> Result<(), Failure> {
         run(self.command(&["agent", "stop"])?)?;
         if let Some(far) = self.far {

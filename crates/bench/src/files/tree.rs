@@ -6,7 +6,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Number of single-file leaf directories for the `find` benchmark, spread over `WALKED_TOPS` parents.
+/// Number of single-file leaf directories for the `find` benchmark, spread over `WALKED_TOPS` parent
+/// directories.
 const WALKED: usize = 480;
 const WALKED_TOPS: usize = 20;
 /// Number of directories in the source tree, each with `FILES` files.

@@ -180,7 +180,7 @@ mod tests {
 
     type Server = fn(&TcpListener) -> io::Result<()>;
 
-    /// Runs a server and a load, once directly and once through a relay.
+    /// Runs the load generator `load` against `server`, once directly and once through a TCP relay.
     fn both_ways(server: Server, load: impl Fn(u16)) {
         for relayed in [false, true] {
             let (listener, mut port) = listen().unwrap();

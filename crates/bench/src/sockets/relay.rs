@@ -75,7 +75,7 @@ impl Direction {
 
 struct Pair {
     sockets: [TcpStream; 2],
-    /// State of the first-to-second and second-to-first directions.
+    /// Relay state for each direction: from the first socket to the second, and back.
     directions: [Direction; 2],
     /// For each socket, whether epoll has reported that its peer stopped sending.
     closing: [bool; 2],

@@ -135,11 +135,11 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
-    /// Starts an embedded node with this end of its link, and replies with its pid.
+    /// Starts a node on the home machine, connected through this socket, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
-    /// Starts a login command, and replies with its pid and connection.
+    /// Starts ssh or another command that logs in to a node, and replies with its pid and connection.
     StartLogin(Box<Login>, Sender<io::Result<(u32, Bootstrap)>>),
-    /// A session has ended. Carries the pid of its embedded node, if any.
+    /// A session with a node has ended. Carries the node's pid if it runs as a child of this daemon.
     SessionOver(Option<u32>),
     /// Terminates the login command with this pid.
     EndLogin(u32),
@@ -159,9 +159,9 @@ struct Agent {
     started_ms: u64,
     /// All sessions, keyed by node and by index among that node's sessions.
     slots: Slots,
-    /// Usage of the nodes that are launched by commands.
+    /// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
     instances: Instances,
-    /// Clients that wait for a login.
+    /// Clients that wait for ssh or a launch command to connect to a node.
     logins: Logins,
     events: Sender<Event>,
     state: Mutex<AgentState>,
@@ -192,10 +192,11 @@ struct AgentState {
     starting: usize,
     /// The last time the agent was in use, in milliseconds since the Unix epoch.
     used_ms: u64,
-    /// Supervisors of `--spread` jobs, by pid.
+    /// The supervisor processes, each of which places the programs of one `--spread` job on machines, by pid.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_time), to the pid of
-    /// their supervisor, which is not their ancestor.
+    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_time), to
+    /// the pid of the supervisor that places the programs they execute. That supervisor is not among their
+    /// ancestors.
     supervised: HashMap<(u32, u64), u32>,
     /// Connections of stop requests, held open so that EOF signals the agent's exit.
     stop_clients: Vec<UnixStream>,
@@ -434,11 +435,11 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the session with a node, creating it if necessary. Jobs use the session with `world` 0 unless
-    /// their pid is already taken there.
+    /// Returns the session with a node, creating it if necessary. `world` selects one of several sessions,
+    /// each with its own sandbox on the node. Jobs use 0 unless their pid is already taken there.
     ///
-    /// `environment` is the job's and is passed to a login command. `client` receives progress reports for
-    /// slow steps.
+    /// `environment` is the job's and is passed to ssh or the launch command. `client` receives progress
+    /// reports for slow steps.
     fn session(
         self: &Arc<Self>,
         place: &Place,
@@ -615,7 +616,8 @@ impl Agent {
     }
 }
 
-/// Kills and reaps a login command or an embedded node, whose sandbox dies with it.
+/// Kills and reaps a child: a login command such as ssh, or a node running at home, whose sandbox dies with
+/// it.
 fn end_node(node: &mut Child) {
     let _ = node.kill();
     let _ = node.wait();

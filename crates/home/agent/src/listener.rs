@@ -38,7 +38,7 @@ const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 /// released.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Maximum number of calls per measurement, so that the results fit in one frame.
+/// Maximum number of null RPCs in one latency measurement, so that the results fit in one frame.
 const MEASURED_MAX: u32 = 30_000;
 
 /// Maximum time to wait for nodes to answer a status query.

@@ -64,7 +64,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Returns whether `handle` is valid for a new object: node-allocated and not in use.
+    /// Returns whether `handle` may identify a newly opened file: it must be unused and in the range that the
+    /// node allocates from.
     pub(crate) fn is_valid_new_handle(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
@@ -89,7 +90,8 @@ impl Deputy {
         }
     }
 
-    /// Reports the job's inherited connections, pipes and writable files to the agent.
+    /// Reports the job's inherited connections, pipes and writable files to the agent, as candidates for
+    /// read-ahead and write-behind.
     pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {

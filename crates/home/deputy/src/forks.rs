@@ -116,7 +116,7 @@ impl Deputy {
     }
 
     /// Forwards pending signals, except those that report the exit of the children in `pids`. The caller must
-    /// hold `sending`.
+    /// hold `send_lock`.
     pub(crate) fn suppress_exit_signals(&self, pids: &[u32]) {
         let hidden = |info: &_| parse_sigchld(info).is_some_and(|(pid, _)| pids.contains(&pid));
         let _ = self.with_events_in_flight(|| {
@@ -132,8 +132,8 @@ impl Deputy {
         });
     }
 
-    /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with the
-    /// suppressed `SIGCHLD` of a hidden child.
+    /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with one that
+    /// the deputy discarded, for a child that the guest must not see.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

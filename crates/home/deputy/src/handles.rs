@@ -30,7 +30,7 @@ pub struct Handle {
     pub file: Arc<OwnedFd>,
     /// The kind of file.
     pub kind: FileKind,
-    /// Whether the guest created the object, in which case only guests have it open.
+    /// Whether the guest created this open file, in which case only guests have it open.
     pub guest_created: bool,
     /// A connection error that the kernel has reported but the guest has not received yet, or 0.
     pending_error: Arc<AtomicI32>,
@@ -132,14 +132,15 @@ impl Handles {
         Some(removed)
     }
 
-    /// Keeps a descriptor open until an object of the same regular file is closed. Without such an object it is closed now.
+    /// Keeps `file` open until a handle of the same regular file is closed, since closing it would release
+    /// record locks. If there is no such handle, it is closed now.
     pub fn pin(&mut self, file: Arc<OwnedFd>) {
         if self.has_file(file.as_fd()) {
             self.pinned.push(file);
         }
     }
 
-    /// All descriptors of regular files, including the pinned ones.
+    /// Returns all descriptors of regular files, including those kept open only to preserve record locks.
     pub fn regular_files(&self) -> impl Iterator<Item = &Arc<OwnedFd>> {
         let regular = self
             .open

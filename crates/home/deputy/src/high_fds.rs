@@ -21,7 +21,8 @@ pub fn dup_to_high_fd(descriptor: impl AsFd) -> Option<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(descriptor, first()).ok()
 }
 
-/// Occupies the free numbers that a job usually has, so that the next file is opened above them.
+/// Fills the free low descriptor numbers with duplicates of `filler`, so that the next file is opened above
+/// the range that a job normally uses.
 pub fn occupy_low_numbers(filler: impl AsFd) -> Vec<OwnedFd> {
     let first = first();
     let copies = std::iter::from_fn(|| rustix::io::fcntl_dupfd_cloexec(&filler, 0).ok());

@@ -27,10 +27,11 @@
 //!
 //! Where these locks are nested, they are taken from left to right:
 //!
-//! - The `gate` that workers hold for reading, the worker queue, `sending`. A fork that bypasses the C
-//!   library holds all three, so that no worker is running when the process is copied.
-//! - The table of files with record locks, `sending`.
-//! - `sending`, then any one of: the handle table, the watched descriptors, the spare deputies, the children.
+//! - The `quiesce_lock` that workers hold for reading, the worker queue, `send_lock`. A fork that bypasses
+//!   the C library holds all three, so that no worker is running when the process is copied.
+//! - The table of files with record locks, `send_lock`.
+//! - `send_lock`, then any one of: the handle table, the watched descriptors, the pre-forked deputies, the
+//!   children.
 //!
 //! Sending to the agent first forwards pending signals and readiness events, so the caller must not hold the
 //! handle table or the watched descriptors.
@@ -104,8 +105,8 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd incremented before signals or readiness events are dequeued, so that the agent knows that
-    /// some are in flight.
+    /// An eventfd that the deputy increments before it dequeues signals or readiness events. It tells the
+    /// agent that some have left the kernel but may not have been forwarded yet.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -114,7 +115,7 @@ pub struct Deputy {
     children: Children,
     spares: Spares,
     locks: Mutex<LockFiles>,
-    /// Memory shared with an embedded node, mapped on first use.
+    /// Memory shared with a node on the home machine, mapped on first use.
     area: Mutex<Option<Arc<Area>>>,
     /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
     /// no other thread is running deputy code.
@@ -215,7 +216,7 @@ impl Deputy {
     }
 
     /// Forwards pending signals and readiness events, so that a guest that receives data from a process at
-    /// home also observes that process's earlier actions. The caller must hold `sending`.
+    /// home also observes that process's earlier actions. The caller must hold `send_lock`.
     fn forward_events(&self) -> Result<(), ChannelError> {
         self.forward_signals()?;
         if !self.readiness.has_events() {
@@ -228,7 +229,7 @@ impl Deputy {
         })
     }
 
-    /// Forwards pending signals to the agent. The caller must hold `sending`.
+    /// Forwards pending signals to the agent. The caller must hold `send_lock`.
     fn forward_signals(&self) -> Result<(), ChannelError> {
         if !self.signals.has_pending() {
             return Ok(());
@@ -257,7 +258,8 @@ impl Deputy {
         channel::send_control(self.channel.as_fd(), 0, &FromDeputy::EventsFlushed, None)
     }
 
-    /// Forwards one signal unless it is a redundant child notification. The caller must hold `sending`.
+    /// Forwards one signal, unless it is a `SIGCHLD` that the deputy has already synthesized for the guest.
+    /// The caller must hold `send_lock`.
     fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
         match self.children.record_signal(info) {
             true => self.send_signal(info),

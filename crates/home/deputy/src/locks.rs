@@ -34,7 +34,8 @@ impl LockFiles {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
 
-    /// Applies pairs of former and present inode numbers. Returns the other files: the guest has them as home objects, or not at all.
+    /// Re-keys the locked files after a migration, given `(old, new)` inode ids. Returns the descriptors left
+    /// without an entry: the guest accesses those files through the deputy's handles, or not at all.
     pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
         let mut unknown = Vec::new();
         for ((node, access), file) in std::mem::take(&mut self.files) {

@@ -24,23 +24,27 @@ use crate::high_fds::dup_to_high_fd;
 use crate::run::device_named;
 use crate::{Deputy, move_to_high_fd};
 
-/// Number of descriptors that the mirror leaves free for new handles.
+/// Number of descriptors left free for the guest's real opens when the deputy adds `O_PATH` descriptors just
+/// to show the guest's files to `lsof`.
 const RESERVED_DESCRIPTORS: usize = 64;
 
-/// The guest's descriptor table as reported by the node, and the placeholders that mirror it.
+/// The guest's descriptor table as reported by the node, and the `O_PATH` descriptors that make its files
+/// visible in the deputy's `/proc/PID/fd`.
 #[derive(Debug, Default)]
 pub struct Mirror {
     guest: BTreeMap<u32, DescriptorTarget>,
-    /// Placeholders, keyed by the guest's descriptor number. A placeholder's own number may differ.
+    /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`, keyed by the guest's
+    /// descriptor number. Their own numbers may differ.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
-    /// Guest descriptors whose files have no placeholder yet.
+    /// Guest descriptor numbers whose files do not appear in the deputy's descriptor table yet.
     missing: BTreeSet<u32>,
-    /// The guest descriptor whose placeholder is currently being requested from the agent.
+    /// The guest descriptor for whose file an `O_PATH` descriptor is currently being requested from the
+    /// agent.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
 impl Mirror {
-    /// Applies changes in the guest's descriptor table to the mirror.
+    /// Updates the deputy's descriptor table to reflect changes in the guest's.
     pub fn change(&mut self, deputy: &Deputy, changes: &[DescriptorChange]) {
         for &DescriptorChange { number, target: now } in changes {
             match now {
@@ -71,7 +75,8 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Installs the placeholder that the agent returned, if it is still needed, and requests the next one.
+    /// Installs the `O_PATH` descriptor that the agent returned for one of the guest's open files, if it is
+    /// still needed, and requests the next one.
     pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)
@@ -83,7 +88,8 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Requests the next missing placeholder from the agent.
+    /// Asks the agent for an `O_PATH` descriptor of the next guest file that is missing from the deputy's
+    /// descriptor table.
     fn request_next(&mut self, deputy: &Deputy) {
         while self.requested.is_none()
             && self.has_capacity(deputy)
@@ -96,7 +102,8 @@ impl Mirror {
         }
     }
 
-    /// Returns whether the descriptor limit allows another placeholder.
+    /// Returns whether the descriptor limit leaves enough free slots to show one more of the guest's files in
+    /// the deputy.
     fn has_capacity(&self, deputy: &Deputy) -> bool {
         let (limit, _) = process::limit(libc::RLIMIT_NOFILE);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -105,7 +112,8 @@ impl Mirror {
         shown < most && lock(&deputy.handles).count() + shown + RESERVED_DESCRIPTORS < limit
     }
 
-    /// Moves the handles' descriptors to the numbers that the guest uses for them.
+    /// Moves the files that the deputy holds open for the guest to the descriptor numbers that the guest uses
+    /// for them.
     fn move_objects(&mut self, deputy: &Deputy) {
         let mut numbers: HashMap<u64, Vec<u32>> = HashMap::new();
         for (&number, &held) in &self.guest {
@@ -154,7 +162,7 @@ impl Mirror {
         }
     }
 
-    /// Adds a placeholder at `number` for the guest's duplicate of `handle`.
+    /// Shows the guest's duplicate of `handle` in the deputy, as an `O_PATH` descriptor at `number`.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
         let Some(object) = lock(&deputy.handles).get(handle) else {
             return;
@@ -171,7 +179,8 @@ impl Mirror {
         }
     }
 
-    /// Adds a placeholder for a device that the guest opened locally on the node.
+    /// Shows a device that the guest opened on the node, such as `/dev/null`, as an `O_PATH` descriptor in
+    /// the deputy.
     fn show_device(&mut self, deputy: &Deputy, number: u32, minor: u32) {
         let Some(name) = device_named(minor).filter(|_| self.has_capacity(deputy)) else {
             return;

@@ -43,8 +43,8 @@ pub(crate) struct Operation {
     tty_signals: Set,
     /// The frame payload: a header followed by the operation's data.
     payload: Vec<u8>,
-    /// The area, offset and length of the data, if it is in memory shared with the node rather than in the
-    /// frame.
+    /// The mapping, offset and length of the operation's data, if it is in memory shared with the node rather
+    /// than in the frame.
     shared: Option<(Arc<Area>, usize, usize)>,
 }
 
@@ -127,7 +127,7 @@ impl Operation {
         self.shared.is_some()
     }
 
-    /// Saves an error that followed a partial transfer for the next operation on the handle.
+    /// Saves an error that followed a partial transfer, so that the next operation on the file returns it.
     pub(crate) fn save_error(&self, errno: i32) {
         self.handle.save_error(errno);
     }
@@ -137,7 +137,7 @@ impl Operation {
         self.number
     }
 
-    /// Returns the request's offset field.
+    /// Returns the requested file offset, or -1 to use the shared file position.
     pub(crate) fn offset(&self) -> i64 {
         self.offset
     }

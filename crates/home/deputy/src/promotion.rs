@@ -1,5 +1,5 @@
-//! Promotion of node-local objects to home: recreates pipes, socket pairs, eventfds and memfds, and
-//! equivalents of a guest's timerfds and signalfds.
+//! Promotion: moving kernel objects that a guest created on its node to home. Recreates pipes, socket pairs,
+//! eventfds and memfds, and equivalents of a guest's timerfds and signalfds.
 //!
 //! Promotion is needed when a guest passes such an object to a process at home. The number of objects is
 //! bounded by the deputy's descriptor limit, and their contents by the frame size.
@@ -20,7 +20,8 @@ use crate::handles::FileKind;
 use crate::operations::Operation;
 
 impl Deputy {
-    /// Creates the object described by `payload` and registers its ends as handles.
+    /// Recreates at home the guest's pipe, socket pair or similar kernel object that `payload` describes, and
+    /// adds its descriptors to the handle table.
     pub(crate) fn create_object(&self, payload: &[u8]) -> Result<Result<i64, i32>, WireError> {
         let (_, data) = wire::split::<HandleHeader>(payload, "operation")?;
         let (making, contents) = wire::split::<ObjectSpec>(data, "making")?;
@@ -62,7 +63,8 @@ impl Deputy {
         Ok([Some(instance), None])
     }
 
-    /// Applies the mode and seals of the guest's memfd to its copy at home, completing the promotion.
+    /// Applies the mode and seals of the guest's memfd to its copy at home. This is the last step in moving
+    /// the memfd from the node.
     pub(crate) fn seal(&self, operation: &Operation, flags: u32) -> Result<i64, i32> {
         if !operation.is_guest_created(FileKind::Regular) {
             return Err(libc::EINVAL);

@@ -56,9 +56,9 @@ struct Watch {
 pub struct ReadinessSample {
     /// The ready events, as `POLL*` bits.
     pub ready: u32,
-    /// [`reply_flags::READY`] if the sample is valid, otherwise 0.
+    /// [`reply_flags::READY`] if `ready` holds a valid poll result, otherwise 0.
     pub notes: u32,
-    /// The sample's sequence number.
+    /// Sequence number that orders this poll result among those sent to the node.
     pub sequence: u32,
 }
 
@@ -130,8 +130,8 @@ impl Readiness {
         self.arm_missing(&mut watched, handle, file, ready)
     }
 
-    /// Arms the events missing from `ready` and returns the numbered sample. Events that occurred since
-    /// sampling fire immediately.
+    /// Starts watching `file` for the poll events not in `ready`, and returns `ready` with a sequence number.
+    /// Events that occurred since the poll fire immediately.
     fn arm_missing(
         &self,
         watched: &mut Watched,
@@ -194,12 +194,13 @@ impl Readiness {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }
 
-    /// Returns the handles that the agent watches, for a child deputy to inherit.
+    /// Returns the handles whose readiness the agent reports to the node instead of the deputy, for a child
+    /// deputy to inherit.
     pub fn delegated(&self) -> HashSet<u64> {
         lock(&self.delegated).clone()
     }
 
-    /// Installs the parent's set of agent-watched handles in a child deputy.
+    /// Records in a child deputy the inherited handles whose readiness the agent already reports to the node.
     pub fn inherit(&self, left: HashSet<u64>) {
         *lock(&self.delegated) = left;
     }

@@ -1,10 +1,12 @@
-//! A guest comes home: its deputy becomes the program again, in place.
+//! Migration of a guest to home: its deputy turns back into the program, in the same process.
 //!
-//! The agent has all of the guest by then. It says what the program has open ([`RestoreSpec`]); the deputy opens what it does not have yet, and answers. Until then nothing has changed,
-//! and it can go on as a deputy. When it is told to go, it puts each file under the program's number for it and executes the program; the agent, which traces it from then on, puts the
-//! guest's memory in place of the new one (`agent::migration`).
+//! The agent already has the guest's complete image, and sends the list of its open files ([`RestoreSpec`]).
+//! The deputy opens those it lacks and replies; up to here it can still continue as a deputy. On commit, it
+//! moves each file to the program's descriptor number and executes the program. The agent, which traces it
+//! from then on, replaces the new address space with the guest's memory (`agent::migration`).
 //!
-//! There is no way back from that, so a child does it first, as a trial: what the kernel refuses to the child is a reason for the guest to stay where it is.
+//! That step is irreversible, so a child process tries it first. If the kernel refuses anything in this
+//! trial, the guest stays on its node.
 
 use std::cmp::Ordering;
 use std::ffi::CString;
@@ -37,16 +39,20 @@ pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
 /// The state of a migration to home, owned by the deputy's main thread.
 #[derive(Debug, Default)]
 pub(crate) struct Restore {
-    /// Files received from the agent in advance through `ToDeputy::ReturnFile`.
+    /// `O_PATH` descriptors of the files that the guest has open or mapped, received in advance through
+    /// `ToDeputy::RestoreFile`.
     pub(crate) files: Vec<OwnedFd>,
     prepared: Option<PreparedExec>,
-    /// The pid of the child that does the trial run.
+    /// The pid of the child forked to test the restore before the deputy commits to it.
     trial: Option<u32>,
 }
 
 impl Restore {
-    /// Opens everything, and makes a child for the trial. It is ready when it has written its pid to the channel that is returned, becomes the program when it reads a byte, and writes an errno if that
-    /// fails. An error says what cannot be had.
+    /// Opens the guest's files and forks a process to test the restore. Returns the deputy's credentials and
+    /// a socket to that process, or a description of what failed.
+    ///
+    /// The process writes its pid to the socket when ready, executes the program when it reads a byte, and
+    /// writes an errno if that fails.
     pub(crate) fn prepare(
         &mut self,
         deputy: &Deputy,
@@ -105,7 +111,7 @@ impl Restore {
         }
     }
 
-    /// Kills and reaps the trial child, if any.
+    /// Kills and reaps the child that was forked to test the restore, if any.
     pub(crate) fn end_trial(self) {
         if let Some(child) = self.trial {
             // It exits when it has reaped the trial, which would otherwise become an orphan.
@@ -143,11 +149,12 @@ struct PreparedExec {
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
     /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
     pinned: Vec<Arc<OwnedFd>>,
-    /// Further descriptors of locked files, each with an `O_PATH` descriptor of its file. They are opened last and in
-    /// place, since moving or closing one would drop the locks.
+    /// Additional descriptors that the program needs for record-locked files, each with an `O_PATH`
+    /// descriptor to open it from. They are opened last, directly at their target numbers, since moving or
+    /// closing one would drop the locks.
     late: Vec<(RawFd, Inherited, OwnedFd)>,
     program: CString,
-    /// A descriptor number above all target numbers, including those of mapped files.
+    /// A descriptor number above all those needed for the restored program's open and mapped files.
     base: RawFd,
 }
 
@@ -236,7 +243,8 @@ impl PreparedExec {
         }
     }
 
-    /// The `O_PATH` descriptor of an object's file, if the process has record locks on that.
+    /// Returns the `O_PATH` descriptor of the file behind the guest's descriptor `object`, if the process
+    /// holds record locks on that file.
     fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
         match *object {
             Inherited::Duplicate { number } => {
@@ -388,7 +396,8 @@ impl PreparedExec {
     }
 }
 
-/// Gives an open file the status flags that the guest's node has kept.
+/// Copies `O_NONBLOCK` and `O_APPEND`, which the node tracked while the guest ran there, from `of_guest` to
+/// the open file at home.
 fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
     let nodes = OFlags::NONBLOCK | OFlags::APPEND;
     let flags = (rustix::fs::fcntl_getfl(file)? - nodes) | (OFlags::from_bits_retain(of_guest) & nodes);

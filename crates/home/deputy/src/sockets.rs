@@ -97,7 +97,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Resolves an object passed with a message to a descriptor at home.
+    /// Returns home's descriptor for a file that the guest passes with `SCM_RIGHTS`, opening it by path if
+    /// necessary.
     fn resolve_passed(&self, object: &PassedDescriptor) -> Result<Arc<OwnedFd>, i32> {
         match object {
             PassedDescriptor::Handle(handle) => {
@@ -356,7 +357,8 @@ impl SendState {
         )
     }
 
-    /// Returns a message's ancillary data with file indices replaced by this process's descriptors.
+    /// Returns a message's ancillary data, with the indices into `files` in its `SCM_RIGHTS` entries replaced
+    /// by descriptor numbers.
     fn control(&self, message: &Outgoing<'_>) -> Result<Vec<u8>, i32> {
         let mut control = message.control.to_vec();
         for piece in sockets::controls(message.control)? {

@@ -40,16 +40,16 @@ use crate::signals::Dispositions;
 use crate::waits::parse_sigchld;
 use crate::{Deputy, DeputyConfig, Handles, handles, move_to_high_fd};
 
-/// Timeout for sending the inherited state to a spare, which may have been stopped.
+/// Timeout for sending the inherited state to a pre-forked deputy, which may have been stopped.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a spare to exit before killing it.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Exit status of an unused spare. Its parent reaps it without notifying the guest.
+/// Exit status of an unused pre-forked deputy. Its parent reaps it without notifying the guest.
 const EXIT_UNUSED: i32 = 0;
 
-/// The command line shown by an idle spare.
+/// The command line shown by an idle pre-forked deputy.
 const TITLE: &[u8] = b"afield: ready for a fork\0";
 
 /// A deputy's spares (pre-forked children), mapping each pid to its socket. Closing the socket makes the
@@ -57,12 +57,12 @@ const TITLE: &[u8] = b"afield: ready for a fork\0";
 #[derive(Debug, Default)]
 pub(crate) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
 
-/// The state that a spare inherits on activation. The message is followed by the descriptors of `objects`,
-/// then that of the working directory.
+/// The state that a pre-forked deputy receives from its parent when the guest forks. The message is followed
+/// by the descriptors of `objects`, then that of the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inheritance {
     objects: Vec<(u64, RawFd, handles::FileKind, bool)>,
-    /// Connections whose readiness the agent reports.
+    /// Connections whose readiness is reported to the node by the agent instead of the deputy.
     delegated: HashSet<u64>,
     umask: u32,
     dispositions: Dispositions,
@@ -76,15 +76,15 @@ struct Inheritance {
 enum SpareFork {
     Parent {
         pid: u32,
-        /// The agent's end of the spare's channel.
+        /// The agent's end of the pre-forked deputy's channel.
         channel: OwnedFd,
-        /// The parent's end of the socket to the spare.
+        /// The parent's end of the socket to the pre-forked deputy.
         socket: OwnedFd,
     },
     Spare(Box<IdleSpare>),
 }
 
-/// The state of an idle spare, held in the spare's own process.
+/// The state of a pre-forked deputy that has no guest yet, held in its own process.
 struct IdleSpare {
     /// The socket connected to the agent.
     channel: OwnedFd,
@@ -92,13 +92,15 @@ struct IdleSpare {
     /// The socket connected to the parent deputy.
     parent: OwnedFd,
     signals: OwnedFd,
-    /// Dequeued signals that may have arrived after the guest's fork.
+    /// Signals dequeued in the latest poll. They are kept because the guest may already have been forked when
+    /// they arrived.
     early: Vec<[u8; INFO_BYTES]>,
-    /// This spare's own spares, by pid.
+    /// Sockets to the deputies that this pre-forked deputy has pre-forked in turn, by pid.
     spares: HashMap<u32, OwnedFd>,
 }
 
-/// Forks a spare. The child closes all inherited descriptors except its two sockets and the saved `/proc`.
+/// Forks a deputy for a future child of the guest. It closes all inherited descriptors except its two sockets
+/// and the one of `/proc`.
 fn fork_spare() -> Result<SpareFork, i32> {
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
@@ -136,7 +138,8 @@ fn fork_spare() -> Result<SpareFork, i32> {
     }
 }
 
-/// Terminates and reaps spares. Each first terminates its own spares.
+/// Terminates and reaps unused pre-forked deputies. Each first terminates those that it has pre-forked
+/// itself.
 fn end(spares: Vec<(u32, OwnedFd)>) {
     let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
     drop(spares);
@@ -146,14 +149,15 @@ fn end(spares: Vec<(u32, OwnedFd)>) {
     }
 }
 
-/// Terminates a spare's own spares and discards the resulting `SIGCHLD` signals.
+/// Terminates the children of an idle pre-forked deputy and discards the resulting `SIGCHLD` signals.
 fn end_own(spares: Vec<(u32, OwnedFd)>) {
     end(spares);
     while signals::take_pending(signals::only(libc::SIGCHLD)).is_some() {}
 }
 
 impl IdleSpare {
-    /// Waits until this spare's guest is forked. Exits the process if the spare is not needed.
+    /// Waits until the guest that this pre-forked deputy will serve is forked. Exits the process if it is not
+    /// needed.
     fn wait(mut self) -> Self {
         loop {
             match self.step() {
@@ -206,7 +210,7 @@ impl IdleSpare {
         Ok(false)
     }
 
-    /// Creates a spare for a child of this spare's future guest.
+    /// Pre-forks a deputy for a child of the guest that this idle deputy will later serve.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {
@@ -287,8 +291,8 @@ impl Deputy {
         }
     }
 
-    /// Turns a spare into the deputy of a newly forked guest. `self` is the parent's state as of the spare's
-    /// creation.
+    /// Turns a pre-forked process into the deputy of a newly forked guest. `self` is the parent deputy's
+    /// state at the time of the pre-fork.
     fn become_child(&self, spare: IdleSpare, mut lead: MainLoop) -> Next {
         // On failure the agent sees the channel close and kills the guest.
         let Ok((inheritance, handles)) = spare.inherit() else {
@@ -330,7 +334,8 @@ impl Deputy {
         Next::Child(child, Box::new(lead))
     }
 
-    /// Activates spare `pid` after the guest has forked, sending it the state that a child inherits.
+    /// Assigns the pre-forked deputy `pid` to the guest's new child, sending it the state that a child
+    /// inherits.
     pub(crate) fn activate(&self, pid: u32) {
         let _sending = lock(&self.send_lock);
         let _ = self.forward_signals();
@@ -375,13 +380,13 @@ impl Deputy {
         Ok(())
     }
 
-    /// Returns whether a signal reports a spare's exit, which must be hidden from the guest. If so, reaps the
-    /// spare.
+    /// Returns whether a signal reports the exit of an unused pre-forked deputy, which must be hidden from
+    /// the guest. If so, reaps that deputy.
     pub(crate) fn consume_spare_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
         parse_sigchld(info).is_some_and(|(pid, _)| self.reap_spare(pid))
     }
 
-    /// Reaps the exited child `pid` if it is a spare, and returns whether it was.
+    /// Reaps the exited child `pid` if it is an unused pre-forked deputy, and returns whether it was.
     pub(crate) fn reap_spare(&self, pid: u32) -> bool {
         let is_one = lock(&self.spares.0).remove(&pid).is_some();
         if is_one {
@@ -390,12 +395,13 @@ impl Deputy {
         is_one
     }
 
-    /// Returns whether the deputy has any spares.
+    /// Returns whether any deputies have been pre-forked for the guest's future children and are still
+    /// unused.
     pub(crate) fn has_spares(&self) -> bool {
         !lock(&self.spares.0).is_empty()
     }
 
-    /// Terminates all spares without the guest noticing.
+    /// Terminates all unused pre-forked deputies without the guest noticing.
     pub(crate) fn end_spares(&self) {
         if self.has_spares() {
             let _sending = lock(&self.send_lock);
@@ -403,12 +409,12 @@ impl Deputy {
         }
     }
 
-    /// Terminates all spares. The caller must hold `sending`.
+    /// Terminates all unused pre-forked deputies. The caller must hold `send_lock`.
     pub(crate) fn end_spares_locked(&self) {
         self.end_silently(|spares| spares.drain().collect());
     }
 
-    /// Terminates child `pid` if it is a spare.
+    /// Terminates child `pid` if it is an unused pre-forked deputy.
     pub(crate) fn end_spare(&self, pid: u32) {
         let _sending = lock(&self.send_lock);
         self.end_silently(|spares| spares.remove_entry(&pid).into_iter().collect());

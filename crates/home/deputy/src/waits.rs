@@ -39,8 +39,8 @@ pub struct Children {
 struct ChildTable {
     /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
-    /// Children hidden from the guest. Entries outlive the child, because a worker whose wait returned it may
-    /// check late.
+    /// Children that the guest's `wait` must not report, such as those of undone forks. Entries outlive the
+    /// child, because a worker whose wait returned it may check late.
     hidden: HashSet<u32>,
     /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
     /// signal.

@@ -31,7 +31,8 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// Assigns this process the next epoch of the home whose state is in `directory`.
+    /// Gives this agent an epoch number above those of all earlier agents that used the runtime directory
+    /// `directory` since boot.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
         // A process keeps its first incarnation.
@@ -45,13 +46,14 @@ impl Incarnation {
         OURS.get().copied().unwrap_or(Self { home: 0, epoch: 0 })
     }
 
-    /// Allocates the next epoch of the home whose state is in `directory`. Only one process at a time may
+    /// Increments the epoch, the count of agent starts stored in `directory`. Only one process at a time may
     /// call this.
     fn begin(directory: &Path) -> io::Result<Self> {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// Allocates the next epoch for the boot id `boot`.
+    /// Increments the count of agent starts stored in `directory`, starting over if it belongs to a boot id
+    /// other than `boot`.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();

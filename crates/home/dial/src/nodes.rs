@@ -57,7 +57,7 @@ pub enum NodeError {
         /// The error from the kernel or resolver.
         source: io::Error,
     },
-    /// The embedded node could not be started.
+    /// The embedded node, which runs on the home machine, could not be started.
     #[error("cannot start the embedded node: {0}")]
     Embedded(io::Error),
     /// The agent is shutting down.
@@ -107,7 +107,7 @@ pub enum NodeError {
         /// The login needs interactive input from the user.
         needs_prompt: bool,
     },
-    /// The embedded node exited before completing the handshake.
+    /// The embedded node, which runs on the home machine, exited before completing the handshake.
     #[error("the embedded node ended before it was ready (the agent's log may say why: {log})")]
     EmbeddedEnded {
         /// Path of the agent's log.
@@ -320,8 +320,8 @@ pub fn connect(
     Ok((connection, making))
 }
 
-/// Connects to the coordination service that homes share on a node. Returns a socket that speaks its protocol
-/// for as long as this process runs.
+/// Connects to a node's coordination service, through which several homes share locks and messages. Returns a
+/// socket that speaks its protocol for as long as this process runs.
 pub fn connect_to_hub(
     address: &str,
     name: &str,
@@ -370,17 +370,18 @@ fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// Both ends of an embedded node's link, with its side channels.
+/// Both ends of the link to a node on the home machine, with its shared memory and descriptor-passing socket.
 pub struct EmbeddedLink {
     pub ours: UnixStream,
     pub theirs: OwnedFd,
-    /// Memory shared between the agent and the embedded node.
+    /// Memory shared between the agent and a node on the home machine.
     pub area: Option<OwnedFd>,
     /// Home's end of the channel that passes connection descriptors.
     pub fd_channel: FdChannel,
 }
 
-/// Creates an embedded node's link. The side channels' descriptors are sent first, with one byte each.
+/// Creates the link to a node on the home machine. The descriptors of the shared memory and the
+/// descriptor-passing socket are sent first, with one byte each.
 ///
 /// If the shared memory cannot be created, all data uses the link. This happens under a file size limit that
 /// the agent cannot raise, which also applies to memfds.

@@ -171,7 +171,8 @@ impl Told {
         before != self.systems
     }
 
-    /// Where file systems other than the root's begin, followed by the root's mount.
+    /// Returns the mount points of the file systems other than the root file system, followed by the root
+    /// mount.
     pub fn points(&self) -> Vec<MountPoint> {
         self.systems
             .points
@@ -186,8 +187,8 @@ impl Told {
         &self.systems.names
     }
 
-    /// Returns the device numbers of the first `count` file systems, which guests see as separate, in the
-    /// node's index order.
+    /// Returns the device numbers of the first `count` file systems announced to the node, in that order.
+    /// Guests see these as separate devices.
     pub fn separate_devices(&self, count: u32) -> Vec<u64> {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-/// Writes the line by which the test command counts the current test as skipped.
+/// Prints a `SKIP` line to standard error, so that the test runner counts the current test as skipped.
 pub fn skip(reason: &str) {
     // libtest names the thread after the test.
     let thread = std::thread::current();

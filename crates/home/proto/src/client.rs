@@ -65,8 +65,8 @@ pub enum Stopped {
     Ended,
     /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
     Busy(u32),
-    /// The agent keeps running because it holds this many locks, services and messages. `force` would discard
-    /// them.
+    /// The agent keeps running because its coordination service holds this many locks, services and messages
+    /// for programs. `force` would discard them.
     Holds(u32),
 }
 

@@ -1,8 +1,8 @@
 //! The protocol between the agent and its deputies and clients: serde messages in control frames.
 //!
 //! Both sides first send a [`Greeting`]. The client then sends one [`Request`]. After [`Request::Run`] the
-//! connection becomes the channel of the job's root deputy. It carries [`ToDeputy`] and [`FromDeputy`]
-//! messages, and forwarded calls and operations in the link's format.
+//! connection becomes the channel of the deputy of the job's first process. It carries [`ToDeputy`] and
+//! [`FromDeputy`] messages, and forwarded calls and operations in the link's format.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -48,7 +48,8 @@ impl Greeting {
 /// A client's request to the agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Run a job. The connection becomes its root deputy's channel.
+    /// Run a job. The client becomes the deputy of the job's first process, and this connection becomes its
+    /// channel to the agent.
     Run(Box<RunRequest>),
     /// List remote processes. Answered by [`Answer::Processes`].
     Ps,
@@ -100,7 +101,7 @@ pub enum Request {
     Move {
         /// The process to migrate.
         pid: u32,
-        /// Accept a CPU that lacks features.
+        /// Migrate even if the target's CPU lacks features that the process may use.
         force: bool,
         /// The target node, or `None` for home.
         place: Option<Place>,
@@ -128,9 +129,11 @@ pub struct RunRequest {
     pub place_name: String,
     /// Whether the user chose the node for this job explicitly, rather than as a default.
     pub is_named: bool,
-    /// Number of node instances that the place's command provides. The job may run on any of them.
+    /// Number of nodes that can be started with the login command configured in `place`. The job may run on
+    /// any of them.
     pub instances: u32,
-    /// Index of the session with the node. Nonzero if the job's pid is in use in all earlier sessions.
+    /// Index of the sandbox on the node in which to run; each has its own session. Nonzero if the job's pid
+    /// is taken in all earlier ones.
     pub sandbox: u32,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
@@ -140,15 +143,16 @@ pub struct RunRequest {
     pub stay: bool,
     /// Whether the job may start at home instead and dispatch its programs to the node.
     pub may_start_at_home: bool,
-    /// Whether the job may be restarted as the child of its own supervisor.
+    /// Whether the client can restart the job under a supervisor process, in case only an ancestor may trace
+    /// it to migrate it home.
     pub may_have_parent: bool,
-    /// The job's parent supervisor, if any. An empty frame follows, carrying the channel on which the
-    /// supervisor learns of processes that migrate home.
+    /// The supervisor, if any: a parent process that may trace the job in order to migrate it home. An empty
+    /// frame follows, carrying the channel on which the supervisor learns of processes that migrate home.
     pub parent: Option<ParentSupervisor>,
     /// Whether a descriptor of the working directory is attached, because no path leads to it.
     pub directory: bool,
-    /// The program to start. The agent replaces the pid with the socket's peer pid, and the zero-based
-    /// handles with real ones.
+    /// The program to start. The agent replaces the pid with the socket's peer pid, and renumbers the handles
+    /// of open files, which start at 0 here, into a range that it allocates.
     pub spawn: Spawn,
 }
 
@@ -179,7 +183,8 @@ pub enum Answer {
     Ending,
     /// Shutdown refused: this many processes are running on nodes.
     Busy(u32),
-    /// Shutdown refused: this many locks, services and messages would be lost.
+    /// Shutdown refused: the agent's coordination service holds this many locks, services and messages, which
+    /// would be lost.
     HoldsState(u32),
 }
 
@@ -199,15 +204,17 @@ pub enum ToSupervisor {
     Used(RemoteUsage),
     /// The dispatched process with this pid has migrated back home and continues there.
     Returned(u32),
-    /// The program of this process, or of a descendant, has hit an instruction that its node lacks.
+    /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
+    /// support.
     MissingInstruction(u32),
-    /// The program of this process, or of a descendant, has to come home to share memory or IPC objects.
+    /// The process with this pid, or a descendant, must migrate home because it shares memory or IPC objects.
     Shares(u32),
-    /// A process on a node is about to exit, and its parent is at home.
+    /// The resource usage of an exiting guest whose parent runs at home, to be added to the child usage that
+    /// its ancestors see.
     Charge {
         /// Pid and start time of the process, then of each ancestor.
         lineage: Vec<(u32, u64)>,
-        /// Includes the children that it has reaped.
+        /// The exiting process's resource usage, including that of the children it has reaped.
         usage: Usage,
     },
 }
@@ -254,9 +261,11 @@ pub enum ToDeputy {
         /// Total bytes to send.
         total: u64,
     },
-    /// The job is about to start on the node. Its handles are numbered from `handle_first`.
+    /// The job is about to start on the node. The handles that identify its inherited open files are numbered
+    /// from `handle_first`.
     Accepted {
-        /// The real handle that corresponds to handle 0 in the request.
+        /// The first handle that the agent allocated for the job's open files. The handles in the run request
+        /// are relative to it.
         handle_first: u64,
     },
     /// The job was rejected for the given reason. No further messages follow.
@@ -269,7 +278,7 @@ pub enum ToDeputy {
     /// The job should start at home, because its last run lost too much time waiting for round trips. No
     /// further messages follow.
     StartAtHome {
-        /// The time that the last run lost by waiting.
+        /// The time that the job's last run spent waiting for round trips to home.
         lost: Duration,
     },
     /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
@@ -291,20 +300,21 @@ pub enum ToDeputy {
     },
     /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
     Prepare,
-    /// Notifies a spare deputy that its guest has been forked. The parent deputy sends the inherited state.
+    /// Notifies a pre-forked deputy that the guest it will serve now exists. The parent deputy sends the
+    /// inherited state.
     Begin,
-    /// The guest has forked, and the given spare becomes the child's deputy. Answered by
+    /// The guest has forked, and the given pre-forked deputy is to serve the child. Answered by
     /// [`FromDeputy::Activated`].
     Activate {
-        /// The pid of the spare deputy.
+        /// The pid of the pre-forked deputy.
         pid: u32,
     },
-    /// Terminate a spare deputy without the guest noticing.
+    /// Terminate an unused pre-forked deputy without the guest noticing.
     EndSpare {
-        /// The pid of the spare deputy.
+        /// The pid of the pre-forked deputy.
         pid: u32,
     },
-    /// Terminate all spare deputies without the guest noticing.
+    /// Terminate all unused pre-forked deputies without the guest noticing.
     EndSpares,
     /// Register a new child that an existing child created with `CLONE_PARENT`.
     SiblingForked {
@@ -348,7 +358,7 @@ pub enum ToDeputy {
     Stop {
         /// The stop signal.
         signal: u32,
-        /// The pid that may trace the stopped deputy, to move its guest.
+        /// The pid of the agent, which is allowed to trace the stopped deputy in order to migrate its guest.
         agent: u32,
     },
     /// The resource usage of a child that is about to exit, including its reaped descendants.
@@ -368,7 +378,8 @@ pub enum ToDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Open the file given by the attached `O_PATH` descriptor. Answered as handle operation `id`.
+    /// Open the file given by the attached `O_PATH` descriptor. The reply has the same `id`, and the format
+    /// used for operations on open files.
     Open {
         /// The handle to assign to the file.
         handle: u64,
@@ -400,8 +411,9 @@ pub enum ToDeputy {
         /// The handle to share.
         handle: u64,
     },
-    /// Send the agent a connection's descriptor, so that it takes over reporting to the node. Answered by
-    /// [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the handle is closed.
+    /// Send the agent a connection's descriptor, so that it takes over sending the connection's data and
+    /// readiness to the node. Answered by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the
+    /// handle is closed.
     ReadAhead {
         /// The connection's handle.
         handle: u64,
@@ -494,8 +506,8 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Fork`] (same `id`). On success the agent's end of the child's channel is
     /// attached.
     Forked(Result<u32, i32>),
-    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the spare's channel is
-    /// attached.
+    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the pre-forked deputy's
+    /// channel is attached.
     Spare(Result<u32, i32>),
     /// Reply to [`ToDeputy::Activate`], sent after all signals that arrived earlier.
     Activated {
@@ -558,8 +570,8 @@ pub enum FromDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Reply to [`ToDeputy::PrepareRestore`]: the pid of a child that is ready for a trial restore, with a socket to
-    /// it attached, or an error message.
+    /// Reply to [`ToDeputy::PrepareRestore`]: the deputy's credentials, or an error message. On success, a
+    /// socket to the process forked to test the restore is attached.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
@@ -598,7 +610,7 @@ pub struct RestoreSpec {
     pub name: Vec<u8>,
     /// File mode creation mask.
     pub umask: u32,
-    /// Soft and hard limits, by their numbers.
+    /// Soft and hard resource limits, indexed by `RLIMIT_*` number.
     pub limits: Vec<(u64, u64)>,
     /// The pid of the agent, which will trace the process.
     pub agent: u32,
@@ -612,6 +624,7 @@ pub struct RestoreSpec {
 pub struct ParentSupervisor {
     /// The supervisor's pid.
     pub pid: u32,
-    /// The token that lets an `execve` bypass the job's seccomp filters.
+    /// A random value that exempts an `execve` from the job's seccomp filters when passed as its fourth
+    /// argument.
     pub pass: u64,
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use afield_link::secure::Fingerprint;
 use serde::{Deserialize, Serialize};
 
-/// A node that the agent can reach.
+/// The address of a node: how home's agent connects to it or starts it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Place {
     /// The node that the agent starts on this machine on first use.
@@ -28,7 +28,7 @@ pub enum Place {
 pub struct Shell {
     /// The program and its arguments.
     pub words: Vec<String>,
-    /// The 1-based index of the node among those the command provides. Passed to the command as
+    /// Selects the node (counting from 1) if the command can provide several. Passed to the command as
     /// `AFIELD_INSTANCE`.
     pub instance: u32,
     /// Time without a job after which the node shuts down.
@@ -42,8 +42,8 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
-    /// Returns the given instance of a `Shell` place. Other places have a single instance and are returned
-    /// unchanged.
+    /// For a `Shell` command, which can provide several nodes, returns the address of node number `instance`.
+    /// Other addresses name a single node and are returned unchanged.
     pub fn instance(&self, instance: u32) -> Self {
         match self {
             Self::Shell(shell) => Self::Shell(Shell {

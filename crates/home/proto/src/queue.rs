@@ -37,7 +37,7 @@ pub struct Position {
     pub before: u32,
     /// Total number of jobs in the queue.
     pub length: u32,
-    /// The reason, if none of the job's eligible machines accepts jobs.
+    /// Set if none of the machines on which the job may run accepts jobs: a message that says why.
     pub trouble: Option<String>,
 }
 

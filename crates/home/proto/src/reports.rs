@@ -25,7 +25,7 @@ pub struct Process {
     pub node: String,
     /// Run state of the process.
     pub state: State,
-    /// Round trips so far, for each cause in `Cause::ALL`.
+    /// The process's round trips to home so far, for each cause in `Cause::ALL`.
     pub trips: [Count; 4],
     /// Start or fork time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
@@ -51,7 +51,7 @@ pub struct Link {
     pub node: String,
     /// Number of processes on the node.
     pub processes: u32,
-    /// Network statistics; `None` for the embedded node, whose link cannot be lost.
+    /// Network statistics; `None` for the embedded node, which runs on home itself and cannot lose its link.
     pub transport: Option<Transport>,
 }
 
@@ -111,8 +111,8 @@ pub struct Explained {
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
-    /// Set if the job was started at home instead: the node that the user named, and the time an earlier run
-    /// lost there waiting for home.
+    /// Set if the job was started at home although the user named a node: that node, and the time that an
+    /// earlier run spent there waiting for replies from home.
     pub instead_of: Option<(String, Duration)>,
     /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
@@ -124,7 +124,7 @@ pub struct Explained {
     pub round_trip: Option<Duration>,
     /// The process's total number of migrations and the most recent ones, oldest first.
     pub moves: (u32, Vec<Moved>),
-    /// The process's own round trips; `None` if it has ended.
+    /// Round trips to home made by the queried process alone; `None` if it has ended.
     pub own: Option<Vec<Line>>,
     /// Round trips of the whole job, including exited processes.
     pub all: Vec<Line>,
@@ -154,9 +154,9 @@ pub struct Platform {
     pub kernel: String,
     /// The CPU's model name.
     pub cpu: String,
-    /// Home's features that the node lacks.
+    /// CPU features that home has and the node lacks.
     pub missing: Features,
-    /// The node's features that home lacks.
+    /// CPU features that the node has and home lacks.
     pub extra: Features,
     /// Why a program that was started at home cannot move to the node.
     pub outbound: Option<Hazard>,
@@ -184,7 +184,7 @@ impl Platform {
 pub struct Measured {
     /// Time in the caller's stub, until the arguments are marshalled.
     pub stub: u64,
-    /// Time to assign the call number and build the envelope.
+    /// Time to assign the call number and build the RPC header.
     pub envelope: u64,
     /// Time to encrypt the request.
     pub encrypt: u64,
@@ -213,11 +213,11 @@ pub struct Moved {
     pub pause: Duration,
     /// Number of bytes of memory copied.
     pub bytes: u64,
-    /// The size of the group in which it moved; 1 if it shares no memory.
+    /// Number of processes that migrated together because they share memory; 1 if the process moved alone.
     pub processes: usize,
     /// The system call that forced the process to migrate home, if any.
     pub for_call: Option<String>,
-    /// The time that the job had lost to round trips, if that is why it migrated home.
+    /// The time that the job had spent waiting for round trips to home, if that is why it migrated home.
     pub loss: Option<Loss>,
 }
 

@@ -137,8 +137,8 @@ impl RuntimeDir {
         fs::write(self.path.join("view"), own_view())
     }
 
-    /// Removes the directory if it is specific to one mount namespace and root, which may never recur. The
-    /// agent calls this on exit.
+    /// Removes the runtime directory if it was made for one particular mount namespace and root, since no
+    /// later agent may need it. The agent calls this on exit.
     pub fn remove_if_view_specific(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {

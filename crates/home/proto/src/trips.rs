@@ -74,17 +74,17 @@ impl Operation {
 /// The details of a file request that, with its opcode, determine the cause of the round trip.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestDetails {
-    /// For a lookup: the node already knew the resulting inode.
+    /// For a lookup: the name resolves to an inode that home has already reported to the node.
     pub known: bool,
     /// For an open: the file is opened for writing or truncated.
     pub writes: bool,
-    /// For an access check: the directory becomes the working directory.
+    /// For an access check: the request comes from a change of working directory (`chdir`).
     pub moves: bool,
     /// The request is asynchronous, so no guest waits for the reply.
     pub unawaited: bool,
 }
 
-/// Classifies a file request. Returns `None` if no guest waits for it.
+/// Returns the cause under which a FUSE request's round trip is counted, or `None` if no guest waits for it.
 pub fn cause_of(opcode: Opcode, facts: RequestDetails) -> Option<Cause> {
     if facts.unawaited {
         return None;

@@ -1,4 +1,5 @@
-//! Requests that wait until the kernel has accepted the data written before them.
+//! Defers a guest's requests on a stream until home's kernel has accepted the data that was written before
+//! them.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::flow::{BUFFERED_BYTES_MAX, Flow};
 /// Maximum number of deferred requests per connection.
 const KEPT_MAX: usize = 4096;
 
-/// Timeout in milliseconds for delivering a closed connection's backlog to a peer that is not reading.
+/// Timeout in milliseconds for delivering a closed connection's buffered writes to a peer that is not
+/// reading.
 const ORPHAN_MS: u32 = 120_000;
 
 /// A frame deferred until earlier writes to its stream have drained.
@@ -28,15 +30,17 @@ pub struct Waiting {
 pub enum Disposition {
     /// Forward the request to the deputy.
     Forward,
-    /// Forward the request, and ask the deputy for the descriptor to start read-ahead and write-behind.
+    /// Forward the request to the deputy, and ask it for the stream's descriptor, so that the agent can start
+    /// read-ahead and write-behind.
     Begin,
-    /// The request has been deferred.
+    /// The request has been queued until the stream's earlier writes and requests are complete.
     Kept,
     /// The limit on deferred requests is exceeded.
     TooMuch,
     /// Fail the request with this errno.
     Failed(i32),
-    /// The shutdown takes effect once the backlog has drained. Holds the deferred writes, which must fail.
+    /// The request is a `shutdown` that takes effect once buffered data is written. Holds the write requests
+    /// that were still queued, which must fail.
     Ended(Vec<Waiting>),
 }
 
@@ -61,7 +65,8 @@ impl Flow {
         busy && self.freed != Some(id)
     }
 
-    /// Decides how to handle a request on a stream with a backlog. Returns `None` if it may proceed anyway.
+    /// Decides whether to defer or fail a request on a stream with pending writes. Returns `None` if it need
+    /// not wait for them.
     pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Disposition> {
         let is_full = !self.is_drained();
         Some(match request.order {
@@ -107,8 +112,8 @@ impl Flow {
         such
     }
 
-    /// Handles the last close of a connection with a backlog. Returns `true` if a zero `SO_LINGER` demands an
-    /// immediate reset, which discards the backlog.
+    /// Handles the last close of a connection that still has buffered writes. Returns `true` if a zero
+    /// `SO_LINGER` demands an immediate reset, which discards them.
     pub fn is_orphaned(&mut self) -> bool {
         if sockopt::socket_linger(&self.file) == Ok(Some(Duration::ZERO)) {
             self.abandon();
@@ -119,7 +124,8 @@ impl Flow {
         false
     }
 
-    /// Schedules a write shutdown after the backlog. Returns the deferred writes, which must fail.
+    /// Schedules a write shutdown for when the buffered data is written. Returns the write requests that were
+    /// still queued, which must fail.
     fn end(&mut self, how: Shutdown) -> Vec<Waiting> {
         if how == Shutdown::Both {
             // The connection may already be broken.

@@ -22,8 +22,8 @@ use crate::input::Input;
 use crate::output::Output;
 use crate::readers::OtherReaders;
 
-/// Limit on wasted read-ahead, beyond which only readiness is reported. Waste occurs when reads are larger
-/// than the read-ahead, or concurrent with writes.
+/// Limit on read-ahead bytes that the node discards unread. Beyond it, home sends only readiness and no data.
+/// Such waste occurs when reads are larger than the read-ahead, or concurrent with writes.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
 /// Maximum number of new bytes per peek. A peek also rereads the bytes already sent to the node.
@@ -49,20 +49,24 @@ struct ReportedState {
     behind: bool,
     /// Total bytes received since the connection was established.
     arrived: u64,
-    /// Bytes made available since the last full update, if the node reads the socket directly.
+    /// If the node reads the socket directly: the bytes that it may read, counted from its read position when
+    /// home last sent the stream's complete state.
     available: u64,
     limit: u64,
     /// Write credit that remained at the time of the report.
     credit: u64,
 }
 
-/// Whether an embedded node reads announced data directly from the socket.
+/// Whether a node that runs on home's machine reads directly from the socket, instead of being sent a copy of
+/// the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DirectRead {
     No,
-    /// The node will receive the socket with the next update.
+    /// Direct reading is about to start: the socket's descriptor is passed to the node with the next stream
+    /// update.
     Soon,
-    /// The node reads directly. Holds the number of bytes consumed as of the last full update.
+    /// The node reads the socket directly. Holds the total bytes that had been read from it when home last
+    /// sent the stream's complete state.
     Since(u64),
 }
 
@@ -70,17 +74,18 @@ enum DirectRead {
 #[derive(Debug)]
 pub struct UpdateBuffer<'a> {
     pub payload: &'a mut Vec<u8>,
-    /// Number of data bytes that may still be added.
+    /// Number of read-ahead bytes that may still be added to this batch of updates.
     pub budget: usize,
     /// Buffer for peeking at received data.
     pub scratch: &'a mut Vec<u8>,
-    /// Channel that passes sockets to an embedded node.
+    /// Channel that passes socket descriptors to a node that runs on home's machine.
     pub fd_channel: Option<&'a FdChannel>,
 }
 
 /// Queries about the guests that hold a stream.
 pub struct Guests<'a> {
-    /// Returns whether any of the guests has a signal or other event that must reach the node first.
+    /// Returns whether a guest that holds the stream has a pending signal or other event, which must reach
+    /// the node before newly received data.
     pub has_pending_events: &'a dyn Fn() -> bool,
     /// Returns whether any of the guests has a file size limit at home.
     pub is_limited: &'a dyn Fn() -> bool,
@@ -101,33 +106,36 @@ pub struct Flow {
     here: DirectRead,
     /// The state last reported to the node; `None` if it is no longer valid.
     reported: Option<ReportedState>,
-    /// Number of unconsumed bytes of which the node has a copy.
+    /// Number of bytes sent to the node as read-ahead that the guest has not yet read.
     pushed: usize,
-    /// The most recently peeked data. The first `spoken` bytes have already been sent to the node.
+    /// Data most recently copied from the kernel's receive queue without consuming it. The first
+    /// `peeked_sent` bytes have already been sent to the node.
     peeked: Vec<u8>,
     peeked_sent: usize,
     /// Read-ahead bytes that the node discarded, minus those that it used.
     wasted: usize,
     /// Total write credit consumed by write-behind.
     spent: u64,
-    /// The node's state was invalidated and it has made no request since, so reports of earlier reads may
-    /// still be in flight.
+    /// Home has invalidated the node's cached state of the stream, and the node has made no request since.
+    /// Its reports of read-ahead that the guest consumed may still be in flight.
     invalidated: bool,
     /// Read-ahead and write-behind are disabled.
     disabled: bool,
     /// Write-behind is allowed: the peer is not on the same node, and this end is not shut down.
     pub writes: bool,
-    /// The socket options may have changed and must be checked again.
+    /// The socket options may have changed, so it must be checked again that they permit read-ahead and
+    /// write-behind.
     pub options_changed: bool,
     /// Written data that home's kernel has not accepted yet.
     backlog: VecDeque<u8>,
-    /// Lengths of the writes in an output's `backlog`. A write of up to `PIPE_BUF` bytes must stay atomic
-    /// with respect to other writers.
+    /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
+    /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Guests with data in `backlog`, or their parents once they have exited.
+    /// Pids of the guests with unwritten data in `backlog`. A guest that exits is replaced by its parent
+    /// process.
     pub writers: HashSet<u32>,
-    /// Deputies that must finish their guests' earlier operations before this output is written, each with
-    /// its last command's number.
+    /// Deputies that must finish their guests' earlier operations before buffered data may be written: each
+    /// deputy's pid, and the sequence number of the command that it must complete.
     pub awaited: Vec<(u32, u64)>,
     /// The errno of a failed write-behind, until it is reported.
     failed: Option<i32>,
@@ -135,7 +143,8 @@ pub struct Flow {
     pub ends: bool,
     /// Requests deferred until `backlog` is flushed.
     pub waiting: VecDeque<Waiting>,
-    /// Id of the deferred request that is currently being released.
+    /// Id of the request that was just taken from the queue of deferred requests, and must not be deferred
+    /// again.
     pub freed: Option<u64>,
     /// Total size of the deferred requests, in bytes.
     pub waiting_bytes: usize,
@@ -208,7 +217,8 @@ impl Flow {
         }
     }
 
-    /// Records an explicit request from the node, which makes the node discard its cached stream state.
+    /// Records that the node has sent a request on this stream to home. In doing so the node discards its
+    /// read-ahead data and cached readiness.
     pub fn asked(&mut self) {
         self.reported = None;
         self.wasted += std::mem::take(&mut self.pushed);
@@ -216,8 +226,8 @@ impl Flow {
         self.invalidated = false;
     }
 
-    /// Disables read-ahead and write-behind because other processes may now use the stream. Outputs are
-    /// exempt, as they are always shared.
+    /// Disables read-ahead and write-behind because other processes may now use the stream. Write-only pipes,
+    /// terminals and files are exempt, as they are always shared.
     pub fn disable(&mut self) {
         self.disabled = self.output.is_none();
     }
@@ -235,8 +245,9 @@ impl Flow {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Appends an update or an invalidation for the node to `notes`. `happened` means that home's kernel has
-    /// signalled an event. Returns `false` if more remains to be sent.
+    /// Appends a message for the node to `notes`: the stream's new data, readiness and write credit, or an
+    /// invalidation of them. `happened` means that home's kernel has signalled an event. Returns `false` if
+    /// more remains to be sent.
     pub fn write_update(
         &mut self,
         handle: u64,
@@ -378,8 +389,8 @@ impl Flow {
         self.peeked_sent == self.peeked.len() && (!more || held || self.pushed > LOW_WATER_BYTES)
     }
 
-    /// Sends the node new write credit for an output if it has more than doubled, or an invalidation if the
-    /// output cannot be written behind.
+    /// Grants the node new write credit for a pipe, terminal or file, if that more than doubles what the node
+    /// has left. Revokes the credit if write-behind is not possible.
     fn write_credit(
         &mut self,
         (handle, after): (u64, u64),
@@ -441,7 +452,8 @@ impl Flow {
         }
     }
 
-    /// Returns the bytes consumed as of the last full update, if the node reads the socket directly.
+    /// If the node reads the socket directly, returns the total bytes that had been read from it when home
+    /// last sent the stream's complete state.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -455,8 +467,8 @@ impl Flow {
         Ok(Some(taken))
     }
 
-    /// Records that the node no longer has the socket and needs the data sent instead. Returns `false` if
-    /// that was already so.
+    /// Records that the node no longer reads the socket directly, so home must send it the data. Returns
+    /// `false` if that was already so.
     pub fn leave(&mut self) -> bool {
         let left = std::mem::replace(&mut self.here, DirectRead::No) != DirectRead::No;
         if left {
@@ -606,7 +618,7 @@ impl Flow {
         fd_channel::close(self.file);
     }
 
-    /// Writes the backlog. Returns `true` if nothing remains.
+    /// Passes buffered write-behind data to home's kernel. Returns `true` if nothing remains.
     pub fn flush(&mut self) -> bool {
         if !self.awaited.is_empty() {
             return false;

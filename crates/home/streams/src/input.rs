@@ -48,8 +48,8 @@ impl Input {
         Ok(())
     }
 
-    /// Enlarges the pipe, since data that a remote guest has read stays in it until the node's report
-    /// arrives.
+    /// Enlarges the pipe, because data that a guest has read on the node keeps occupying it until the node
+    /// reports the read.
     pub fn grow(&mut self, pipe: BorrowedFd<'_>) {
         // At the per-user limit on pipe memory, the size stays unchanged.
         if self.size < PIPE_BYTES

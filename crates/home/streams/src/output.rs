@@ -40,7 +40,8 @@ enum OutputKind {
 pub struct Output {
     sort: OutputKind,
     flags: ReadWriteFlags,
-    /// The next write credit for a regular file.
+    /// Number of bytes that the node will next be allowed to write to a regular file without waiting for
+    /// home.
     file_bytes: usize,
     /// The last time a write blocked on the disk.
     slow_since: Option<Instant>,
@@ -102,8 +103,9 @@ impl Output {
             .is_some_and(|since| since.elapsed() < SLOW_DISK_PAUSE)
     }
 
-    /// Returns the write credit in bytes, or `None` if writes must be synchronous. `written` is the total so
-    /// far; `is_limited` reports whether any holder has a file size limit.
+    /// Returns how many bytes the node may write without waiting for home, or `None` if writes must be
+    /// synchronous. `written` is the total so far; `is_limited` reports whether any guest with the file open
+    /// has a file size limit.
     pub fn credit(
         &mut self,
         file: BorrowedFd<'_>,
@@ -155,7 +157,8 @@ impl Output {
     }
 }
 
-/// Whether opening a device again gives another terminal: `/dev/tty0`, `/dev/tty`, `/dev/console` and `/dev/ptmx`.
+/// Whether a device is an alias that may lead to a different terminal when reopened: `/dev/tty0`, `/dev/tty`,
+/// `/dev/console` or `/dev/ptmx`.
 fn is_alias(device: u64) -> bool {
     matches!(
         (rustix::fs::major(device), rustix::fs::minor(device)),

@@ -12,7 +12,7 @@ use afield_link::wire::{RUSAGE_BYTES, Usage};
 use crate::caller;
 use crate::sys::{self, Notification};
 
-/// Number of new accounts after which those of reaped processes are closed.
+/// Number of per-process usage records added between sweeps, which remove the records of reaped processes.
 const SWEEP_INTERVAL: usize = 1024;
 
 /// The result of an interrupted call that the kernel will restart.
@@ -21,14 +21,14 @@ const ERESTARTSYS: i64 = -512;
 /// The signal of a system call stop (`PTRACE_O_TRACESYSGOOD`).
 const CALL_STOP: i32 = libc::SIGTRAP | 0x80;
 
-/// The usage on nodes of one process and its descendants.
+/// The resources (such as CPU time) that one process and its descendants have used on nodes.
 #[derive(Debug, Default)]
 struct Account {
-    /// Distinguishes processes with the same pid.
+    /// The process's start time, which distinguishes processes with the same pid.
     started: u64,
     parent: u32,
     total: Usage,
-    /// The part of `total` that belongs to children whose accounts are closed.
+    /// The part of `total` used by children that have been reaped and whose own records are removed.
     reaped: Usage,
 }
 
@@ -36,12 +36,13 @@ struct Account {
 pub struct Accounting {
     accounts: HashMap<u32, Account>,
     sweep_at: usize,
-    /// The process of each thread that is traced in one of the calls.
+    /// Maps each thread that is being traced through `wait4` or `getrusage` to its pid.
     callers: HashMap<u32, u32>,
 }
 
 impl Accounting {
-    /// Charges a process and its ancestors, each given by pid and start time.
+    /// Adds resource usage on a node to the totals of a process and its ancestors, each given by pid and
+    /// start time.
     pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
         for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
             if self
@@ -85,7 +86,8 @@ impl Accounting {
         }
     }
 
-    /// Starts to trace a thread that is about to make one of the calls, if its result may need a correction.
+    /// Starts tracing a thread that is about to call `wait4` or `getrusage`, if resource usage on nodes may
+    /// have to be added to the result.
     pub fn intercept(&mut self, call: &Notification) {
         let Some(process) = caller::process_of(call.thread) else {
             return;
@@ -108,7 +110,8 @@ impl Accounting {
         self.callers.remove(&thread);
     }
 
-    /// Handles a stop of a traced caller. An error means that it has been killed.
+    /// Handles a ptrace stop of a thread in `wait4` or `getrusage`. Once the call returns, adds the usage on
+    /// nodes to its result. An error means that the thread has been killed.
     pub fn stopped(&mut self, thread: u32, status: i32) -> io::Result<()> {
         let (signal, is_event) = (libc::WSTOPSIG(status), status >> 16 != 0);
         let registers = sys::registers(thread)?;
@@ -166,7 +169,7 @@ impl Accounting {
 
 /// Adds to a `struct rusage` in the memory of a stopped thread.
 fn add_to_rusage(thread: u32, address: u64, mut usage: Usage) -> io::Result<()> {
-    /// The fields that [`Usage`] lacks, such as the counts of blocks.
+    /// Byte range of the `struct rusage` fields that [`Usage`] lacks, such as the block I/O counts.
     const OTHER_FIELDS: std::ops::Range<usize> = 80..128;
     let mut bytes = [0; RUSAGE_BYTES];
     sys::read_memory(thread, address, &mut bytes)?;

@@ -63,8 +63,8 @@ impl Balance {
         self.current.is_some() || self.awaiting_permission.is_some()
     }
 
-    /// Returns whether an `execve` by `process` is part of a migration home: it is the migrating program's
-    /// deputy or that deputy's trial child.
+    /// Returns whether an `execve` by `process` is part of a migration home: `process` is the migrating
+    /// program's deputy, or the child in which that deputy first tests the restore.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());
@@ -159,8 +159,8 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Starts a migration that was waiting for tracing permission, once the granting thread has been
-    /// released.
+    /// Starts a migration that was waiting for the program to let the agent trace it, once the supervisor has
+    /// detached from the thread that granted this.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);

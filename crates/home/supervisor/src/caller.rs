@@ -12,7 +12,8 @@ use afield_sched::Program;
 
 use crate::sys::{self, Notification};
 
-/// Maximum number of arguments to read. The node finds a later `-march=native`, and sends the program home.
+/// Maximum number of `execve` arguments to read. If `-march=native` comes after them, the node detects it
+/// instead and sends the program home.
 const ARGUMENTS_MAX: usize = 512;
 
 /// Maximum number of bytes read from a path or argument.
@@ -165,7 +166,8 @@ fn identity(file: &Metadata) -> (u64, u64) {
 /// The resource usage of a process, excluding its children.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
-    /// CPU time that would benefit from a node: user time plus at most as much system time.
+    /// Estimate of the CPU time that could be offloaded to a node: user time, plus system time capped at the
+    /// user time.
     pub cpu: Duration,
     /// Resident set size in bytes.
     pub memory: u64,

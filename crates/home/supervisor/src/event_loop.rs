@@ -52,18 +52,19 @@ const AGENT: u64 = 2 << 32;
 pub(crate) const MOVE: u64 = 3 << 32;
 /// Epoll token for announcements of processes that migrated home.
 const RETURNED: u64 = 4 << 32;
-/// The keeper of an earlier job has answered.
+/// Epoll token for replies from an earlier job's standby process, which lends that job's seccomp listener to
+/// this supervisor.
 const LOAN: u64 = 5 << 32;
 
-/// The processes whose programs a supervisor places.
+/// The processes that a supervisor watches, choosing a machine for each program that they execute.
 #[derive(Debug)]
 pub enum Supervised {
     /// The supervisor's child and its descendants, with the listener of their seccomp filter.
     Child(u32, OwnedFd),
     /// Processes that migrate home from a node.
     Returned(ReturnChannel),
-    /// Processes that migrate home, from a job whose first process is the supervisor's child and starts on a
-    /// node.
+    /// A job whose first process is the supervisor's child but starts on a node. Its processes are supervised
+    /// once they migrate home.
     Guest(u32, ReturnChannel),
 }
 
@@ -71,12 +72,14 @@ pub enum Supervised {
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
-    /// None if it could not be started, or if the listener is borrowed.
+    /// The process that serves this seccomp listener after the supervisor exits. `None` if it could not be
+    /// started, or if the listener is borrowed from an earlier job.
     standby: Option<Standby>,
 }
 
 impl Listener {
-    /// Closes the listener, killing its standby process if the filter is unused.
+    /// Closes the seccomp listener. If no process uses the filter any more, also kills the standby process
+    /// that would have taken the listener over.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -89,7 +92,7 @@ impl Listener {
 pub(crate) enum Step {
     /// The process is executing its original program at home, using this path.
     Executing(Vec<u8>),
-    /// The process is to be detached.
+    /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
     /// The process is executing afield through the injected `execve`.
     Redirected(Box<Undo>),
@@ -123,13 +126,14 @@ pub struct Supervisor {
     pub(crate) child: Option<u32>,
     /// Whether programs executed directly by `child` must start at home.
     child_stays: bool,
-    /// The channel for processes that migrate home, while more may arrive.
+    /// The channel on which the agent announces processes that migrate home; `None` if no more can arrive.
     pub(crate) returning: Option<ReturnChannel>,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
     loans: Vec<Loan>,
     accounting: Accounting,
-    /// Build tools whose servers have been checked.
+    /// Build tools (such as Gradle) already checked for a background server whose compilers cannot be sent to
+    /// nodes, so that the user is warned only once.
     checked_tools: Vec<&'static str>,
     bypass_token: u64,
     epoll: OwnedFd,
@@ -264,7 +268,8 @@ impl Supervisor {
         });
     }
 
-    /// Whether the job takes over the build servers of earlier jobs: only `run --spread` does.
+    /// Whether this supervisor also places the programs of build servers (such as Gradle's daemon) that
+    /// earlier jobs left running. Only `run --spread` does.
     fn shares_servers(&self) -> bool {
         self.child_stays && self.spread.home_start.is_none()
     }
@@ -507,7 +512,8 @@ impl Supervisor {
         }
     }
 
-    /// Places a program and, if a node is chosen, starts tracing the thread in order to redirect it.
+    /// Chooses the machine for a program that is about to be executed. If that is a node, starts tracing the
+    /// calling thread in order to send the program there.
     fn place(
         &mut self,
         (path, program): (Vec<u8>, Program),
@@ -579,7 +585,8 @@ impl Supervisor {
         let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
     }
 
-    /// Collects programs that exited before their first sample, since they do not wake the supervisor.
+    /// Records the exits of programs that ended before their resource usage was first sampled. Such exits do
+    /// not wake the supervisor.
     fn finish_unsampled(&mut self) {
         for ended in self.running.exited_unsampled() {
             self.finish(ended);
@@ -647,8 +654,9 @@ impl Supervisor {
         }
     }
 
-    /// Checks the CPU time of the first process of a job that started at home instead of on its node. If it
-    /// exceeds the time the job lost on the node, the next run starts there again.
+    /// Reconsiders a job that was started at home because an earlier run on its node waited too long for
+    /// round trips. If its first process's CPU time reaches that waiting time, the next run starts on the
+    /// node again.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child
@@ -779,7 +787,8 @@ impl Supervisor {
         }
     }
 
-    /// Makes a process stopped at its exec event execute afield instead.
+    /// Makes a process stopped at its exec event execute afield instead, which then starts the program on a
+    /// node.
     fn redirect(&mut self, pid: u32, given: &[u8]) -> io::Result<()> {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return Ok(());

@@ -1,8 +1,9 @@
-//! Lends the filter of a finished job to the supervisors of later jobs.
+//! Lends the seccomp listener of a finished job to the supervisors of later jobs.
 //!
-//! A build server keeps the filter of the job that started it. That job's [keeper](crate::standby) passes the
-//! filter's listener to one supervisor at a time, and answers again when the connection closes. Other supervisors
-//! wait in the socket's backlog. The socket is abstract, so it vanishes with the keeper; both sides check the user.
+//! A build server, such as Gradle's daemon, keeps the seccomp filter of the job that started it. That job's
+//! [standby process](crate::standby) passes the filter's listener to one supervisor at a time, and serves it
+//! again itself when the connection closes. Other supervisors wait in the socket's backlog. The socket is
+//! abstract, so it vanishes with the standby process; both sides check the peer's user id.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -12,10 +13,12 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Maximum number of supervisors that wait for one keeper, and of keepers that one supervisor asks.
+/// Maximum number of supervisors that wait to borrow one finished job's seccomp listener, and of listeners
+/// that one supervisor requests.
 const PEERS_MAX: usize = 128;
 
-/// The start of the socket names of all keepers that belong to one agent.
+/// Returns the name prefix of the abstract sockets on which one agent's finished jobs offer their seccomp
+/// listeners.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);
@@ -36,7 +39,8 @@ fn is_same_user(connection: &OwnedFd) -> bool {
     rustix::net::sockopt::socket_peercred(connection).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
-/// Creates the socket on which a keeper offers its listener.
+/// Creates the socket on which a job's standby process offers the job's seccomp listener to later
+/// supervisors.
 pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     let (socket, name) = (socket()?, format!("{}{}", prefix(runtime), std::process::id()));
     rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
@@ -44,14 +48,16 @@ pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Passes the listener to the next supervisor. Returns the connection, whose end is the end of the loan.
+/// Passes the seccomp listener to the next waiting supervisor. Returns the connection; that supervisor serves
+/// the listener until the connection closes.
 pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
     channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
     Some(connection)
 }
 
-/// A supervisor's connection to the keeper of another job.
+/// A connection through which a supervisor borrows an earlier job's seccomp listener from that job's standby
+/// process.
 #[derive(Debug)]
 pub struct Loan {
     pub connection: OwnedFd,
@@ -59,7 +65,8 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// Connects to all keepers.
+    /// Asks to borrow the seccomp listeners of all earlier jobs, by connecting to the standby processes that
+    /// hold them.
     pub fn request_all(runtime: &RuntimeDir) -> Vec<Self> {
         let table = std::fs::read("/proc/net/unix").unwrap_or_default();
         let (table, prefix) = (String::from_utf8_lossy(&table), prefix(runtime));
@@ -82,7 +89,8 @@ impl Loan {
         names.into_iter().filter_map(connect).take(PEERS_MAX).collect()
     }
 
-    /// Returns the listener if it has just arrived. An error means that the keeper has exited.
+    /// Returns the borrowed seccomp listener if it has just arrived. An error means that the lending process
+    /// has exited.
     pub fn receive(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
         if self.incoming.receive(self.connection.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);

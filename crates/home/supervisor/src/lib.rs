@@ -1,13 +1,17 @@
-//! `afield run --spread`: a job runs at home, and each program that it executes goes where there is room.
+//! `afield run --spread`: a job runs at home, and each program that it executes is placed on a machine with
+//! free capacity.
 //!
-//! The *supervisor* is the parent of the job's first process. A seccomp filter tells it of each `execve` below, and of calls that read resource usage ([`accounting`]); all else is native.
-//! A program that is to compute on a node is executed here first, as ever: so a parent in `vfork` goes on, and whatever fails does so
-//! natively. With its first instruction it executes this program instead ([`redirect`]), which takes it to the node ([`order`]). Pid, parent, descriptors and
-//! environment stay as they are. Whatever stays at home is never traced.
+//! The *supervisor* is the parent of the job's first process. A seccomp filter notifies it of each `execve`
+//! in the job, and of calls that read resource usage ([`accounting`]); all other calls run natively. A
+//! program chosen for a node is first executed at home as usual, so that a parent in `vfork` resumes and any
+//! error is the native one. At its first instruction it is made to execute afield instead ([`redirect`]),
+//! which starts it on the node ([`order`]). Its pid, parent, descriptors and environment are preserved.
+//! Placement never traces a program that is to stay at home.
 //!
-//! The filter holds for all processes below for as long as they live, and without anybody to answer their `execve` would fail. So a [`standby`]
-//! answers when the supervisor has ended, or was killed. It is not the agent: that may be stopped. An agent that was started below the filter would have
-//! it with all its guests, so the supervisor starts one first.
+//! The job's processes keep the filter for life, and their `execve` would fail if nothing answered the
+//! notification. So a [`standby`] process answers once the supervisor has exited or been killed. The agent
+//! cannot do that, because it may be stopped. An agent started from within the job would inherit the filter
+//! and pass it to all its guests, so the supervisor starts the agent first.
 
 mod accounting;
 mod agent;
@@ -66,7 +70,7 @@ pub struct Spread {
     pub verbose: bool,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
-    /// Programs whose placement the user has fixed.
+    /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
     /// The file that stores the programs' resource profiles.
     pub profiles: PathBuf,
@@ -79,8 +83,8 @@ pub struct Spread {
 pub struct HomeStart {
     /// The program identity used to recognize later runs of the job.
     pub program: Program,
-    /// The time that an earlier run lost on the node waiting for home. If this run uses more CPU time than
-    /// that, the next starts on the node again.
+    /// The time that an earlier run on the node spent waiting for replies from home. If this run uses more
+    /// CPU time than that, the next starts on the node again.
     pub lost: Duration,
 }
 
@@ -104,7 +108,8 @@ pub enum SpreadError {
     Filter(String),
 }
 
-/// Returns the program summaries stored in `profiles`, by descending CPU time.
+/// Reads the recorded resource usage of programs from the file `profiles`, and returns summaries by
+/// descending CPU time.
 pub fn program_summaries(profiles: &Path) -> Vec<ProgramSummary> {
     placing::read(profiles).unwrap_or_default().by_name()
 }
@@ -300,7 +305,7 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
     this.is_some() && parents.take_while(|pid| *pid > 1).any(|pid| program(pid) == this)
 }
 
-/// Returns a random token that no program will pass by accident.
+/// Returns a random token for marking afield's own `execve` calls. No other program will pass it by accident.
 pub fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

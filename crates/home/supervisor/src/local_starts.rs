@@ -16,18 +16,21 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 /// Interval between attempts to acquire the lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Returns the path of the `starts` file, which is next to the program profiles.
+/// Returns the path of the `starts` file, which lists jobs to start at home instead of on their node. It is
+/// next to the file `profiles`.
 fn file(profiles: &Path) -> PathBuf {
     profiles.with_file_name("starts")
 }
 
-/// Reads the `starts` file. A missing or malformed file counts as empty.
+/// Reads the list of jobs to start at home instead of on their node. A missing or malformed file counts as
+/// empty.
 pub fn read(profiles: &Path) -> HomeStarts {
     let stored = fs::read(file(profiles)).unwrap_or_default();
     HomeStarts::decode(&stored).unwrap_or_default()
 }
 
-/// Applies `change` to the `starts` file under its lock.
+/// Applies `change` to the stored list of jobs to start at home instead of on their node, holding the file's
+/// lock.
 pub fn change(profiles: &Path, change: impl FnOnce(&mut HomeStarts)) -> io::Result<()> {
     let path = file(profiles);
     if let Some(folder) = path.parent() {

@@ -1,5 +1,5 @@
-//! Starts a redirected program on its node. afield is executed in the program's place and receives an
-//! [`Dispatch`].
+//! Starts a program on the node that the supervisor chose. The process executes afield in the program's
+//! place, with a [`Dispatch`] as an argument.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys;
 
-/// The command-line word that marks afield as executed in place of another program. It is followed by the
-/// encoded order, the program's path, and its arguments including `argv[0]`.
+/// The subcommand with which afield is executed in place of another program, to start it on a node. It is
+/// followed by the encoded `Dispatch`, the program's path, and its arguments including `argv[0]`.
 pub const SUBCOMMAND: &str = "spread-program";
 
-/// Specifies the node for a redirected program, and how to fall back to home.
+/// The supervisor's instructions for starting a program on a node: which node, and how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Dispatch {
     /// The target node.
@@ -37,7 +37,7 @@ pub struct Dispatch {
 }
 
 impl Dispatch {
-    /// Encodes the order as a command-line argument.
+    /// Encodes these instructions as a single command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_hex(&wire::encode(self)?))
     }
@@ -63,8 +63,8 @@ pub(crate) fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     text.chunks(2).map(byte).collect()
 }
 
-/// Runs the redirected program on its node, falling back to executing it at home. Returns only if both fail
-/// or the arguments are invalid.
+/// Entry point when afield is executed in place of a program: runs that program on its node, or else executes
+/// it at home. Returns only if both fail or the arguments are invalid.
 pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let mut words = words.into_iter();
     let order = words.next().and_then(|text| Dispatch::decode(&text.into_vec()));

@@ -1,4 +1,5 @@
-//! Program placement: wraps the `afield-sched` planner and persists its profiles between jobs.
+//! Chooses a machine for each program, using the `afield-sched` planner, and saves the programs' measured
+//! resource usage (profiles) for later jobs.
 
 use std::io;
 use std::path::PathBuf;
@@ -27,7 +28,8 @@ struct Node {
     retry_at: Option<Instant>,
 }
 
-/// The planner together with its inputs: clock, machine loads and stored profiles.
+/// Chooses machines for a job's programs. Holds the planner and its inputs: clock, machine loads and the
+/// programs' recorded resource usage.
 #[derive(Debug)]
 pub struct Placer {
     planner: Planner,
@@ -40,7 +42,7 @@ pub struct Placer {
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
     file: PathBuf,
-    /// The profiles' change counter at startup.
+    /// The update count of the programs' resource profiles at startup. They are saved only if it has changed.
     changes: u64,
 }
 
@@ -97,7 +99,8 @@ impl Placer {
         }
     }
 
-    /// Places a program. Returns its ticket and the node's index, or `None` for home.
+    /// Chooses a machine for a program. Returns the program's id in the planner, and the node's index (`None`
+    /// for home).
     pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>) {
         let placement = self.planner.place(program, self.began.elapsed());
         let node = match placement.site {
@@ -132,7 +135,8 @@ impl Placer {
         self.planner.missed_instruction(ticket);
     }
 
-    /// Records that a program shares memory or IPC objects.
+    /// Records that a program shares memory or IPC objects with other processes, so that later runs start at
+    /// home.
     pub fn shares(&mut self, ticket: Ticket) {
         self.planner.shares(ticket);
     }
@@ -213,7 +217,7 @@ impl Placer {
         self.planner.postponed();
     }
 
-    /// Stops tracking a program without learning from it.
+    /// Stops tracking a program without adding this run to its resource profile.
     pub fn forget(&mut self, ticket: Ticket) {
         self.planner.forget(ticket);
     }
@@ -247,7 +251,7 @@ impl Placer {
         }
     }
 
-    /// Saves the profiles for later jobs if they have changed.
+    /// Saves the programs' resource profiles for later jobs, if they have changed.
     pub fn save(&self) -> io::Result<()> {
         let mut profiles = self.planner.profiles().clone();
         if profiles.changes() == self.changes {
@@ -266,7 +270,7 @@ impl Placer {
     }
 }
 
-/// Reads stored profiles. Returns `None` if the file is missing or invalid.
+/// Reads the programs' resource profiles from `file`. Returns `None` if it is missing or invalid.
 pub fn read(file: &std::path::Path) -> Option<Profiles> {
     Profiles::decode(&std::fs::read(file).ok()?).ok()
 }

@@ -17,7 +17,7 @@ use crate::caller::Usage;
 /// Maximum number of tracked programs. Further programs run at home and are not profiled.
 const PROGRAMS_MAX: usize = 16 << 10;
 
-/// Delay before a program's first sample. The interval then doubles with each sample.
+/// Delay before a program's resource usage is first sampled. The interval then doubles with each sample.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(25);
 
 /// Maximum interval between samples of a program.
@@ -50,7 +50,8 @@ pub struct Running {
 pub struct Programs {
     running: HashMap<u32, Running>,
     schedule: BTreeSet<(Instant, u32)>,
-    /// An epoll instance for the exits of programs not yet sampled. It is only polled, never waited on.
+    /// An epoll instance with the pidfds of programs too young to have had their usage sampled. It is checked
+    /// without blocking, so their exits do not wake the supervisor.
     unsampled_epoll: OwnedFd,
 }
 
@@ -111,7 +112,7 @@ impl Programs {
         self.running.get_mut(&process)
     }
 
-    /// Returns the pid of the program with this ticket.
+    /// Returns the pid of the program whose id in the planner is `ticket`.
     pub fn process_of(&self, ticket: Ticket) -> Option<u32> {
         let mut all = self.running.iter();
         all.find(|(_, running)| running.ticket == ticket)
@@ -131,7 +132,7 @@ impl Programs {
         self.running.values().filter(computes).count()
     }
 
-    /// Returns the processes that exited before their first sample.
+    /// Returns the processes that exited before their resource usage was first sampled.
     pub fn exited_unsampled(&self) -> Vec<u32> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EXIT_BATCH];
         let now = Timespec {
@@ -150,12 +151,12 @@ impl Programs {
         self.running.values().any(|running| running.node.is_some())
     }
 
-    /// Returns when the next sample is due.
+    /// Returns the next time at which a program's resource usage must be sampled.
     pub fn next_sample(&self) -> Option<Instant> {
         self.schedule.first().map(|(at, _)| *at)
     }
 
-    /// Returns a process whose sample is due, and schedules its next one.
+    /// Returns a process whose resource usage is due to be sampled, and schedules its next sample.
     pub fn due(&mut self, now: Instant) -> Option<u32> {
         let (at, process) = self.schedule.first().copied().filter(|(at, _)| *at <= now)?;
         self.schedule.remove(&(at, process));
@@ -170,8 +171,8 @@ impl Programs {
         Some(process)
     }
 
-    /// Marks a program as long-running by moving its pidfd to `epoll`. Returns `false` if it is already
-    /// marked or unknown.
+    /// Marks a program as long-running and moves its pidfd to `epoll`, so that its exit wakes the supervisor.
+    /// Returns `false` if it is already marked or unknown.
     pub fn mark_long_running(&mut self, process: u32, epoll: impl AsFd) -> bool {
         let Some(running) = self.running.get_mut(&process) else {
             return false;

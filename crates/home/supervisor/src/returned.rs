@@ -47,7 +47,8 @@ pub struct SupervisorArgs {
     pub profiles: Vec<u8>,
     /// Names of the programs pinned to home, and of those pinned to nodes.
     pub pins: (Vec<String>, Vec<String>),
-    /// The token that lets an `execve` bypass the job's seccomp filters.
+    /// A random value that exempts an `execve` from the job's seccomp filters when passed as its fourth
+    /// argument.
     pub bypass_token: u64,
 }
 
@@ -83,8 +84,8 @@ impl ReturnChannel {
         }
     }
 
-    /// Releases the job's first process, which waits for a byte on the other end before passing that end to
-    /// the agent.
+    /// Lets the job's first process start, by sending the byte for which it waits. That process then hands
+    /// its end of this socket to the agent.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())

@@ -8,7 +8,7 @@ use afield_home_sys::ptrace_scope::Scope;
 #[derive(Debug)]
 pub struct Tool {
     pub name: &'static str,
-    /// The programs by which users run it.
+    /// Names of the build tool's client programs, such as `gradle` and `gradlew`.
     clients: &'static [&'static str],
     is_server: fn(u32) -> bool,
     stop_command: &'static str,
@@ -53,7 +53,8 @@ fn has_argument(pid: u32, prefixes: &[&str]) -> bool {
     })
 }
 
-/// Whether a process is a JVM that is, or may start, a server. On a node it would keep all its compilers there.
+/// Whether a process is a JVM that is, or may start, a Gradle or Bazel server. If it ran on a node, all the
+/// compilers that it starts would be confined to that node.
 pub fn is_java_tool(pid: u32) -> bool {
     has_argument(pid, &[GRADLE_SERVER, "-Dorg.gradle.appname=", BAZEL_SERVER])
 }
@@ -63,7 +64,8 @@ impl Tool {
         TOOLS.iter().find(|tool| tool.clients.contains(&program))
     }
 
-    /// Tells the user what to do if the programs of this tool's server cannot be spread.
+    /// Returns advice for the user if the programs started by this build tool's server cannot be distributed
+    /// over nodes.
     pub fn advice(&self) -> Option<String> {
         let Self {
             name, stop_command, ..

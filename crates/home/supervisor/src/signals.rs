@@ -13,7 +13,8 @@ use afield_abi::siginfo::INFO_BYTES;
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals::{self, Set};
 
-/// Timeout for a reply from the witness process, which may be stopped.
+/// Timeout for a reply from the helper process that detects signals sent to the whole process group. The
+/// helper may be stopped.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// Receives and classifies the supervisor's signals, all of which are blocked.
@@ -22,8 +23,8 @@ pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
     witness_socket: UnixStream,
-    /// Sequence number of the last query to the witness process. Replies echo it, so that a late reply is not
-    /// mistaken for the next.
+    /// Sequence number of the last query to the helper process that detects group-directed signals. Replies
+    /// echo it, so that a late reply is not mistaken for the next.
     number: u8,
 }
 
@@ -39,8 +40,8 @@ pub enum Signal {
 }
 
 impl Signals {
-    /// Creates the `signalfd` and forks the witness process. The caller must be single-threaded and have all
-    /// signals blocked.
+    /// Creates the `signalfd` and forks the helper process that detects group-directed signals. The caller
+    /// must be single-threaded and have all signals blocked.
     pub fn take() -> io::Result<Self> {
         let (question, answer) = UnixStream::pair()?;
         question.set_read_timeout(Some(ANSWER_TIME_MAX))?;
@@ -101,7 +102,8 @@ impl Signals {
         }
     }
 
-    /// Returns the signals that the witness process has received since its last timely reply.
+    /// Asks the witness, a helper in the same process group, which signals it has received since its last
+    /// timely reply. Those were sent to the whole group.
     fn query_witness(&mut self) -> io::Result<Set> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number])?;
@@ -117,7 +119,7 @@ impl Signals {
         }
     }
 
-    /// Kills and reaps the witness process.
+    /// Kills and reaps the helper process that detects group-directed signals.
     pub fn shutdown(self) {
         process::kill_and_reap(self.witness);
     }

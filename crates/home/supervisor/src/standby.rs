@@ -16,7 +16,8 @@ use crate::{lending, sys};
 pub struct Standby(u32);
 
 impl Standby {
-    /// Starts it. The caller has one thread. With a runtime directory it [lends](lending) the listener to later jobs.
+    /// Forks the process that serves the seccomp listener after the supervisor exits. Given a runtime
+    /// directory, it also [lends](lending) the listener to later jobs. The caller must be single-threaded.
     pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
         let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;

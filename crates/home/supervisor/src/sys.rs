@@ -47,8 +47,9 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     }
 }
 
-/// The filter by which `execve` and `execveat` come out, except for an `execve` whose fourth argument, which the call does not
-/// have, is `pass`; also `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. Other architectures' calls are theirs.
+/// Builds the seccomp filter that notifies the supervisor of `execve`, `execveat`,
+/// `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. An `execve` with `pass` in its unused
+/// fourth argument is exempt, as are other architectures' calls.
 fn filter(pass: u64) -> [SockFilter; 19] {
     let instruction = |code: u32, jt, jf, k| SockFilter {
         code: code as u16,
@@ -300,8 +301,9 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments: the token `fourth` for the seccomp filter and supervisor, and the
-/// message `fifth` for the supervisor. Returns the errno on failure.
+/// Calls `execve` with two extra arguments that the call itself ignores: `fourth`, a token by which the
+/// seccomp filter or supervisor recognizes it, and `fifth`, a message for the supervisor. Returns the errno
+/// on failure.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],

@@ -7,13 +7,15 @@ use afield_link::rendezvous::{self, Mapped};
 
 use crate::servers;
 
-/// Whether the arguments or the environment of a process bind it to home.
+/// Whether a process must run at home because its environment or arguments show that it runs under fakeroot
+/// or is a Gradle or Bazel JVM.
 pub fn must_stay(pid: u32) -> bool {
     // Below fakeroot every `stat` uses a System V message queue.
     proc::variable(pid, "FAKEROOTKEY").is_some() || servers::is_java_tool(pid)
 }
 
-/// Whether a process has mapped an object that a process at home could still open by name.
+/// Whether a process has a shared mapping of a file or IPC object that another process at home could still
+/// open by name.
 pub fn maps_named_object(pid: u32) -> bool {
     let maps = proc::bytes(&format!("{pid}/maps")).unwrap_or_default();
     let program = proc::read(&format!("{pid}/comm")).unwrap_or_default();

@@ -36,7 +36,7 @@ pub enum CallError {
         /// The unknown handle.
         handle: u64,
     },
-    /// The socket option's value is not plain data.
+    /// The socket option's value contains pointers, so it cannot be forwarded as bytes.
     #[error("socket option {name} of level {level} has pointers")]
     SocketOption {
         /// The option level (`SOL_*`).
@@ -58,9 +58,9 @@ impl CallError {
     }
 }
 
-/// Calls of class `Event` that the node inspects first and may then forward home: signals to other processes'
-/// threads, and file operations that the node's kernel does not pass to the FUSE server (ACLs and privileged
-/// operations).
+/// System calls that the node intercepts (class `Event` in the syscall table) and may then forward home:
+/// signals to other processes' threads, and file operations that the node's kernel does not pass to the FUSE
+/// server (ACLs and privileged operations).
 const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,
@@ -300,7 +300,8 @@ fn pointee(buffers: &[Buffer<'_>], index: u8) -> Option<i32> {
         .map(|count| i32::from_ne_bytes(*count))
 }
 
-/// Checks that a socket option's value is plain data and small enough to have been sent in full.
+/// Checks that a socket option's value contains no pointers and is small enough for the node to have sent it
+/// in full.
 fn check_option(number: u32, registers: &[u64; 6]) -> Result<(), CallError> {
     let (level, name) = (registers[1] as i32, registers[2] as i32);
     let set = number == nr::SETSOCKOPT;

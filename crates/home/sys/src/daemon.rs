@@ -122,7 +122,7 @@ pub fn outlive_starter(command: &mut Command) {
     unsafe { command.pre_exec(prepare) };
 }
 
-/// Spawns afield as an embedded node that inherits `link` and is killed when the calling thread exits.
+/// Spawns afield as a node on this machine. It inherits `link` and is killed when the calling thread exits.
 pub fn start_node(arguments: &[OsString], link: OwnedFd) -> io::Result<Child> {
     let number = link.as_raw_fd();
     let mut command = Command::new("/proc/self/exe");

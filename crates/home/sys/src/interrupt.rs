@@ -151,7 +151,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
 
-    /// The call returns however the interruption races with its start.
+    /// A blocking call must return whether it is interrupted just before, while or after it starts.
     #[test]
     fn no_interruption_is_lost() {
         install();

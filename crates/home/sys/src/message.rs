@@ -202,7 +202,8 @@ pub fn has_timeout(socket: BorrowedFd<'_>, direction: i32) -> bool {
     outcome == 0 && (time.tv_sec, time.tv_usec) != (0, 0)
 }
 
-/// `fcntl` about the receiver of an open file's signals, a memory file's seals or a pipe's capacity; `memory` is the structure of those commands that have one.
+/// Calls `fcntl` to get or set a file's signal owner or I/O signal, a memfd's seals or a pipe's capacity.
+/// `memory` is the `struct f_owner_ex` for the commands that take one.
 pub fn control(file: BorrowedFd<'_>, command: i32, number: i64, memory: &mut [u8; 8]) -> Result<i64, i32> {
     const F_SETSIG: i32 = 10;
     const F_GETSIG: i32 = 11;

@@ -87,7 +87,7 @@ pub fn variable(pid: u32, name: &str) -> Option<Vec<u8>> {
     entries.find_map(|entry| Some(entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec()))
 }
 
-/// Whether a process has more seccomp filters than this one, as the processes of a spread job do.
+/// Whether a process has more seccomp filters than this one, as those under `afield run --spread` do.
 pub fn has_added_filter(pid: u32) -> bool {
     let count = |pid: u32| {
         let status = read(&format!("{pid}/status")).ok()?;

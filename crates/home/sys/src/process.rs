@@ -11,7 +11,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use crate::object::last_errno;
 use crate::signals::{self, Disposition, INFO_BYTES, only};
 
-/// The process in which a fork returned.
+/// The result of a fork: whether the caller is now the parent or the child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forked {
     /// In the parent, with the child's pid.
@@ -185,7 +185,8 @@ pub fn join_group(pid: u32, group: u32) {
     unsafe { libc::setpgid(pid as i32, group as i32) };
 }
 
-/// Gives a child the process group, limits and scheduling that it would have if it were forked now.
+/// Copies this process's current process group, resource limits and scheduling settings to a child that was
+/// forked earlier.
 pub fn sync_child_attributes(pid: u32) {
     /// Buffer size for `struct sched_attr`, larger than any current kernel needs.
     const SCHEDULING_BYTES: usize = 128;
@@ -453,7 +454,7 @@ pub fn read_limit(pid: u32, resource: u32) -> Result<(u64, u64), i32> {
     }
 }
 
-/// Sets a limit, at most to the current hard one.
+/// Sets a resource limit of this process, clamping both values to the current hard limit.
 pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
     let hard = hard.min(limit(resource).1);
     let limit = libc::rlimit {

@@ -106,7 +106,7 @@ pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
 /// A snapshot of a connection for detecting changes: bytes received, TCP state and readiness.
 pub type ConnectionSnapshot = (u64, u8, u16);
 
-/// Returns a snapshot of the connection's progress, combined with the readiness bits `ready`.
+/// Returns a connection's total bytes received and TCP state, together with the readiness bits `ready`.
 pub fn snapshot(socket: BorrowedFd<'_>, ready: u16) -> ConnectionSnapshot {
     // For a Unix socket the kernel reports only the unread bytes.
     let (received, state) =
@@ -269,7 +269,7 @@ pub fn ready_for(file: BorrowedFd<'_>, events: PollFlags) -> PollFlags {
     }
 }
 
-/// Returns a snapshot of a connection's progress and readiness.
+/// Returns a connection's total bytes received, TCP state and poll readiness, for detecting changes.
 pub fn snapshot_of(file: BorrowedFd<'_>) -> ConnectionSnapshot {
     stream::snapshot(file, ready_for(file, watched_events()).bits())
 }

@@ -47,7 +47,7 @@ const PIECE_BYTES: usize = 64 << 10;
 /// An error while connecting an ssh login to the node daemon.
 #[derive(Debug, Error)]
 pub enum BridgeError {
-    /// The bridge directory or a file in it could not be accessed.
+    /// The daemon's state directory or a file in it could not be accessed.
     #[error("{}: {source}", path.display())]
     File {
         /// The path that could not be accessed.
@@ -55,7 +55,7 @@ pub enum BridgeError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The bridge directory is not private to this user.
+    /// The daemon's state directory is not private to this user.
     #[error("{} is not a directory that only its owner may use: remove it", .0.display())]
     Unsafe(PathBuf),
     /// The `authorized_homes` file could not be updated.
@@ -88,8 +88,8 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// Creates a bridge with its state in `directory`, which is created if missing. `keeping` is the daemon's
-    /// content cache policy.
+    /// Prepares to connect an ssh login to the daemon whose state is in `directory`, which is created if
+    /// missing. `keeping` is the daemon's policy for caching file contents.
     pub fn at(directory: PathBuf, keeping: Policy) -> Result<Self, BridgeError> {
         let at = |source| BridgeError::File {
             path: directory.clone(),
@@ -320,8 +320,8 @@ fn pass(from: impl AsFd, to: impl AsFd) {
     }
 }
 
-/// Removes other versions installed next to `program`, with their bridge directories, unless one of their
-/// daemons runs on any machine that shares the directory.
+/// Removes other afield versions installed next to `program`, with their daemons' state directories, unless
+/// one of their daemons runs on any machine that shares the directory.
 pub fn remove_other_versions(program: &Path) {
     let (Some(folder), Some(own)) = (
         program.parent(),
@@ -362,7 +362,7 @@ fn is_copy(name: &str) -> bool {
         .is_some_and(|hash| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// Locks a bridge directory. Returns `None` if its daemon is running or being started.
+/// Locks a daemon's state directory. Returns `None` if the daemon is running or being started.
 fn lock_unused(bridge: &Path) -> Option<File> {
     let free = |name: &str| {
         let file = File::open(bridge.join(name)).ok()?;
@@ -373,7 +373,7 @@ fn lock_unused(bridge: &Path) -> Option<File> {
     free("daemon").map(|_| lock)
 }
 
-/// Returns the bridge directory for `program` on `machine`.
+/// Returns the state directory of the daemon that ssh logins start from `program` on `machine`.
 pub fn directory_of(program: &Path, machine: &str) -> PathBuf {
     let mut name = program.file_name().unwrap_or_default().to_owned();
     let machine: String = machine

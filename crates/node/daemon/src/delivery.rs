@@ -86,8 +86,8 @@ pub fn read(
     }
 }
 
-/// Starts the thread that sends invalidations to the kernel. The returned channel signals when delivery can
-/// resume.
+/// Starts the thread that sends FUSE cache invalidations to the kernel. The returned channel signals when
+/// they are applied, so that later frames from home can be delivered.
 fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
@@ -144,7 +144,8 @@ fn take(
     Ok(None)
 }
 
-/// Delivers the frames that were queued behind an invalidation, up to the next invalidation.
+/// Delivers the frames from home that were waiting for the kernel to apply a cache invalidation, up to the
+/// next invalidation.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let doors = &server.doors;
     let barrier = &doors.mount.files.coherent.barrier;
@@ -166,7 +167,7 @@ fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), Se
     }
 }
 
-/// Delivers a frame, in the link's order.
+/// Passes a frame from home to its handler. Frames must be passed in the order in which they arrived.
 fn deliver(
     server: &Server,
     endpoint: &Arc<Endpoint<Writer>>,

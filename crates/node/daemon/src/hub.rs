@@ -18,8 +18,9 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketT
 /// Time that a refused home gets to read the reason.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Relays for an admitted home until it disconnects or the daemon revokes it. Other homes receive the reason
-/// for their refusal.
+/// Relays packets between an admitted home and the hub (the process through which homes share locks,
+/// mailboxes and names) until the home disconnects or its key is revoked. A home that is not admitted is sent
+/// the reason.
 pub(crate) fn serve(
     directory: Option<&Path>,
     admitted: Result<(), String>,
@@ -51,7 +52,8 @@ pub(crate) fn serve(
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects to the hub on behalf of a home, starting the hub if necessary.
+/// Connects on a home's behalf to the hub, the process through which homes share locks, mailboxes and names.
+/// Starts the hub if necessary.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
     // Identify the home before relaying any of its packets.

@@ -29,7 +29,7 @@ const END_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of bytes read from a journal file.
 const ENTRY_BYTES_MAX: u64 = 4096;
 
-/// Maximum number of homes whose epochs are remembered.
+/// Maximum number of homes whose latest epoch (generation number of the home's agent) is remembered.
 const HOMES_MAX: usize = 1024;
 
 /// This process's journal and the key fingerprint of the home it serves.
@@ -51,8 +51,8 @@ pub fn set_home_key(key: &str) {
     }
 }
 
-/// Registers this process as a session of `home`, after killing the sessions of its earlier epochs. Returns
-/// `None` if the journal is not enabled.
+/// Registers this process as a session of `home`, after killing the sessions left by that home's earlier
+/// agents (lower `epoch`). Returns `None` if the journal is not enabled.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -77,15 +77,15 @@ pub enum JournalError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The home has already connected with a later epoch.
+    /// A newer agent of the same home (one with a higher epoch) has already connected.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
-        /// The epoch that the connecting home presented.
+        /// The generation number that the connecting home's agent presented.
         epoch: u64,
-        /// The latest epoch recorded for the home.
+        /// The highest agent generation number recorded for the home.
         latest: u64,
     },
-    /// A process of an earlier epoch's session could not be killed.
+    /// A process left from a session with an earlier agent of this home could not be killed.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Unkillable(u32),
 }
@@ -160,7 +160,7 @@ pub struct Owner {
     pub key: String,
     /// ID that distinguishes homes with the same key.
     pub home: u64,
-    /// The home's epoch, which increases with each new agent.
+    /// Generation number of the home's agent, which increases each time the agent starts.
     pub epoch: u64,
 }
 
@@ -262,7 +262,8 @@ impl Entry {
     }
 }
 
-/// The session journal, shared by all daemons on this machine that use the same directory.
+/// The on-disk record of running sessions, used to kill leftover ones after a crash. All daemons on this
+/// machine that use the same directory share it.
 #[derive(Debug, Clone)]
 pub struct Journal {
     directory: PathBuf,
@@ -317,10 +318,11 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Registers the calling process as a session, after killing the sessions of the home's earlier epochs.
+    /// Registers the calling process as a session, after killing the sessions left by the same home's earlier
+    /// agents.
     ///
     /// # Errors
-    /// Fails if a later epoch has been recorded or the journal cannot be updated.
+    /// Fails if a newer agent of that home has been recorded or the journal cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -389,7 +391,7 @@ impl Journal {
         entries
     }
 
-    /// Records the home's epoch. Fails if a later one is already recorded.
+    /// Records the generation number (epoch) of the home's agent. Fails if a higher one is already recorded.
     fn note_epoch(&self, owner: &Owner) -> Result<(), JournalError> {
         let path = self.directory.join(format!("epoch.{}", owner.name()));
         let latest = read_short(&path).and_then(|text| text.trim().parse::<u64>().ok());
@@ -407,7 +409,8 @@ impl Journal {
         write_atomically(&path, &format!("{}\n", owner.epoch))
     }
 
-    /// Removes the oldest epoch files, so that one more fits within `HOMES_MAX`.
+    /// Removes the oldest of the files that record each home's agent generation, so that one more fits within
+    /// `HOMES_MAX`.
     fn forget_oldest(&self) {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return;
@@ -600,7 +603,8 @@ mod tests {
         }
     }
 
-    /// Truncated files are rejected, and no mutated file names pid 1 or a process group.
+    /// Truncated journal files are rejected, and no corrupted one yields a pid that would kill init or a
+    /// process group.
     #[test]
     fn damaged_files_are_refused() {
         let process = |pid| Process { pid, start: 12345 };

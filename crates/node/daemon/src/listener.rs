@@ -41,7 +41,8 @@ use crate::sys::wall;
 /// Timeout for a home to authenticate.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Timeout for a new connection to send its preamble.
+/// Timeout for a new connection to send its preamble, the cleartext header that selects a new or existing
+/// session.
 const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of unauthenticated connections, in total and per address.
@@ -138,7 +139,7 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
     }
 }
 
-/// A connection whose preamble has not fully arrived.
+/// An accepted connection whose preamble (the cleartext header that selects a session) has not fully arrived.
 struct PendingConnection {
     socket: TcpStream,
     peer: SocketAddr,
@@ -169,11 +170,11 @@ impl PendingConnection {
 /// The daemon's record of a session process.
 struct Child {
     session: SessionId,
-    /// Socket for passing reconnections to the session.
+    /// Socket for handing the session process a new TCP connection when its home reconnects.
     arrivals: UnixStream,
     pid: u32,
     peer: IpAddr,
-    /// Index of the session's slot in the quota table.
+    /// Index of the session's slot in the shared table that counts each home's guests.
     place: usize,
     /// Control socket. The session sends its home's key; the daemon sends drain and end requests.
     control: UnixStream,
@@ -577,9 +578,10 @@ struct SessionStart {
     socket: TcpStream,
     /// Control socket to the daemon.
     control: UnixStream,
-    /// Socket on which the daemon passes reconnections.
+    /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// Whether the connection is for the shared hub instead of a session.
+    /// Whether the home connects to share locks, mailboxes and names with other homes, rather than to run
+    /// guests.
     wants_hub: bool,
 }
 

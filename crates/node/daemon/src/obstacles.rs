@@ -15,7 +15,7 @@ const FUSE_NUMBERS: (u32, u32) = (10, 229);
 
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// The operation that an obstacle prevents.
+/// The operation that a node needs but a system setting prevents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prevents {
     /// Opening `/dev/fuse`.
@@ -31,11 +31,12 @@ pub enum Prevents {
 pub struct Obstacle {
     /// The operation that fails because of this setting.
     pub prevents: Prevents,
-    /// The cause and the remedy.
+    /// A message for the user that names the setting and says how to change it.
     pub advice: String,
 }
 
-/// Inspects this process's environment. Call it outside the sandbox, after something has failed.
+/// Finds the system and container settings that prevent running a node. Call it outside the sandbox, after
+/// something has failed.
 pub fn find() -> Vec<Obstacle> {
     Environment::read().obstacles()
 }
@@ -59,7 +60,8 @@ impl Container {
         }
     }
 
-    /// Formats the remedy for this container runtime.
+    /// Formats advice on how to configure the container, choosing the option that fits this container
+    /// runtime.
     fn remedy(self, [podman, docker, kubernetes]: [&str; 3]) -> String {
         match self {
             Self::Podman => format!("start the container with `{podman}`"),
@@ -97,12 +99,13 @@ impl Fuse {
     }
 }
 
-/// The settings that can prevent running a node. The default has no obstacle.
+/// The system settings that can prevent running a node. The default values prevent nothing.
 #[derive(Debug, Default)]
 struct Environment {
     container: Option<Container>,
     fuse: Fuse,
-    /// A path that is covered by a mount, if no `/proc` is fully visible.
+    /// A path in `/proc` that another mount hides, as in containers. `None` if some `/proc` mount is fully
+    /// visible.
     masked_path: Option<String>,
     has_seccomp_filter: bool,
     /// The assignment that would enable user namespaces, if a sysctl disables them.
@@ -240,7 +243,8 @@ impl Environment {
     }
 }
 
-/// Returns a covered path if every `/proc` in `mountinfo` has one. The kernel then refuses a new `/proc` in a user namespace.
+/// If every `/proc` in `mountinfo` is partly hidden by other mounts, returns one hidden path. The kernel then
+/// refuses to mount a new `/proc` in a user namespace.
 ///
 /// # References
 /// mount_namespaces(7), proc_pid_mountinfo(5)

@@ -87,7 +87,7 @@ fn device(path: &CStr) -> Option<DescriptorTarget> {
     is_one.then(|| DescriptorTarget::Device(rustix::fs::minor(status.st_rdev)))
 }
 
-/// Maps a FUSE inode ID to its file or object at home.
+/// Maps a FUSE inode ID to the file at home, or the descriptor held there, that it represents.
 fn home_counterpart(shared: &Shared, node: u64) -> Option<DescriptorTarget> {
     match node {
         _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(DescriptorTarget::Object),

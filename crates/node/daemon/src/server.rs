@@ -28,11 +28,11 @@ pub struct Server {
     pub doors: Arc<SupervisorState>,
     /// Guests that are being moved.
     pub moves: Arc<Moves>,
-    /// Channel to the spawner thread.
+    /// Channel to the thread that starts guests through the sandbox's init.
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,
-    /// Home's latest mount table, until the spawner applies it.
+    /// Home's latest mount table, until the spawner thread has mirrored it in the sandbox.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
 

@@ -19,20 +19,21 @@ use tracing::debug;
 use crate::admission::{self, Limits, Quota, QuotaPermit};
 use crate::sandbox::{Sandbox, SandboxError};
 
-/// A spawner task, carried out with the sandbox's init.
+/// A request to the spawner thread, which creates processes and mounts through the sandbox's init.
 #[derive(Debug)]
 pub enum Task {
     /// Start a guest.
     Start(Box<Spawn>),
-    /// Create the target process of a pre-copy.
+    /// Create the process that receives a migrating guest's memory while the guest still runs elsewhere.
     Prepare(Box<PrecopySpawn>),
-    /// Send a guest's descriptors to its pre-copy target process.
+    /// Send a migrating guest's descriptors to the process that holds its pre-copied memory.
     SendDescriptors(DescriptorTransfer),
-    /// Apply home's new mount table, which is taken from the shared slot.
+    /// Mirror home's mount table in the sandbox. The mutex holds the latest table that has not been applied.
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
 }
 
-/// A request to create the target process of a pre-copy.
+/// A request to create the process that receives a migrating guest's memory while the guest still runs
+/// elsewhere.
 #[derive(Debug)]
 pub struct PrecopySpawn {
     /// The process to create. Its only descriptors are its mapped files and a [channel](Inherited::Channel).
@@ -43,7 +44,8 @@ pub struct PrecopySpawn {
     pub channel: OwnedFd,
 }
 
-/// A request to open a guest's descriptors and send them to its pre-copy target process.
+/// A request to open a migrating guest's descriptors and send them to the process that holds its pre-copied
+/// memory.
 #[derive(Debug)]
 pub struct DescriptorTransfer {
     /// The guest's descriptors.
@@ -81,7 +83,7 @@ impl Spawner {
         }
     }
 
-    /// Executes one task.
+    /// Carries out one request to create a process, send it descriptors or update the sandbox's mounts.
     pub fn run(&self, task: Task) {
         match task {
             Task::Start(spawn) => {
@@ -300,8 +302,8 @@ impl Spawner {
     }
 }
 
-/// Registers the home objects that a guest inherits. Returns the descriptors whose file offset is maintained
-/// at home.
+/// Registers with the FUSE server those of a new guest's descriptors that are held at home. Returns the
+/// numbers of those whose file offset is maintained at home.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
     let mut edges = HashSet::new();

@@ -67,7 +67,7 @@ pub fn watch(shared: &Arc<Shared>) {
     }
 }
 
-/// The guests that have executed their programs.
+/// Lists the guests that have finished setup and executed their program.
 fn executed(shared: &Shared) -> Vec<Guest> {
     let register = shared.guests.lock();
     let pids = register.pids().into_iter();

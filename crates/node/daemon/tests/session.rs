@@ -194,8 +194,8 @@ fn tell_early(writer: &Writer, name: &[u8]) {
     writer.write_frame(Kind::Prefetch, 0, &[&payload]).unwrap();
 }
 
-/// A prefetched answer is valid only as of its place in the stream. If it is queued behind an invalidation,
-/// replies overtake it, and a guest may create the name that it reports missing.
+/// A prefetched lookup result is valid only at its position among home's messages. If it is queued behind a
+/// cache invalidation, later replies overtake it, and a guest may create the name that it reports missing.
 #[test]
 fn early_answers_that_had_to_wait_are_not_believed() {
     let (mut child, mut reader, writer) = start();

@@ -34,7 +34,7 @@ pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
 /// The kind of a descriptor, according to its link in `/proc/TID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DescriptorKind {
-    /// A proxy file in the hidden directory for the home object with this handle.
+    /// A proxy file that stands in for a descriptor held at home, identified by this handle.
     Handle(u64),
     /// A file with any other path.
     File,
@@ -51,8 +51,8 @@ pub fn descriptor_kind(tid: i32, number: u32) -> Option<DescriptorKind> {
     Some(classify_link(name))
 }
 
-/// Classifies the target of a `/proc/TID/fd` link. Guests cannot reach the hidden directory by path, so every
-/// name in it comes from the FUSE server.
+/// Classifies the target of a `/proc/TID/fd` link. A name in the hidden directory of proxy files can be
+/// trusted: guests cannot reach that directory by path, so every name in it comes from the FUSE server.
 pub fn classify_link(name: &[u8]) -> DescriptorKind {
     let Some(path) = name.strip_prefix(b"/") else {
         return DescriptorKind::Private;
@@ -164,7 +164,7 @@ pub struct CurrentCall {
     pub arguments: [u64; 6],
 }
 
-/// Number of polls of a thread that is about to block before `POLL_INTERVAL` is inserted between polls.
+/// Number of times to busy-poll for a thread to block, before sleeping `POLL_INTERVAL` between polls.
 const SPIN_POLLS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -172,8 +172,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the system call in which a thread awaits the caller's reply, or `None` if it is blocked outside a
-/// system call (in a page fault).
+/// Waits for a thread that has sent a request to block, and returns the system call that it is in. Returns
+/// `None` if it is blocked outside a system call (in a page fault).
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
     match poll_until_blocked(|| call_now(tid)) {
         Call::Blocked(call) => call,
@@ -187,8 +187,9 @@ pub fn current_call(tid: i32) -> Option<CurrentCall> {
     }
 }
 
-/// Polls a thread until it blocks. Its request can arrive before it sleeps, and it may be preempted in
-/// between for many time slices. Guessing instead could mistake `chdir` for `access`, or `read` for `pread`.
+/// Polls a thread until it blocks, so that its system call can be read. Its FUSE request can arrive before it
+/// sleeps, and it may be preempted in between for many time slices. Guessing instead could mistake `chdir`
+/// for `access`, or `read` for `pread`.
 fn poll_until_blocked(mut look: impl FnMut() -> Call) -> Call {
     let begun = Instant::now();
     let mut looks = 0;

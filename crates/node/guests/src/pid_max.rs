@@ -1,8 +1,8 @@
-//! Home pids above the node's `kernel.pid_max`.
+//! Handles guests whose pid at home exceeds the node's `kernel.pid_max`.
 //!
 //! A guest has the pid of its deputy. Since Linux 6.14 each sandbox sets its own limit; before that, the
-//! limit applies to the whole machine. A node that may do so then raises it, as systemd does at boot, but
-//! only once a guest needs that, and only if the administrator has left it at the kernel's default.
+//! limit applies to the whole machine. On such kernels a privileged node raises it, as systemd does at boot,
+//! but only once a guest needs that, and only if the administrator has left it at the kernel's default.
 
 use std::fs;
 
@@ -10,11 +10,11 @@ use tracing::warn;
 
 const SYSCTL: &str = "/proc/sys/kernel/pid_max";
 
-/// The highest value on 64-bit machines (`PID_MAX_LIMIT`).
+/// The highest possible `kernel.pid_max` on 64-bit machines (`PID_MAX_LIMIT`).
 pub const LIMIT: u32 = 1 << 22;
 
-/// Handles `EINVAL` from creating a process with this pid. Returns whether the limit was raised, so that
-/// another attempt can succeed. The error tells the user what to change.
+/// Tries to raise `kernel.pid_max` after creating a process with this pid failed with `EINVAL`. Returns
+/// whether it was raised, so that another attempt can succeed. The error tells the user what to change.
 pub fn make_room(pid: u32) -> Result<bool, String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let Ok(current) = read(SYSCTL).trim().parse::<u32>() else {
@@ -41,7 +41,7 @@ fn is_per_namespace(release: &str) -> bool {
     (numbers.next(), numbers.next()) >= (Some(6), Some(14))
 }
 
-/// Computes the limit that the kernel chooses at boot from its range of possible CPUs.
+/// Computes the default `kernel.pid_max`, which the kernel derives at boot from the number of possible CPUs.
 fn kernel_default(possible: &str) -> u32 {
     let last = possible
         .trim()

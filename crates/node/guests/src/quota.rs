@@ -17,9 +17,10 @@ pub struct Slot {
     key: AtomicU64,
     /// Number of guests in the session.
     guests: AtomicU32,
-    /// Round-robin cursor for assigning CPUs to homes limited to a subset. Used in slot 0 only.
+    /// Index of the next CPU to assign, round-robin, to a home with a CPU limit. Node-wide, so stored only in
+    /// the table's first slot.
     cpu_next: AtomicU32,
-    /// Non-zero if the node accepts no new programs. Used in slot 0 only.
+    /// Non-zero if the node accepts no new programs. Node-wide, so stored only in the table's first slot.
     draining: AtomicU32,
     /// Non-zero once the session's home has evacuated all the guests it can.
     vacated: AtomicU32,
@@ -81,14 +82,14 @@ impl QuotaTable {
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// Advances the CPU cursor by `count` and returns its previous value, so that homes get disjoint CPUs
-    /// while enough are available.
+    /// Assigns the next `count` CPUs round-robin and returns the index of the first, so that homes get
+    /// disjoint CPUs while enough are available.
     pub fn next_cpus(self, count: u32) -> u32 {
         self.slots[0].cpu_next.fetch_add(count, Ordering::Relaxed)
     }
 }
 
-/// A session's handle to its home's guest limit.
+/// A session's access to the limit on how many guests its home may run on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
     ledger: Option<(QuotaTable, usize)>,

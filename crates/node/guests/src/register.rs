@@ -42,7 +42,8 @@ pub struct Process {
     pub threads: Vec<i32>,
     /// Whether the process has executed its program. Until then it is a child of init running setup code.
     pub executed: bool,
-    /// Whether the process has armed a node-local timer, whose signal arrives unannounced.
+    /// Whether the process has armed a timer in the node's kernel, whose signal arrives without passing
+    /// through home.
     pub timers: bool,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
@@ -50,9 +51,10 @@ pub struct Process {
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
-    /// The device numbers that `stat` shows to it; `None` for this node's.
+    /// The device numbers that `stat` reports to this process, each paired with home's `st_dev`. `None` means
+    /// this node's own numbers.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
-    /// Home objects for which the process may hold several descriptors.
+    /// The open files held at home for which the process may have several descriptors.
     pub duplicates: Duplicates,
     /// The `SIGCHLD` disposition as last reported to home.
     pub sigchld: SigchldDisposition,
@@ -70,7 +72,8 @@ pub struct Process {
     pub moves_for_exec: bool,
     /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
-    /// Whether the tracer is injecting system calls into the process. Such calls are passed through.
+    /// Whether the tracer thread is injecting system calls into the process with ptrace. The syscall
+    /// supervisor lets the node's kernel execute such calls.
     injected: bool,
 }
 
@@ -105,12 +108,13 @@ impl SigchldDisposition {
     }
 }
 
-/// Home objects for which a process may hold several descriptors. Closing such a descriptor requires checking
-/// whether it was the last.
+/// The open files held at home for which a process may have several descriptors. Closing such a descriptor
+/// requires checking whether it was the last.
 #[derive(Debug, Clone, Default)]
 pub struct Duplicates {
     handles: HashSet<u64>,
-    /// Whether any object may be duplicated, for example because the process has received descriptors.
+    /// Whether every open file must be assumed to have several descriptors, for example because the process
+    /// has received descriptors.
     any: bool,
 }
 
@@ -118,7 +122,7 @@ pub struct Duplicates {
 const DUPLICATES_MAX: usize = 4096;
 
 impl Duplicates {
-    /// Records that `handle` may have several descriptors.
+    /// Records that the process may have several descriptors for `handle`, an open file held at home.
     pub fn add(&mut self, handle: u64) {
         if self.handles.len() >= DUPLICATES_MAX {
             self.any = true;
@@ -127,12 +131,12 @@ impl Duplicates {
         }
     }
 
-    /// Records that any handle may have several descriptors.
+    /// Records that the process may have several descriptors for any of its open files held at home.
     pub fn add_any(&mut self) {
         self.any = true;
     }
 
-    /// Returns whether `handle` may have several descriptors.
+    /// Returns whether the process may have several descriptors for `handle`, an open file held at home.
     pub fn may_have(&self, handle: u64) -> bool {
         self.any || self.handles.contains(&handle)
     }
@@ -152,7 +156,8 @@ pub struct Registry {
     all: HashSet<u32>,
     /// Number of processes registered so far.
     count: u64,
-    /// Maps sandbox thread IDs of non-leader threads to tids. Filled on demand.
+    /// Maps the IDs of non-leader threads in the sandbox's pid namespace to their IDs in the session's.
+    /// Filled on demand.
     inner: HashMap<u32, i32>,
     /// Maps pidfd inode numbers to pids. Entries outlive the process, so that it can be waited for by pidfd
     /// after it exits.
@@ -196,7 +201,8 @@ impl Guests {
         self.lock().all.contains(&pid)
     }
 
-    /// Returns whether a guest has executed its program, or `None` if `pid` is not a guest.
+    /// Returns whether a guest has finished setup and executed its program, or `None` if `pid` is not a
+    /// guest.
     pub fn process(&self, pid: u32) -> Option<bool> {
         self.lock().process(pid).map(|process| process.executed)
     }
@@ -220,7 +226,8 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.injected)
     }
 
-    /// Like `is_injected`, for a thread that the tracer is still creating and has not registered.
+    /// Returns whether the tracer is injecting system calls into the process of `tid`, a thread that it is
+    /// still creating and has not registered.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
         let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
@@ -391,7 +398,8 @@ impl Registry {
         self.threads.insert(leader, Thread::new(pid));
     }
 
-    /// Copies the parent's executable, duplicated handles and `SIGCHLD` disposition to a forked child.
+    /// Copies what the registry records about a parent to its forked child: the executable, which open files
+    /// have several descriptors, and the `SIGCHLD` disposition.
     pub fn inherit(&mut self, parent: u32, child: u32) {
         let parents = self.processes.get(&parent).map(|parent| {
             (

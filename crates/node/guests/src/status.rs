@@ -1,5 +1,5 @@
-//! Reads a guest's command name, arguments and limits from `/proc`. Reading the arguments accesses guest
-//! memory.
+//! Reads a guest's command name, arguments and resource limits from `/proc`. Reading the arguments accesses
+//! guest memory.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;

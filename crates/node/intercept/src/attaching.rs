@@ -21,8 +21,8 @@ const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
 impl SyscallSupervisor {
-    /// Handles a `ptrace` request. It runs on the memory thread because it accesses the memory of caller and
-    /// target.
+    /// Handles a guest's `ptrace` request. It accesses the memory of caller and target, so it runs on the
+    /// thread dedicated to guest memory access.
     pub(super) fn trace(
         &self,
         notification: &Notification,

@@ -22,7 +22,7 @@ pub(crate) const ERESTARTNOINTR: i64 = 513;
 const ERESTARTNOHAND: i64 = 514;
 
 /// Handles home's reply to a forwarded call. Work that accesses guest memory is returned as a task, because
-/// the link reader must not do it.
+/// the thread that reads from home must not do it.
 pub fn reply(doors: &SupervisorState, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
     let (head, data) = wire::split::<CallReply>(&payload, "call reply")?;
     let (result, data) = (head.result.get(), data.to_vec());
@@ -46,7 +46,8 @@ pub fn reply(doors: &SupervisorState, id: u64, payload: Vec<u8>) -> Result<Optio
     finish(doors, call, reply)
 }
 
-/// Handles home's reply to a home-object operation issued for an intercepted call.
+/// Handles home's reply to an intercepted system call that was sent as an operation on a file or socket open
+/// at home.
 pub fn handle_reply(
     doors: &SupervisorState,
     id: u64,

@@ -22,7 +22,7 @@ pub(super) const SIOCGIFCONF: u32 = 0x8912;
 const INTERFACES_BYTES_MAX: usize = 64 << 10;
 
 impl SyscallSupervisor {
-    /// Handles an `ioctl` on a home object that cannot go through FUSE.
+    /// Handles an `ioctl` that FUSE cannot carry, on a file or socket that is open at home.
     pub(crate) fn control(
         &mut self,
         notification: &Notification,
@@ -85,7 +85,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Records that a process is about to duplicate a home object's descriptor.
+    /// Records that a process is about to duplicate a descriptor for a file open at home, so that a later
+    /// `close` checks for remaining duplicates.
     pub(super) fn note_duplicate(&self, tid: i32, pid: u32, number: u32) {
         if let Some(handle) = self.home_handle(tid, number)
             && let Some(process) = self.doors.mount.guests.lock().process_mut(pid)

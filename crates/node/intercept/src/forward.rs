@@ -28,7 +28,8 @@ use crate::circuits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
 
-/// Describes a call that the guest is to repeat at home.
+/// Builds the header that tells home which system call requires the guest to migrate home and repeat the call
+/// there.
 pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
     CallHeader {
         pid: pid.into(),
@@ -41,7 +42,7 @@ pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments
 }
 
 impl crate::SupervisorState {
-    /// Asks home to fetch the guest that waits in this call.
+    /// Asks home to migrate the guest back, because it is blocked in a call that it can make only there.
     pub(super) fn request_homecoming(
         &self,
         call: Call,
@@ -83,7 +84,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Sends an operation on a home object in place of the call. Only for calls that never block natively.
+    /// Serves an intercepted call by having the deputy perform `op` on a file or socket open at home. Only
+    /// for calls that never block natively.
     pub(super) fn operate(
         &mut self,
         notification: &Notification,

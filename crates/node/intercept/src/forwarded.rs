@@ -55,7 +55,7 @@ pub struct Call {
     pub restart: Restart,
     /// Whether cancellation of the call has been requested.
     pub cancelled: bool,
-    /// Handle of the home object that the call operates on, if any.
+    /// Handle of the file or socket at home that the call operates on, if any.
     pub object: Option<u64>,
     /// How the reply affects the node's cache of call results.
     pub cache_effect: CacheEffect,
@@ -89,7 +89,8 @@ pub enum ReplyAction {
     Continue(Continuation),
 }
 
-/// A callback that processes a reply on the memory thread. It is responsible for answering the call.
+/// A callback that processes home's reply on the thread dedicated to guest memory access. It is responsible
+/// for answering the call.
 pub type Continuation = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Reply) + Send>;
 
 /// Home's reply to an operation.

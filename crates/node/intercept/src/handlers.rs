@@ -94,7 +94,8 @@ impl SyscallSupervisor {
         )
     }
 
-    /// Runs the call's specific handler. Returns `None` to fall back to the default for the call's class.
+    /// Runs the call's specific handler. Returns `None` to fall back to the default treatment that the
+    /// syscall table gives the call.
     fn by_handler(
         &mut self,
         call: &mut InterceptedCall,

@@ -1,5 +1,5 @@
-//! Calls on home objects that the node's kernel would answer incorrectly, because it sees every such object
-//! as a FUSE file.
+//! Calls on files, pipes and sockets open at home that the node's kernel would answer incorrectly, because it
+//! sees each of them as a FUSE file.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn is_path(tid: i32, number: u32) -> bool {
 }
 
 impl SyscallSupervisor {
-    /// Returns whether a descriptor refers to a non-seekable home object.
+    /// Returns whether a descriptor refers to a pipe, socket or other non-seekable file that is open at home.
     fn is_stream(&self, tid: i32, number: u64) -> bool {
         let handle = self.home_handle(tid, number as u32);
         handle.is_some_and(|handle| !self.doors.mount.files.handles.is_seekable(handle))
@@ -68,7 +68,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// `tee` and `vmsplice`, which only the kernel that has the pipe can execute.
+    /// Handles `tee` and `vmsplice`, which only the kernel that has the pipe can execute. If the pipe is at
+    /// home, asks to migrate the guest there.
     pub(crate) fn use_pipe_buffers(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         // With nothing to transfer they succeed on any file.
         if call.arguments[2] == 0 {
@@ -132,7 +133,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// A writable shared mapping of a home object, whose seals only home's kernel knows.
+    /// Handles a shared writable `mmap` of a file open at home: asks home for the file's seals, and fails
+    /// with `EPERM` if they forbid writing.
     fn map_unless_sealed(&mut self, call: &InterceptedCall, handle: u64) -> Result<Verdict, i32> {
         let decide = |doors: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
             let seals = reply.result.max(0) as i32;

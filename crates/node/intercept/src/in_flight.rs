@@ -25,7 +25,8 @@ use crate::installer::{HeldDescriptor, Installer};
 /// Maximum number of descriptors in flight.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// Descriptors in transit between guests, indexed by the id of the placeholder sent through home.
+/// Descriptors in transit between guests. They stay on the node, indexed by an id that travels through home's
+/// socket in their place.
 #[derive(Debug, Default)]
 pub struct DescriptorsInFlight {
     waiting: Mutex<HeldDescriptors>,
@@ -37,7 +38,8 @@ struct HeldDescriptors {
     places: HashMap<u64, Holder>,
 }
 
-/// The holder of an in-flight descriptor: the session or the sandbox's init.
+/// The process that keeps a descriptor open while it is in transit between guests: this one or the sandbox's
+/// init.
 #[derive(Debug)]
 enum Holder {
     Here(OwnedFd),
@@ -52,7 +54,8 @@ enum Holder {
 pub struct InstalledDescriptor {
     /// The descriptor number in the guest.
     pub number: i32,
-    /// Whether `number` is a carrier socket from which the guest must receive the actual descriptor.
+    /// Whether `number` is a temporary socket from which the guest must receive the actual descriptor
+    /// (`SCM_RIGHTS`).
     pub in_socket: bool,
 }
 
@@ -72,7 +75,7 @@ impl DescriptorsInFlight {
         Ok(number)
     }
 
-    /// Holds a descriptor until a guest receives it. Returns its placeholder id.
+    /// Holds a descriptor until a guest receives it. Returns the id to send through home in its place.
     ///
     /// # Errors
     /// `ETOOMANYREFS` if too many descriptors are in flight.
@@ -80,8 +83,8 @@ impl DescriptorsInFlight {
         self.enter(Holder::Here(descriptor))
     }
 
-    /// Asks init to hold a copy of a guest's descriptor, which may be a file of home's tree. Blocks on init
-    /// and returns the placeholder id.
+    /// Asks the sandbox's init to hold a copy of a guest's descriptor, which may be a file of home's tree.
+    /// Blocks on init, and returns the id to send through home in place of the descriptor.
     ///
     /// # Errors
     /// `ETOOMANYREFS` if too many descriptors are in flight, or the errno from init.

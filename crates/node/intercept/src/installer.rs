@@ -34,7 +34,7 @@ struct InitRequest {
     listener: u32,
     /// Notification id of the blocked call.
     notification: u64,
-    /// The home object's handle.
+    /// Handle of the file or socket that is open at home. Some opcodes give this field another meaning.
     handle: u64,
     /// The file's offset; negative for none.
     offset: i64,
@@ -44,20 +44,20 @@ struct InitRequest {
     answers: u32,
 }
 
-/// Installs a home object's descriptor in a guest. The four-byte reply is the descriptor number or a negated
-/// errno.
+/// Request to give a guest a descriptor for a file or socket open at home. The four-byte reply is the
+/// descriptor number or a negated errno.
 const INSTALL: u32 = 1;
 /// Registers a seccomp listener, whose descriptor accompanies the request.
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
-/// Sets `O_DIRECT` on descriptor `listener` of the process with sandbox pid `notification`. Replies like
-/// [`INSTALL`].
+/// Request to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the descriptor number and
+/// `notification` the sandbox pid. Replies like [`INSTALL`].
 const SET_DIRECT: u32 = 4;
 /// Writes back dirty mapped pages on the FUSE connections in the bit set `handle`. Replies like [`INSTALL`].
 const WRITE_OUT: u32 = 5;
 
-/// Holds a copy of descriptor `listener` of the process with sandbox pid `notification`, under the id
-/// `handle`. Replies like [`INSTALL`].
+/// Request to hold a copy of a guest's descriptor under the id in `handle`. The `listener` field carries the
+/// descriptor number and `notification` the sandbox pid. Replies like [`INSTALL`].
 const HOLD: u32 = 6;
 /// Installs the descriptor held under the id `handle` in the blocked process. If `offset` is 1, init retains
 /// its copy. Replies like [`INSTALL`].
@@ -65,20 +65,21 @@ const INSTALL_HELD: u32 = 7;
 /// Closes the descriptor held under the id `handle`.
 const DROP_HELD: u32 = 8;
 
-/// Opens the path in the next `answers` bytes with `flags`, and installs it in the blocked process. The file
-/// must have inode number `handle` and, unless `offset` is negative, device number `offset`. Replies like
-/// [`INSTALL`].
+/// Request to open a path with `flags` and install the descriptor in the blocked process. The path follows
+/// the request, and the `answers` field carries its length. `handle` carries the required inode number and
+/// `offset`, unless negative, the required device number. Replies like [`INSTALL`].
 const OPEN: u32 = 9;
 
-/// Opens object `handle` at `offset` and substitutes it for descriptors of blocked processes, listed in the
-/// `answers` [`Target`]s that follow. Replies with the number replaced.
+/// Request to open home's file `handle` at `offset` and substitute it for descriptors of blocked processes.
+/// These follow as [`Target`]s, whose count is in the `answers` field. Replies with the number replaced.
 const REPLACE: u32 = 10;
 
 /// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
 const OPEN_SOCK_DIAG: u32 = 11;
 
-/// Reveals to the FUSE server which open file is behind descriptor `listener` of the process with sandbox pid
-/// `notification`, by [testing for a lock](PROBE_OFFSET) that encodes `handle`. Replies like [`INSTALL`].
+/// Request to reveal to the FUSE server which open file is behind a guest's descriptor, by [testing for a
+/// lock](PROBE_OFFSET) that encodes `handle`. The `listener` field carries the descriptor number and
+/// `notification` the sandbox pid. Replies like [`INSTALL`].
 const IDENTIFY_FILE: u32 = 12;
 
 /// A descriptor to replace in a process that is blocked on a seccomp notification.
@@ -109,7 +110,7 @@ pub struct Installer {
     listener_next: AtomicU32,
 }
 
-/// A home object's descriptor to be installed in a guest.
+/// A descriptor to install in a guest, for a file or socket that is open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewDescriptor {
     /// The object's handle, already registered with the FUSE server.
@@ -172,7 +173,7 @@ impl Installer {
         *lock(&self.channel) = Some(channel);
     }
 
-    /// Allocates `count` consecutive handles and returns the first.
+    /// Allocates `count` consecutive handles (ids for files and sockets open at home) and returns the first.
     pub fn new_handles(&self, count: u64) -> u64 {
         self.handle_next.fetch_add(count, Ordering::Relaxed)
     }
@@ -393,7 +394,7 @@ pub struct Helper {
     listeners: HashMap<u32, Listener>,
     /// A directory on each FUSE connection, opened on first use for `syncfs`.
     roots: Vec<OwnedFd>,
-    /// Descriptors in transit between guests, by placeholder id.
+    /// Descriptors in transit between guests, by the id sent through home in their place.
     kept: HashMap<u64, OwnedFd>,
 }
 
@@ -597,7 +598,8 @@ pub fn open_sock_diag() -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Opens the file in the hidden directory that represents a home object.
+/// Opens the FUSE file that represents a file or socket open at home. `hidden` is the directory of such
+/// files.
 fn open_object(wish: &InitRequest, hidden: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
     let file = rustix::fs::openat(hidden, wish.handle.to_string(), flags, Mode::empty())?;

@@ -42,7 +42,7 @@ pub fn start(doors: &Arc<SupervisorState>, listener: Listener, is_spread: bool) 
 pub(super) struct SyscallSupervisor {
     pub(super) doors: Arc<SupervisorState>,
     pub(super) listener: Arc<Listener>,
-    /// The guests below this filter belong to a spread job.
+    /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     pub(super) is_spread: bool,
     /// Numbers of unsupported calls already reported to the user.
     reported: HashSet<u32>,
@@ -104,7 +104,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Parks a call and dispatches it again once the connection's read-ahead data has arrived.
+    /// Sets a receive call aside, and dispatches it again once the socket data that home is already sending
+    /// has arrived.
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
         let doors = Arc::clone(&self.doors);
@@ -183,8 +184,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Returns the handle of the home object behind a guest's descriptor. Cheaper than `home_object`, and
-    /// sufficient for most calls.
+    /// Returns the handle of the file or socket at home behind a guest's descriptor. Cheaper than
+    /// `home_object`, and sufficient for most calls.
     pub(super) fn home_handle(&self, tid: i32, number: u32) -> Option<u64> {
         match descriptor_kind(tid, number)? {
             DescriptorKind::Handle(handle) => Some(handle),
@@ -193,7 +194,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Returns the handle and descriptor state of the home object behind a guest's descriptor.
+    /// Returns the handle of the file or socket at home behind a guest's descriptor, with the descriptor's
+    /// flags and offset.
     pub(super) fn home_object(&self, tid: i32, number: u32) -> Option<(u64, Descriptor)> {
         let descriptor = look_up(tid, number)?;
         if descriptor.inode & (HANDLE | SPECIAL) == 0 {

@@ -101,9 +101,9 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl SyscallSupervisor {
-    /// Handles `readlink` on `/proc/PID/fd`, so that home objects show the same target as at home. `found`
-    /// means that the kernel has already read such a link and the tracer reissued the call under a pseudo
-    /// number, which the kernel cannot execute.
+    /// Handles `readlink` on `/proc/PID/fd`, so that files and sockets open at home show the same target as
+    /// there. `found` means that the kernel has already read such a link and the tracer reissued the call
+    /// under a pseudo system call number, which the kernel cannot execute.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,

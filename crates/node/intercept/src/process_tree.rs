@@ -21,8 +21,8 @@ use afield_link::wire::Usage;
 #[derive(Debug, Default)]
 pub struct SharedProcessTree {
     register: Mutex<ProcessTree>,
-    /// Held from reaping a child until home has been notified, and while forwarding wait calls. The link
-    /// reader must not take it.
+    /// Orders messages to home about children: held from reaping a child until home has been notified, and
+    /// while forwarding wait calls. The thread that reads from home must not take it.
     order: Mutex<()>,
 }
 

@@ -1,7 +1,8 @@
-//! Detects that a program of a spread job is about to share memory or IPC objects, and sends it home first.
+//! Migrates a program home before it shares memory or IPC objects, if its job is spread over several
+//! machines.
 //!
-//! The other processes of such a job may be on any machine, or start later, and nothing announces that a process
-//! at home opens an object. So home is the only place where all of them are certain to meet.
+//! The other processes of such a job may be on any machine, or start later, and nothing announces that a
+//! process at home opens an object. So home is the only place where all of them are certain to meet.
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -13,7 +14,8 @@ use super::notify::{SyscallSupervisor, Verdict};
 use crate::forwarded::ReplyAction;
 
 impl SyscallSupervisor {
-    /// Forwards an `mmap` of a file if the guest has to make it at home.
+    /// Asks to migrate the guest home if its `mmap` of a file may share memory with processes of its job on
+    /// other machines. Returns `None` otherwise.
     pub(super) fn map_at_home(&self, call: &InterceptedCall) -> Option<Result<Verdict, i32>> {
         let mut arguments = call.arguments;
         arguments[0] = self.shared_object(call)? as u64;

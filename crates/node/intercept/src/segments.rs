@@ -25,11 +25,11 @@ const FIRST: u32 = 1 << 30;
 /// Half the size of the kernel's segment table, which the low bits of an id index.
 const SLOTS: u32 = 1 << 14;
 
-/// Maximum time to wait for a resumed `shmget` to consume the id. A call that finds an existing segment never
-/// does.
+/// Maximum time to wait for a guest's `shmget` to use the id written to `shm_next_id`. A call that finds an
+/// existing segment never does.
 const CALL_LIMIT: Duration = Duration::from_millis(2);
 
-/// Polling interval while waiting for `shmget` to consume the id.
+/// Polling interval while waiting for a guest's `shmget` to use the id written to `shm_next_id`.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// Opens `shm_next_id`. Must be called inside the sandbox, with its capabilities. The file requires

@@ -16,13 +16,13 @@ use crate::process_tree::SharedProcessTree;
 use crate::segments::Segments;
 use crate::sockets::promotion::Promotions;
 
-/// Work that accesses guest memory and therefore runs on the dedicated memory thread.
+/// Work that accesses guest memory, and therefore runs on the thread dedicated to that.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<SupervisorState>) + Send>;
 
 /// Per-session state of the syscall supervisor, including what it shares with the FUSE server and the tracer.
 #[derive(Debug)]
 pub struct SupervisorState {
-    /// The link, the guest registry and the FUSE server.
+    /// The connection to home, the guest registry and the FUSE server.
     pub mount: Arc<Shared>,
     /// Handle to the tracer thread.
     pub tracer: Arc<Handle>,
@@ -40,7 +40,7 @@ pub struct SupervisorState {
     pub circuits: Circuits,
     /// Allocates ids for guests' System V shared memory segments.
     pub(crate) segments: Segments,
-    /// The directory of their POSIX message queues, if the kernel has such queues.
+    /// The directory of the guests' POSIX message queues, if the kernel has such queues.
     pub(crate) queues: Option<OwnedFd>,
     /// Whether guests are restricted to a subset of the node's CPUs.
     pub(crate) has_cpu_limit: bool,

@@ -97,21 +97,23 @@ impl SyscallSupervisor {
     }
 }
 
-/// Forwards a guest's blocked and future wait calls to home. Must not be called by the link reader.
+/// Forwards a guest's blocked and future wait calls to home. Must not be called by the thread that reads from
+/// home.
 pub fn defer_to_home(doors: &SupervisorState, pid: u32) {
     let _order = doors.families.in_order();
     let left = doors.families.lock().defer_to_home(pid);
     ask_home(doors, &left);
 }
 
-/// Hands waits over to home because a guest's uid, which its parent sees when it exits, may change.
+/// Forwards the wait calls of a guest and its parent to home from now on, because the guest's uid, which is
+/// reported with its exit, may change.
 pub(super) fn change_user(doors: &SupervisorState, pid: u32) {
     let _order = doors.families.in_order();
     let left = doors.families.lock().change_user(pid);
     ask_home(doors, &left);
 }
 
-/// Forwards wait calls to home from the memory thread, for callers that must not write to the link.
+/// Has a worker thread forward wait calls to home, for callers that must not send to home themselves.
 pub fn forward_later(doors: &SupervisorState, left: Vec<PendingWait>) {
     if left.is_empty() {
         return;

@@ -81,13 +81,15 @@ pub enum CacheEffect {
     /// The call does not affect the cache.
     #[default]
     None,
-    /// The reply can be cached if the given generation is still current.
+    /// The reply can be cached unless the cache has been invalidated since the query was sent, at the given
+    /// generation number.
     Query(FactQuery, u64),
     /// The call may change cached values at any time until it returns.
     Changes,
 }
 
-/// The cache entries that a child inherits, provided that their generation is still current.
+/// The cached system call results that a forked child inherits, unless the cache is invalidated in the
+/// meantime.
 #[derive(Debug, Clone, Default)]
 pub struct Inheritance {
     generation: u64,
@@ -133,13 +135,14 @@ impl Facts {
         }
     }
 
-    /// Tags a query with the current generation before it is sent. For queries that are not forwarded system
-    /// calls.
+    /// Tags a query with the cache's invalidation count before it is sent, so that a stale reply is not
+    /// cached. For queries that are not forwarded system calls.
     pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
         CacheEffect::Query(question, self.lock().generation)
     }
 
-    /// Updates the cache with home's reply to a call. Must be called in link order.
+    /// Updates the cache with home's reply to a call. Must be called in the order in which frames arrive from
+    /// home.
     pub fn replied(&self, pid: u32, concern: CacheEffect, result: i64, data: &[u8]) {
         match concern {
             CacheEffect::None => {}
@@ -159,7 +162,7 @@ impl Facts {
         }
     }
 
-    /// Clears the cache and starts a new generation.
+    /// Clears the cache, and prevents replies to queries already in flight from being cached.
     pub fn invalidate_all(&self) {
         let mut state = self.lock();
         state.generation += 1;
@@ -183,7 +186,7 @@ impl Facts {
         }
     }
 
-    /// Installs a new child's inherited entries, unless they are stale.
+    /// Gives a new child the cached system call results of its parent, unless they are stale.
     pub fn begin(&self, pid: u32, inheritance: Inheritance) {
         let mut state = self.lock();
         state.of.remove(&pid);
@@ -192,7 +195,7 @@ impl Facts {
         }
     }
 
-    /// Drops the entries of a guest that has exited.
+    /// Drops the cached system call results of a guest that has exited.
     pub fn forget(&self, pid: u32) {
         self.lock().of.remove(&pid);
     }

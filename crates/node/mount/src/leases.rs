@@ -1,4 +1,5 @@
-//! Allocates buffers in the memory that an embedded node shares with its home, for large reads and writes.
+//! Allocates buffers for large reads and writes in the memory that a node shares with a home on the same
+//! machine.
 //!
 //! A buffer stays allocated until home has answered its operation, even if the guest has exited, because a
 //! deputy may still be using it.

@@ -34,7 +34,7 @@ pub struct Shared {
     pub facts: Facts,
     /// The FUSE server's state.
     pub files: Files,
-    /// The allocator for memory shared with home, if this node is embedded.
+    /// The allocator for memory shared with home, which is possible only if both are on the same machine.
     pub leases: Option<Arc<SharedBuffers>>,
     /// The session that the FUSE server belongs to.
     pub session: Box<dyn Session>,
@@ -45,11 +45,11 @@ pub trait Session: Debug + Send + Sync {
     /// Queues a command for the tracer. Commands are executed in order.
     fn order(&self, order: TracerCommand);
 
-    /// Runs a task on the memory thread. FUSE server threads must not access guest memory, which may be
-    /// backed by a file that they serve.
+    /// Runs a task on the worker thread for guest memory access. FUSE server threads must not access guest
+    /// memory, which may be backed by a file that they serve.
     fn with_memory(&self, task: MemoryTask);
 
-    /// Allocates a handle for a new home-side object.
+    /// Allocates the ID by which the node will refer to a new socket or other open file at home.
     fn new_handle(&self) -> u64;
 
     /// Makes the kernel write back dirty mapped pages on the given FUSE connections, and waits for it.
@@ -58,15 +58,15 @@ pub trait Session: Debug + Send + Sync {
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Lets the session handle an object operation with frame ID `id` locally. Returns false if it must be
-    /// sent to home.
+    /// Offers the session an operation on a descriptor held at home, in case the node can serve it itself.
+    /// `id` is the request's frame ID. Returns false if it must be sent to home.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
     /// Interrupts a request that the session handles locally. Returns false if the request was sent to home.
     fn interrupts(&self, id: u64) -> bool;
 }
 
-/// A task for the memory thread, which may access guest memory.
+/// A task that accesses guest memory, and so runs on a worker thread instead of a FUSE server thread.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
 /// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
@@ -79,14 +79,13 @@ pub enum TracerCommand {
         correction: Correction,
         reply: Vec<u8>,
     },
-    /// Have the syscall supervisor intercept `readlink` for a process whose working directory contains
-    /// descriptor links, then run `then`.
+    /// Start intercepting `readlink` in a process whose working directory is a `/proc/PID/fd`, then run
+    /// `then`.
     WatchLinks {
         tid: i32,
         then: Box<dyn FnOnce() + Send>,
     },
-    /// Keep every thread that stops from now on stopped, because the kernel's file caches are being
-    /// invalidated.
+    /// Do not resume threads that enter a ptrace stop until the kernel's file caches have been invalidated.
     HoldStopped,
     /// Deliver `reply` to a thread, and stop the thread before it returns to user mode.
     ReplyAndStop { tid: i32, reply: HomeReply },
@@ -99,10 +98,10 @@ pub enum Correction {
     Status(Box<[u8; STAT_BYTES]>),
     /// Replace the reported owner with the file's real owner at home.
     Owners,
-    /// Replace the target that `readlink` returned for a descriptor link with the one from the syscall
-    /// supervisor. `former` holds the buffer's previous contents, since the real target may be shorter.
+    /// Replace the target that `readlink` returned for `/proc/PID/fd/N` with the file's real name. `former`
+    /// holds the buffer's previous contents, since the real target may be shorter.
     Link { former: Vec<u8> },
-    /// Redo an `O_NOFOLLOW` open of a `/proc` entry that is not natively a symbolic link.
+    /// Repeat an `open` without `O_NOFOLLOW`, because its `/proc` entry is a symbolic link only under afield.
     Opening,
     /// Make `statfs` report this file system type and these mount flags.
     FileSystem { kind: u32, flags: u32 },
@@ -120,7 +119,7 @@ pub fn is_status_call(number: u64) -> bool {
 }
 
 impl Shared {
-    /// Runs a task on the memory thread, which may access guest memory.
+    /// Runs a task on the worker thread that may access guest memory, which FUSE server threads must not do.
     pub fn with_memory(&self, task: MemoryTask) {
         self.session.with_memory(task);
     }

@@ -28,7 +28,7 @@ use tracing::{debug, warn};
 
 use quota::Quota;
 
-/// Minimum interval between updates of a piece's last-use time.
+/// Minimum interval between updates of a cached chunk's last-use time.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An error opening the disk cache.
@@ -59,7 +59,7 @@ pub struct Policy {
 /// One home's part of the disk cache.
 #[derive(Debug)]
 pub struct Store {
-    /// The directory that holds this home's pieces.
+    /// The directory that holds the cached chunks of this home's files.
     directory: PathBuf,
     quota: Quota,
     /// Counter for naming temporary files.
@@ -102,7 +102,7 @@ impl Store {
         self.directory.join(&text[..2]).join(&text[2..])
     }
 
-    /// Returns the piece with this hash, if it is cached and intact.
+    /// Returns the chunk of file data with this hash, if it is cached and intact.
     pub fn read(&self, wanted: &Hash) -> Option<Vec<u8>> {
         let path = self.path(wanted);
         match read_piece(&path) {
@@ -120,10 +120,10 @@ impl Store {
         }
     }
 
-    /// Stores pieces and returns how many were new.
+    /// Stores chunks of file data under their hashes, and returns how many were new.
     ///
     /// # Errors
-    /// Fails on an I/O error, such as a full disk. No partial piece is left behind.
+    /// Fails on an I/O error, such as a full disk. No partial chunk is left behind.
     pub fn add<'a>(&self, pieces: impl IntoIterator<Item = (Hash, &'a [u8])>) -> io::Result<usize> {
         // Verify existing pieces: corruption may be why they were fetched again.
         let missing: Vec<_> = pieces
@@ -178,7 +178,7 @@ impl Store {
     }
 }
 
-/// Reads a piece's file and updates its last-use time.
+/// Reads a cached chunk from disk and updates its last-use time.
 fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = OpenOptions::new()
         .read(true)
@@ -196,7 +196,8 @@ fn read_piece(path: &Path) -> io::Result<Vec<u8>> {
     Ok(piece)
 }
 
-/// Records a piece's last use in its modification time, which is free for this because pieces are immutable.
+/// Records a cached chunk's last use in its file's mtime, which is otherwise unused because chunks are
+/// immutable.
 fn mark_used(file: &File, status: &fs::Metadata) {
     let now = SystemTime::now();
     let lately = status

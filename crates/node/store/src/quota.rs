@@ -51,7 +51,7 @@ impl Quota {
         })
     }
 
-    /// Blocks until the caller has exclusive access for adding pieces.
+    /// Blocks until the caller has exclusive access for adding data to the disk cache.
     pub fn lock(&self) -> io::Result<QuotaGuard<'_>> {
         let turn = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
@@ -72,7 +72,7 @@ impl Quota {
     }
 }
 
-/// A guard that grants exclusive access for adding pieces to the disk cache.
+/// A guard that grants exclusive access for adding data to the disk cache.
 #[derive(Debug)]
 pub struct QuotaGuard<'a> {
     room: &'a Quota,
@@ -80,7 +80,7 @@ pub struct QuotaGuard<'a> {
     _turn: MutexGuard<'a, ()>,
 }
 
-/// The metadata of a piece on disk.
+/// The metadata of one cached chunk on disk.
 struct StoredPiece {
     used: SystemTime,
     bytes: u64,
@@ -88,10 +88,10 @@ struct StoredPiece {
 }
 
 impl QuotaGuard<'_> {
-    /// Accounts for a piece that is about to be written, evicting others if necessary.
+    /// Reserves cache space for a chunk that is about to be written, evicting others if necessary.
     ///
     /// # Errors
-    /// `StorageFull` if the piece cannot fit.
+    /// `StorageFull` if the chunk cannot fit.
     pub fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         self.evict_for(bytes)?;
         self.bytes += bytes;
@@ -128,8 +128,8 @@ impl QuotaGuard<'_> {
         self.room.total.write_all_at(&self.bytes.to_le_bytes(), 0)
     }
 
-    /// Lists all pieces. Also removes temporary files, which must be stale because only the lock holder
-    /// writes.
+    /// Lists all cached chunks. Also removes temporary files, which must be stale because only the lock
+    /// holder writes.
     fn all(&self) -> io::Result<Vec<StoredPiece>> {
         let mut all = Vec::new();
         for home in folders(&self.room.directory)? {

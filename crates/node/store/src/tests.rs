@@ -97,7 +97,7 @@ fn damage_is_seen_and_repaired() {
     assert_eq!(store.read(&wanted), None);
 }
 
-/// Returns the total size of all pieces, including temporary files.
+/// Returns the total size of all cached chunks, including temporary files.
 fn bytes_in(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().flatten();
     entries

@@ -160,8 +160,8 @@ impl Tracer {
         threads.any(|thread| thread.attached.as_ref().is_some_and(runs))
     }
 
-    /// Reports attached threads that have now stopped. Transparently interrupts the forwarded calls of those
-    /// that have not.
+    /// Completes guests' `wait4` calls for `ptrace`-attached threads that have now stopped. Attached threads
+    /// still blocked in a call at home are transparently interrupted.
     pub(super) fn check_attached(&mut self) {
         for (&tid, thread) in &mut self.threads {
             let Some(attached) = thread.attached.as_mut().filter(|attached| !attached.stopped) else {

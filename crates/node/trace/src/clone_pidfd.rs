@@ -11,7 +11,7 @@ use tracing::debug;
 
 use super::{PendingOperation, Resume, Tracer};
 
-/// State of a pidfd replacement in progress.
+/// Progress in replacing the pidfd from `CLONE_PIDFD` with one for the child's deputy at home.
 #[derive(Debug)]
 pub(super) struct Handover {
     /// The registers with which the caller resumes.

@@ -1,4 +1,5 @@
-//! Holds a guest that needs another CPU until home has moved it, or has decided that it stays.
+//! Pauses a guest that needs a different CPU model, for example after `SIGILL`, until home has migrated it or
+//! decided that it stays.
 
 use afield_abi::native_flags;
 use afield_image::{IllegalInstruction, Origin};
@@ -6,21 +7,23 @@ use afield_link::control::CpuNeed;
 
 use super::{Resume, Tracer, resume};
 
-/// A thread's progress in asking for another CPU.
+/// The state of a thread's request to migrate to a machine with a different CPU model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum CpuRequest {
     #[default]
     None,
     /// The thread stays stopped until home answers. The address is that of its faulting instruction, if any.
     Pending(Option<u64>),
-    /// The guest stays here, so the next fault at this address is delivered.
+    /// Home has not migrated the guest, so the next `SIGILL` at this address is delivered.
     Declined(u64),
 }
 
 impl Tracer {
-    /// Handles a `SIGILL` that another CPU may avoid. Returns false if the signal is to be delivered.
+    /// Handles a `SIGILL` caused by an instruction that this CPU lacks, by emulating it or asking home to
+    /// migrate the guest. Returns false if the signal is to be delivered.
     ///
-    /// The signal is discarded: wherever the thread continues, it executes the instruction again.
+    /// Otherwise the signal is discarded: an instruction that was not emulated is executed again wherever the
+    /// thread continues.
     pub(super) fn intercept_sigill(&mut self, tid: i32, pid: u32) -> bool {
         match IllegalInstruction::examine(tid) {
             IllegalInstruction::Intended => return false,
@@ -39,7 +42,8 @@ impl Tracer {
         true
     }
 
-    /// Starts a newly executed program, after asking home if its arguments refer to the native CPU.
+    /// Resumes a guest after `execve`. If it has an option such as `-march=native`, first asks home whether
+    /// it must migrate to a different CPU model.
     pub(super) fn start_program(&mut self, tid: i32, pid: u32, arguments: &[u8]) {
         match native_flags::find(arguments) {
             Some(flag) => self.request_cpu(tid, pid, CpuNeed::NativeFlag(flag.to_owned())),
@@ -64,7 +68,7 @@ impl Tracer {
         resume(tid, Resume::Run(0));
     }
 
-    /// Resumes a guest that has asked for another CPU and stays on this one.
+    /// Resumes a guest whose request to migrate to a different CPU model was declined.
     pub fn keep_cpu(&mut self, pid: u32) {
         for thread in self.threads.values_mut().filter(|thread| thread.pid == pid) {
             if let CpuRequest::Pending(address) = thread.cpu_request {

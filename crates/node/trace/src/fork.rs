@@ -44,11 +44,11 @@ pub(super) struct Fork {
     made: bool,
     /// Whether the child has called `execve` and no longer shares the parent's memory.
     has_executed: bool,
-    /// The child's slot in this home's guest quota.
+    /// Counts the child against the node's limit on guests from this home.
     seat: QuotaPermit,
     /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
-    /// The caller's cached query results that the child inherits.
+    /// The parent's cached results of system calls made at home, which the child inherits.
     facts: Inheritance,
 }
 
@@ -61,7 +61,8 @@ pub(super) struct PendingFork {
     thread: Option<i32>,
 }
 
-/// The registers and signal mask to restore in the child of a rewritten fork, at its first stop.
+/// The registers and signal mask to restore at a child's first stop, because the tracer changed them to
+/// rewrite the fork into `clone3`.
 #[derive(Debug)]
 pub(super) struct ChildFixup {
     registers: Registers,
@@ -360,8 +361,8 @@ impl Tracer {
         self.resume_or_park(tid, how);
     }
 
-    /// Dispatches a syscall stop. After a rewritten fork, restores the caller's registers and handles
-    /// failure.
+    /// Dispatches a ptrace syscall stop. After a fork that the tracer rewrote into `clone3`, restores the
+    /// caller's registers and handles failure.
     pub(super) fn call_ended(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -426,7 +427,8 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Restores the registers and signal mask that the child of a rewritten fork would have natively.
+    /// Restores a new child's registers and signal mask, which the tracer changed to rewrite the fork into
+    /// `clone3`.
     pub(super) fn fix_up_child(&mut self, tid: i32, first: &ChildFixup) {
         let result = ptrace::registers(tid).and_then(|mut registers| {
             registers.rdi = first.registers.rdi;

@@ -21,16 +21,17 @@ const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
 /// State shared between the tracer and the threads that send it commands.
 #[derive(Debug)]
 pub struct Handle {
-    /// The link, the guest registry and the FUSE server.
+    /// State shared with the FUSE server, including the connection to home and the guest registry.
     pub(super) mount: Arc<Shared>,
     pub(super) orders: Orders,
     /// The real siginfos of pending signals from home.
     pub(super) siginfos: SignalInfos,
     /// Deputies that home has forked in advance.
     pub(super) spares: Spares,
-    /// Threads that are expected to block in an injected call.
+    /// The threads that have been made to issue a blocking system call, so that descriptors can be installed
+    /// in their processes.
     pub(super) forced: Mutex<Option<PendingInjections>>,
-    /// Recipients of the start result for guests being started, by pid.
+    /// Where to report whether each starting guest has started successfully, by pid.
     pub(super) starting: Mutex<HashMap<u32, StartWaiter>>,
 }
 

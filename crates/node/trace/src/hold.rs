@@ -59,7 +59,7 @@ impl Tracer {
         self.check_frozen();
     }
 
-    /// Resumes all frozen guests, except those held individually.
+    /// Resumes the guests paused while home was unreachable, except those in a job-control stop.
     pub(super) fn thaw(&mut self) {
         self.frozen = false;
         self.resume_parked(None);
@@ -87,7 +87,8 @@ impl Tracer {
         }
     }
 
-    /// Whether a thread stays parked wherever it stops.
+    /// Returns whether a thread must not be resumed from any ptrace stop, because its process is stopped by
+    /// job control or is migrating.
     pub(super) fn is_kept(&self, tid: i32) -> bool {
         let process = self
             .threads

@@ -10,7 +10,8 @@ use afield_link::wire::DeviceNumbers;
 use super::Tracer;
 
 impl Tracer {
-    /// The number under which a thread knows a device of home; `None` if it sees this node's numbers.
+    /// Translates home's device number into the `st_dev` that a thread must see. Returns `None` if the thread
+    /// uses this node's numbers untranslated.
     pub(super) fn device_for(&self, tid: i32, home: u64) -> Option<u64> {
         let register = self.mount.guests.lock();
         let numbers: &DeviceNumbers = register.process(self.threads.get(&tid)?.pid)?.devices.as_ref()?;
@@ -18,7 +19,7 @@ impl Tracer {
         Some(renumbered.map_or(home, |&(_, shown)| shown))
     }
 
-    /// The id of home's mount at the place of one of the sandbox's mounts.
+    /// Translates a mount ID of the sandbox into the ID of home's mount that contains the same path.
     pub(super) fn home_mount(&self, tid: i32, id: u64) -> Option<u32> {
         let list = std::fs::read(format!("/proc/{tid}/mountinfo")).ok()?;
         let (list, id) = (String::from_utf8_lossy(&list), format!("{id} "));

@@ -1,4 +1,5 @@
-//! Tracks threads with injected calls until the syscall supervisor has received their notifications.
+//! Waits for threads to block in a system call injected by the tracer, whose seccomp notification allows
+//! installing descriptors in their processes.
 
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -7,7 +8,7 @@ use afield_guests::sys::seccomp::Listener;
 
 use super::{Handle, Task};
 
-/// A group of threads with injected calls, some of which have not blocked yet.
+/// The state of a wait for several threads to block in system calls that the tracer has injected.
 #[derive(Debug)]
 pub(crate) struct PendingInjections {
     missing: HashSet<i32>,
@@ -25,7 +26,7 @@ pub struct BlockedThread {
     pub notification: u64,
 }
 
-/// Callback that runs on the memory thread once every thread with an injected call has blocked, finished or
+/// Callback that runs on a worker thread once each thread's injected system call has blocked, finished or
 /// failed.
 pub type OnInjected = Box<dyn FnOnce(Vec<BlockedThread>) + Send>;
 
@@ -34,7 +35,8 @@ impl Handle {
         self.forced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers the threads that are about to make injected calls, and the callback to run afterwards.
+    /// Arranges for `then` to run once each of `tids` has blocked in, finished or failed its injected system
+    /// calls.
     pub fn expect(&self, tids: &[i32], then: OnInjected) {
         let forced = PendingInjections {
             missing: tids.iter().copied().collect(),
@@ -63,7 +65,8 @@ impl Handle {
         true
     }
 
-    /// Stops expecting a thread, because its injected calls have finished or failed.
+    /// Stops waiting for a thread to block, because its injected system calls have finished or failed.
+    /// Triggers the completion callback if it was the last.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);
@@ -71,7 +74,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Stops expecting injected calls and drops the pending callback.
+    /// Cancels the wait for threads to block in injected system calls, dropping the completion callback
+    /// without running it.
     pub fn clear_expected(&self) {
         let former = self.forced().take();
         drop(former);

@@ -78,7 +78,8 @@ struct Thread {
     fork: Option<fork::Fork>,
     /// Number of times that the current fork was restarted for signals.
     fork_restarts: u32,
-    /// State to restore at the first stop, if this is the child of a rewritten fork.
+    /// The registers and signal mask to restore at a new child's first stop, if the tracer rewrote its fork
+    /// into `clone3`.
     child_fixup: Option<fork::ChildFixup>,
     /// A FUSE request was answered with `EINTR`, which must be turned into a syscall restart.
     restart: bool,
@@ -86,9 +87,10 @@ struct Thread {
     correction: Option<Correction>,
     /// The operation in progress that needs a syscall-exit stop.
     operation: Option<PendingOperation>,
-    /// System calls for which a tracing filter is to be installed at the next stop.
+    /// System calls to start tracing, through a seccomp filter installed at the thread's next stop.
     pending_filter: Option<&'static [u32]>,
-    /// Received `O_PATH` descriptors to extract from their carrier sockets at the next stop.
+    /// Received `O_PATH` descriptors to install at the next stop. Each is queued in a temporary socket, since
+    /// seccomp cannot install it directly.
     pending_descriptors: Option<Received>,
     /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
@@ -100,10 +102,11 @@ struct Thread {
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
-    /// Whether an exit stop is wanted, and whether it still has to be enabled at the next stop.
+    /// Whether the thread should stop before it exits (`PTRACE_O_TRACEEXIT`). `needs_exit_option` means that
+    /// the option has yet to be set.
     wants_exit_stop: bool,
     needs_exit_option: bool,
-    /// The thread has reached its exit stop.
+    /// The thread has reached its `PTRACE_EVENT_EXIT` stop.
     ending: bool,
     /// Set if another guest has attached to the thread with `ptrace`.
     attached: Option<attached::Attached>,
@@ -149,15 +152,18 @@ enum PendingOperation {
     SignalWait(u64),
     /// A read from a signalfd.
     Read(signalfd::Read),
-    /// An injected filter installation, with the registers of the original call to run afterwards.
+    /// An injected `seccomp` call that adds a filter, with the registers of the guest's own call to run
+    /// afterwards.
     Installing(Registers),
     /// Injected calls that replace a new child's pidfd with home's.
     HandingOver(Box<clone_pidfd::Handover>),
-    /// A write to a home object, during which the node's `RLIMIT_FSIZE` is lifted.
+    /// A write to a descriptor held at home, such as a socket, during which the node's `RLIMIT_FSIZE` is
+    /// lifted.
     Exempt,
-    /// An injected filter installation after a completed call, for example to trace writes.
+    /// A `seccomp` call injected after the guest's own call to add a filter, for example to trace writes.
     InstallingFilter(Box<limits::FilterInstallation>),
-    /// Injected calls that extract `O_PATH` descriptors from carrier sockets.
+    /// Injected calls that receive `O_PATH` descriptors from the temporary sockets in which they were
+    /// delivered.
     Extracting(Box<received_paths::Extraction>),
     /// `flock` on a directory, with the call's original registers.
     Locking(Box<Registers>),
@@ -176,7 +182,8 @@ struct Process {
     held: bool,
     /// The process has executed its program. An earlier exit is not reported as a guest's exit.
     executed: bool,
-    /// Setup is finished, so only the tracer can still report the start's outcome to home.
+    /// The new guest has reached its first `execve`, so only the tracer can still tell home whether it
+    /// started.
     executing: bool,
     /// The process must be killed as soon as it exists.
     killed: bool,
@@ -186,19 +193,20 @@ struct Process {
     reads_stop: bool,
     /// Writes are traced because the process has an `RLIMIT_FSIZE`.
     writes_stop: bool,
-    /// Other calls that are traced because they may involve a home object.
+    /// Whether `lseek` and `readlink` are traced because they may refer to a descriptor held at home.
     watches: watches::Watches,
-    /// Threads currently writing to home objects, exempt from `RLIMIT_FSIZE`.
+    /// Threads currently writing to descriptors held at home, for which the node's `RLIMIT_FSIZE` is lifted.
     exempt: limits::Exempt,
-    /// The process's slot in this home's guest quota.
+    /// Counts the process against the node's limit on guests from this home.
     seat: QuotaPermit,
-    /// The parent thread, if it belongs to a guest.
+    /// The thread that counts as this process's parent for `PR_SET_PDEATHSIG`, if it belongs to a guest.
     parent_thread: Option<i32>,
     /// The process's migration state.
     migration: MigrationState,
     /// Where the process dies if it dumps core.
     death: Death,
-    /// The priorities with which it arrived.
+    /// The scheduling priorities that the process's threads had when it migrated here, before the node
+    /// imposed its own.
     priorities: OwnPriorities,
 }
 
@@ -230,7 +238,7 @@ enum Early {
 
 /// The tracer's state, owned by the tracer thread.
 pub struct Tracer {
-    /// The link, the guest registry and the FUSE server.
+    /// State shared with the FUSE server, including the connection to home and the guest registry.
     mount: Arc<Shared>,
     handle: Arc<Handle>,
     session: Arc<dyn Session>,
@@ -581,7 +589,8 @@ impl Tracer {
         self.resume_or_park_at(tid, how, false);
     }
 
-    /// Like `resume_or_park`; `calm` means that the thread is at a safe point, about to return to user mode.
+    /// Resumes a stopped thread, unless it must stay paused. `calm` means that it is about to return to user
+    /// mode with no operation in progress.
     fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -677,7 +686,8 @@ impl Tracer {
         self.handle.started(pid, Err(died()));
     }
 
-    /// Flushes guests' file closes, so that home sees them before the tracer's next message.
+    /// Drains pending FUSE requests, so that home learns of files that guests have closed before the tracer's
+    /// next message.
     fn flush_closes(&self) {
         if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
             debug!("the FUSE server: {error}");

@@ -21,10 +21,12 @@ use super::quiesce::{leave_sequence, system_call_instruction};
 use super::{CallAnswer, PendingOperation, Resume, Tracer};
 use crate::signalfd::filter_call;
 
-/// Maximum time to wait for an exempt write to pass the kernel's file size check.
+/// Maximum time to wait for a write to pass the kernel's file size check while `RLIMIT_FSIZE` is lifted for
+/// it.
 const BEGIN_MAX: Duration = Duration::from_millis(20);
 
-/// Tracks a process's writes to home objects, during which `RLIMIT_FSIZE` is lifted.
+/// Tracks a process's writes to descriptors held at home, such as sockets, during which the node's
+/// `RLIMIT_FSIZE` is lifted.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
     /// The writing threads, each with its voluntary context switch count at the start of the write.
@@ -35,7 +37,7 @@ pub(super) struct Exempt {
 }
 
 impl Exempt {
-    /// Gives a new child the real limit if its parent's is currently lifted.
+    /// Restores `RLIMIT_FSIZE` in a child that was forked while its parent's limit was temporarily lifted.
     pub(super) fn inherit(&self, child: i32) {
         if self.lifted {
             set(child, self.soft);
@@ -43,7 +45,7 @@ impl Exempt {
     }
 }
 
-/// State of a filter installation injected after a thread's system call.
+/// State of a `seccomp` call that the tracer injects after a thread's own system call to add a filter.
 #[derive(Debug)]
 pub(super) struct FilterInstallation {
     /// The registers with which the thread resumes.
@@ -53,7 +55,7 @@ pub(super) struct FilterInstallation {
     begun: bool,
 }
 
-/// Returns whether system call `number` can write to a home object.
+/// Returns whether system call `number` can write to a descriptor held at home.
 pub(super) fn is_write(number: u64) -> bool {
     FILE_WRITES.iter().any(|&call| u64::from(call) == number)
 }
@@ -94,8 +96,8 @@ impl Tracer {
         }
     }
 
-    /// Injects the pending filter installation into a thread stopped after a call. Returns false if there is
-    /// none or injection fails.
+    /// Makes a thread stopped after a system call install its pending seccomp filter. Returns false if there
+    /// is none or the call cannot be injected.
     pub(super) fn install_filter(&mut self, tid: i32) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
@@ -116,7 +118,7 @@ impl Tracer {
         }
     }
 
-    /// Handles the entry or exit stop of an injected filter installation.
+    /// Handles the entry or exit stop of a `seccomp` call injected to add a filter.
     pub(super) fn filter_call_stop(&mut self, tid: i32, mut limiting: Box<FilterInstallation>) {
         if !limiting.begun {
             limiting.begun = true;
@@ -137,7 +139,8 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Handles the seccomp stop of a write, lifting `RLIMIT_FSIZE` if the target is a home object.
+    /// Handles the seccomp stop of a write, lifting `RLIMIT_FSIZE` if the descriptor is held at home, as a
+    /// socket or terminal is.
     pub(super) fn write_call(&mut self, tid: i32, registers: &Registers) {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         let of_home = look_up(tid, registers.rdi as u32)

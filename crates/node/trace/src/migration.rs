@@ -16,7 +16,7 @@ use super::{Resume, Thread, Tracer, siginfo};
 /// The reason why a guest cannot be captured for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CaptureError {
-    /// A thread has not reached a safe point yet; a retry may succeed.
+    /// A thread has not yet stopped where its state can be saved; a retry may succeed.
     Busy(String),
     /// The guest cannot be captured, and retrying will not help.
     Never(String),
@@ -28,18 +28,20 @@ pub(crate) enum MigrationState {
     /// The process is not migrating.
     #[default]
     None,
-    /// The process has been captured and stays stopped until the migration commits or aborts.
+    /// The process has been checkpointed and stays stopped until the migration commits or aborts.
     Departing,
     /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
-    /// An arriving process is about to execute its skeleton program, and resumes from any stop until then.
+    /// The process will receive a migrating guest's image after its `execve`. Until then it is resumed from
+    /// any stop.
     Arriving,
     /// An arriving process is being restored from its image.
     Restoring,
 }
 
 impl Tracer {
-    /// Refuses a guest, which may be running, for state with which waiting for its threads would be futile.
+    /// Fails if a guest cannot migrate because of an exited main thread, an attached debugger or its own
+    /// seccomp filter. The guest may be running, so this avoids stopping its threads in vain.
     pub fn check_movable(&self, pid: u32) -> Result<(), String> {
         let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {
@@ -61,8 +63,8 @@ impl Tracer {
         }
     }
 
-    /// Captures the image of a guest whose threads are all stopped at safe points. The guest stays stopped
-    /// afterwards.
+    /// Checkpoints a guest whose threads are all stopped just before returning to user mode. The guest stays
+    /// stopped afterwards.
     pub fn capture(&mut self, pid: u32, sleepers: &SleepSamples) -> Result<Image, CaptureError> {
         let never = |why: &str| Err(CaptureError::Never(why.to_owned()));
         let threads = {
@@ -132,7 +134,7 @@ impl Tracer {
         }
     }
 
-    /// Resumes a captured guest on this node.
+    /// Resumes a guest on this node after it was stopped and checkpointed for migration.
     pub fn resume_captured(&mut self, pid: u32) {
         self.mount.guests.lock().set_moves_for_exec(pid, false);
         let Some(process) = self.processes.get_mut(&pid) else {
@@ -162,8 +164,8 @@ impl Tracer {
         }
     }
 
-    /// Parks an arriving guest that has just executed its skeleton program. Returns false for any other
-    /// guest.
+    /// Keeps a process stopped after `execve` if a migrating guest is to be restored into it. Returns false
+    /// for any other process.
     pub(crate) fn park_if_arriving(&mut self, tid: i32, pid: u32) -> bool {
         let comes = |process: &super::Process| process.migration == MigrationState::Arriving;
         if !self.processes.get(&pid).is_some_and(comes) {
@@ -177,8 +179,8 @@ impl Tracer {
         true
     }
 
-    /// Starts restoring a guest's image into its skeleton process. `files` are descriptors of the files to
-    /// map, and `closed` the descriptors to mark close-on-exec.
+    /// Starts restoring a guest's image into a new process that is stopped after `execve`. `files` are
+    /// descriptors of the files to map, and `closed` the descriptors to mark close-on-exec.
     pub fn begin_restore(
         &mut self,
         pid: u32,

@@ -23,7 +23,7 @@ use crate::injected::OnInjected;
 pub enum Order {
     /// A job's first guest is about to start; buffer events for it until then.
     Expect { pid: u32 },
-    /// The expected guest could not be started.
+    /// The guest announced by `Expect` could not be started; stop buffering events for it.
     Unexpect { pid: u32 },
     /// A new guest is calling `execve`, or has died doing so. Only the tracer will report the outcome to
     /// home.
@@ -32,7 +32,7 @@ pub enum Order {
     Seize {
         pid: u32,
         tid: i32,
-        /// The process's slot in this home's guest quota.
+        /// Counts the process against the node's limit on guests from this home.
         seat: QuotaPermit,
         answer: SyncSender<io::Result<()>>,
     },
@@ -82,18 +82,20 @@ pub enum Order {
     },
     /// Answer a receive call whose descriptors need further setup by the tracer.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Trace calls of a thread's process that may now involve home objects. The filter is installed when the
-    /// thread's current call ends; `then` runs once that is arranged.
+    /// Start tracing `lseek` or `readlink` in a thread's process, since they may now refer to descriptors
+    /// held at home. The seccomp filter is installed when the thread's current call ends; `then` runs once
+    /// that is arranged.
     Watch {
         tid: i32,
         watch: Watch,
         then: Task<OnWatched>,
     },
-    /// Quiesce guests, except for the blocked thread `sender`, and then run `then`.
+    /// Stop all threads of the given guests except `sender`, whose blocked call caused the request, and then
+    /// run `then`.
     Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
-        /// Delay the first check by one polling interval.
+        /// Wait one polling interval before checking whether all threads have stopped.
         later: bool,
         then: Task<OnQuiesced>,
     },
@@ -114,7 +116,7 @@ pub enum Order {
     Thaw,
     /// Keep any thread that stops from resuming while the kernel's file caches are invalidated.
     BeginInvalidation,
-    /// Cache invalidation is complete; resume the threads kept by `Hush`.
+    /// File cache invalidation is complete; resume the threads kept stopped since `BeginInvalidation`.
     EndInvalidation,
     /// Send the FUSE `reply`, but stop the thread before it can see the result.
     ReplyAndStop { tid: i32, reply: HomeReply },

@@ -36,8 +36,8 @@ impl Tracer {
         }
     }
 
-    /// Requests an exit stop for a process's parent thread. The thread is interrupted so that it cannot exit
-    /// before that is enabled.
+    /// Arranges a `PTRACE_EVENT_EXIT` stop for a process's parent thread. The thread is interrupted so that
+    /// it cannot exit before that is enabled.
     fn request_exit_stop(&mut self, pid: u32) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))

@@ -59,7 +59,8 @@ impl Tracer {
         }
     }
 
-    /// Resumes a thread, first injecting any pending `open` retry or write remainder.
+    /// Resumes a thread, first making it repeat a failed `O_NOFOLLOW` open or finish a partial write, if
+    /// either is pending.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
             && thread.operation.is_none()

@@ -74,8 +74,8 @@ impl Tracer {
 /// Makes the target process receive its descriptors. The kernel assigns the lowest free numbers, which are
 /// the intended ones.
 fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
-    /// Scratch offsets of the `struct iovec`, the data byte and the control buffer, which follow the `struct
-    /// msghdr`.
+    /// Offsets of the `struct iovec`, the data byte and the control buffer in the guest memory used for the
+    /// injected `recvmsg`. They follow the `struct msghdr`.
     const PLACES: [u64; 3] = [56, 72, 80];
     let failed = |error: std::io::Error| format!("its descriptors: {error}");
     let place = restore.scratch();

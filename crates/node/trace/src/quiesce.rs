@@ -26,8 +26,8 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// Polling interval while quiescing guests. No event reports that a thread has blocked in a forwarded call.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Callback that runs on the memory thread once guests are quiesced. The argument is false if the requesting
-/// thread has exited.
+/// Callback that runs on a worker thread once all threads of the requested guests are stopped or blocked. The
+/// argument is false if the requesting thread has exited.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A quiesce request whose guests have not all stopped yet.
@@ -117,8 +117,8 @@ const TIMED: [i64; 12] = [
 ];
 
 impl Tracer {
-    /// Quiesces guests, except for the blocked thread `sender`. `later` delays the check, for guests that are
-    /// already quiesced but not yet at a safe point.
+    /// Stops all threads of the given guests except the blocked thread `sender`, then runs `then`. `later`
+    /// delays that by one polling interval, for threads that are still on their way to a stop.
     pub(super) fn quiesce(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnQuiesced) {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.quiesced.insert(pid) {
@@ -145,12 +145,12 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest is being quiesced or awaits the return of a relayed connection.
+    /// Returns whether a guest's threads are stopped, or being stopped, for a quiesce request.
     pub(super) fn is_quiescing(&self, pid: u32) -> bool {
         self.quiesced.contains(&pid)
     }
 
-    /// Returns whether a thread must stay stopped once it reaches a safe point.
+    /// Returns whether a thread must be kept stopped when it is next about to return to user mode.
     pub(super) fn must_stay_stopped(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
             let is_wanted = thread.attached.is_some()
@@ -193,7 +193,7 @@ impl Tracer {
     }
 
     /// Returns whether a guest is a `vfork` child that will soon release its parent by `execve` or exit.
-    /// False if it is to migrate with a copy of the memory.
+    /// Returns false for a child that will first migrate with a copy of its parent's memory.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register
@@ -250,7 +250,8 @@ impl Tracer {
         }
     }
 
-    /// Picks a thread of guest `pid` that is stopped at a safe point and can execute injected calls.
+    /// Picks a thread of guest `pid` that is stopped just before returning to user mode and can execute
+    /// injected system calls.
     fn choose(&self, pid: u32) -> Option<i32> {
         let process = self
             .processes
@@ -406,7 +407,8 @@ impl Tracer {
 }
 
 impl Thread {
-    /// Returns whether the thread can be interrupted: it is neither parked nor in an injected call.
+    /// Returns whether the thread can be interrupted: the tracer is neither keeping it stopped nor running an
+    /// injected system call in it.
     pub(super) fn can_be_stopped(&self) -> bool {
         !self.is_in_injected_call() && self.parked.is_none()
     }

@@ -17,7 +17,7 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// The setup that the tracer must still do for descriptors that a thread has received.
 #[derive(Debug)]
 pub struct Received {
-    /// Descriptor numbers of carrier sockets, each holding an `O_PATH` descriptor.
+    /// Descriptor numbers of temporary sockets, each to be replaced by the `O_PATH` descriptor queued in it.
     pub sockets: Vec<u32>,
     /// Whether the extracted descriptors are close-on-exec.
     pub cloexec: bool,
@@ -32,7 +32,8 @@ impl Received {
     }
 }
 
-/// State of a thread that extracts `O_PATH` descriptors from carrier sockets after a receive.
+/// State of a thread that replaces temporary sockets with the `O_PATH` descriptors queued in them, before its
+/// receive call returns.
 #[derive(Debug)]
 pub(super) struct Extraction {
     /// The registers with which the thread resumes.
@@ -97,8 +98,8 @@ impl Scratch {
 }
 
 impl Tracer {
-    /// Answers a receive call, and arranges for the thread to extract its `O_PATH` descriptors and install
-    /// the `lseek` filter.
+    /// Answers a receive call that passed descriptors. Before it returns, the thread is made to install any
+    /// `O_PATH` descriptors and, if needed, a seccomp filter that traces `lseek`.
     pub(super) fn answer_received(&mut self, received: Received, answer: &CallAnswer) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);
@@ -117,8 +118,8 @@ impl Tracer {
         }
     }
 
-    /// Starts extracting `O_PATH` descriptors in a thread stopped after a receive. Returns false if there are
-    /// none or injection fails.
+    /// Makes a thread stopped after a receive fetch its `O_PATH` descriptors from the temporary sockets that
+    /// hold them. Returns false if there are none or injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
         let Some(mut received) = self
             .threads
@@ -150,7 +151,8 @@ impl Tracer {
         begun.is_ok()
     }
 
-    /// Injects the system call for the current step of a descriptor extraction.
+    /// Injects the next system call needed to replace a temporary socket with the `O_PATH` descriptor queued
+    /// in it.
     fn inject_extraction_step(&mut self, tid: i32, taking: Extraction) -> io::Result<()> {
         let room = Scratch::of(&taking.registers);
         let cloexec = if taking.received.cloexec {
@@ -186,7 +188,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// Handles the entry or exit stop of a call injected to extract a descriptor.
+    /// Handles the entry or exit stop of a call injected to install a received `O_PATH` descriptor.
     pub(super) fn extraction_call_stop(&mut self, tid: i32, mut taking: Box<Extraction>) {
         if !taking.begun {
             taking.begun = true;

@@ -178,8 +178,8 @@ fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> s
     memory::write(tid, registers.rsi + FLAGS, &u64::from(flags).to_ne_bytes())
 }
 
-/// Restores the buffer of a finished `readlink`, and repeats the call under a pseudo number that goes to the
-/// syscall supervisor.
+/// Restores the buffer of a finished `readlink`, and repeats the call under an afield-specific system call
+/// number, so that afield answers it instead of the kernel.
 fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Result<()> {
     let Some(number) = link_at_home(registers.orig_rax) else {
         return Ok(());

@@ -23,8 +23,8 @@ pub trait Session: Debug + Send + Sync {
     /// Removes an exited process without reporting its exit.
     fn forget(&self, pid: u32);
 
-    /// Returns whether a thread is blocked in a call that the session holds and that has no node-local effect
-    /// when answered.
+    /// Returns whether a thread is blocked in an intercepted call that changes nothing on the node when
+    /// answered, such as one forwarded to home. Such a thread counts as stopped.
     fn waits(&self, tid: i32) -> bool;
 
     /// Interrupts a forwarded call because its thread has a signal.
@@ -39,7 +39,7 @@ pub trait Session: Debug + Send + Sync {
     /// Discards all pending calls of a process that is being killed.
     fn abandon_calls_of(&self, pid: u32);
 
-    /// Returns the threads that are blocked at home while their process has a timer.
+    /// Returns the threads that wait for a call forwarded to home while their process has an armed timer.
     fn threads_under_timer(&self) -> Vec<i32>;
 
     /// Returns the number of calls that await a reply from home.

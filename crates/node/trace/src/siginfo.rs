@@ -11,7 +11,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_guests::sys::signals::{INFO_BYTES, info};
 
-/// Tag in the upper half of a placeholder's signal value. The lower half is the key of the stored siginfo.
+/// Tag in the upper half of `si_value` that identifies a signal relayed from home. The lower half is the key
+/// of its stored original siginfo.
 const MARK: u64 = 0xaf1e_1d00 << 32;
 
 /// The kernel's first real-time signal number.
@@ -24,7 +25,8 @@ const STANDARD_MAX: usize = 8;
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
 const SIGINFOS_MAX: usize = 1 << 16;
 
-/// The real siginfos of signals from home that are pending with placeholders.
+/// The original siginfos of pending signals from home. The kernel does not allow forging a sender, so the
+/// queued signals carry only a key into this table.
 #[derive(Debug, Default)]
 pub struct SignalInfos {
     kept: Mutex<Stored>,
@@ -49,7 +51,8 @@ impl SignalInfos {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores a siginfo and returns the placeholder value to send with the signal.
+    /// Stores a siginfo and returns the `si_value` to send with the signal, by which the siginfo is found on
+    /// delivery.
     pub(super) fn store(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
         let mut kept = self.lock();
         kept.last_key = kept.last_key.wrapping_add(1);
@@ -85,8 +88,8 @@ impl SignalInfos {
         }
     }
 
-    /// Removes and returns the real siginfo for the placeholder `shown`. Returns `None` if `shown` is not a
-    /// placeholder.
+    /// Removes and returns the original siginfo whose key is in the `si_value` of `shown`. Returns `None` if
+    /// `shown` carries no key.
     pub(super) fn take(&self, pid: u32, shown: &[u8; INFO_BYTES]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown)?;
         let mut kept = self.lock();
@@ -104,8 +107,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// Removes and returns the oldest siginfo for `signal`, for a signal that had to be sent without a
-    /// placeholder.
+    /// Removes and returns the oldest stored siginfo for `signal`. Used when the signal had to be sent
+    /// without a lookup key in its `si_value`.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;
@@ -113,7 +116,7 @@ impl SignalInfos {
         siginfos.remove(index).map(|info| info.siginfo)
     }
 
-    /// Returns the real siginfo for the placeholder `shown` without removing it.
+    /// Returns the original siginfo whose key is in the `si_value` of `shown`, without removing it.
     pub(super) fn peek(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown.first_chunk()?)?;
         let kept = self.lock();
@@ -121,7 +124,7 @@ impl SignalInfos {
         siginfos.find(|info| info.key == key).map(|info| info.siginfo)
     }
 
-    /// Whether a siginfo of this signal is kept.
+    /// Returns whether a siginfo for `signal` is stored for process `pid`.
     pub(super) fn has(&self, pid: u32, signal: i32) -> bool {
         let kept = self.lock();
         kept.processes
@@ -148,7 +151,7 @@ fn word_in(shown: &[u8; INFO_BYTES], at: usize) -> i32 {
     i32::from_ne_bytes([shown[at], shown[at + 1], shown[at + 2], shown[at + 3]])
 }
 
-/// Returns the key of the stored siginfo if `shown` is a placeholder.
+/// Extracts the key of a stored siginfo from the `si_value` of `shown`, if it carries one.
 fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
     let value = (info::VALUE..info::VALUE + 8)
         .rev()

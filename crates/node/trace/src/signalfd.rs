@@ -57,7 +57,8 @@ pub(crate) fn is_read(number: u64) -> bool {
 }
 
 impl Tracer {
-    /// Handles the seccomp stop of `signalfd`, first installing the read filter if the process lacks it.
+    /// Handles the seccomp stop of `signalfd`, first installing a seccomp filter that traces reads if the
+    /// process lacks one.
     pub(crate) fn signal_descriptor(&mut self, tid: i32, registers: Registers) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -89,7 +90,8 @@ impl Tracer {
         }
     }
 
-    /// Installs the filter in a guest that arrives with a signalfd, before it has further threads.
+    /// Installs the seccomp filter that traces reads in a guest that migrates here with a signalfd. Runs
+    /// before its other threads are created.
     pub(crate) fn restore_read_filter(&mut self, pid: u32, restore: &mut Restore) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
         if !links(leader)?
@@ -142,7 +144,8 @@ impl Tracer {
         }
     }
 
-    /// Replaces placeholder siginfos in the data returned by a signalfd read.
+    /// Rewrites the data returned by a signalfd read, so that signals relayed from home show their original
+    /// siginfos.
     pub(crate) fn read_ended(&self, tid: i32, pid: u32, read: &Read) {
         let result = ptrace::registers(tid).and_then(|registers| {
             let count = usize::try_from(registers.rax as i64).unwrap_or(0) / INFO_BYTES;
@@ -223,7 +226,8 @@ fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u
     Ok(pieces)
 }
 
-/// Replaces placeholders in signalfd data with the real siginfos. Returns true if there were any.
+/// Restores the original siginfos of signals relayed from home in data read from a signalfd. Returns true if
+/// there were any.
 fn replace_placeholders(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
     let mut changed = false;
     for entry in bytes.as_chunks_mut::<INFO_BYTES>().0 {

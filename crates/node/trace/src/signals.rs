@@ -45,9 +45,9 @@ const ERESTARTSYS: i64 = 512;
 const ERESTARTNOINTR: i64 = 513;
 
 impl Handle {
-    /// Delivers a signal that the deputy received. Runs on the link reader, so that the signal is pending
-    /// before any later reply reaches the guest. `is_new` returns false if the guest has already received the
-    /// signal.
+    /// Delivers a signal that the deputy received. Runs on the thread that reads messages from home, so that
+    /// the signal is pending before any later reply reaches the guest. `is_new` returns false if the guest
+    /// has already received the signal.
     pub fn deliver(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) {
         if self.make_pending(pid, siginfo, is_new) {
             self.report_pending(pid, siginfo);
@@ -73,7 +73,8 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Notes a siginfo that a guest has supplied. One that names no sender would otherwise be discarded as the node's own.
+    /// Records a siginfo that a guest queues or brings along when migrating. Otherwise, a signal without a
+    /// sender pid would be discarded as coming from outside the sandbox.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -237,8 +238,8 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a buffered signal and records it immediately. An order would queue behind home's reply to a
-    /// later fork, and that child would miss a group signal.
+    /// Delivers a buffered signal and records it immediately. Through the tracer's command queue, it would be
+    /// recorded after home's reply to a later fork, whose child would miss a process-group signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -378,7 +379,7 @@ impl Tracer {
         signal == libc::SIGSTOP || State::of(tid).is_ok_and(|state| state.is_default(signal))
     }
 
-    /// Replaces the placeholder siginfo of the signal being delivered with the real siginfo from home.
+    /// Restores the original siginfo of a signal relayed from home, just before it is delivered.
     fn restore_siginfo(&mut self, tid: i32, pid: u32) {
         let Ok(shown) = ptrace::signal_info(tid) else {
             return;
@@ -398,7 +399,7 @@ impl Tracer {
         self.resume_or_park(tid, Resume::ToCallEnd);
     }
 
-    /// Replaces a placeholder siginfo returned by `rt_sigtimedwait` with the real siginfo.
+    /// Restores the original siginfo in the result of `rt_sigtimedwait`, if the signal was relayed from home.
     pub(super) fn signal_wait_ended(&mut self, tid: i32, pid: u32, place: u64) {
         let mut shown = [0; 128];
         let signalled = ptrace::registers(tid).is_ok_and(|registers| registers.rax as i64 > 0);

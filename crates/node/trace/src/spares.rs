@@ -9,10 +9,11 @@ use std::time::Instant;
 
 use super::{Handle, Order, Tracer};
 
-/// Maximum number of spare deputies recorded per guest. Home creates only a few.
+/// Maximum number of pre-forked deputies recorded for one guest's future children. Home creates only a few.
 const EACH_MAX: usize = 64;
 
-/// Pids of pre-forked deputies, oldest first, keyed by the parent guest or parent spare.
+/// Pids of the deputies that home has pre-forked for future children, oldest first, by parent pid. The parent
+/// may itself be pre-forked.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, VecDeque<u32>>>);
 
@@ -29,12 +30,13 @@ impl Spares {
         }
     }
 
-    /// Removes and returns the oldest spare deputy of `parent`.
+    /// Removes and returns the oldest deputy pre-forked for a future child of `parent`.
     fn take(&self, parent: u32) -> Option<u32> {
         self.lock().get_mut(&parent)?.pop_front()
     }
 
-    /// Removes and returns all spare deputies of `parent`, and forgets their descendants.
+    /// Removes and returns all deputies pre-forked for future children of `parent`, and forgets their
+    /// descendants.
     fn take_all(&self, parent: u32) -> Vec<u32> {
         let mut known = self.lock();
         let all: Vec<u32> = known.remove(&parent).into_iter().flatten().collect();
@@ -48,17 +50,17 @@ impl Spares {
 
 impl Handle {
     /// Records a deputy that home has pre-forked for the next child of `parent`, which is a guest or another
-    /// spare.
+    /// pre-forked deputy.
     pub fn add_spare(&self, parent: u32, pid: u32) {
         self.spares.add(parent, pid);
     }
 
-    /// Forgets the spare deputies of `parent`, which home has discarded.
+    /// Forgets the deputies pre-forked for future children of `parent`, because home has discarded them.
     pub fn forget_spares(&self, parent: u32) {
         self.spares.take_all(parent);
     }
 
-    /// Returns the unused spare deputies of `parent` at home's request.
+    /// Gives up the unused deputies pre-forked for children of `parent`, at home's request.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
@@ -68,8 +70,8 @@ impl Handle {
 }
 
 impl Tracer {
-    /// Claims a spare deputy for a single-threaded guest's fork, if one is available, and notifies home.
-    /// Returns its pid.
+    /// Claims a pre-forked deputy for a single-threaded guest's new child, if one is available, and notifies
+    /// home. Returns its pid.
     pub(super) fn take_spare(&mut self, parent: u32) -> Option<u32> {
         let child = self.handle.spares.take(parent)?;
         self.settling.insert(child, Instant::now());
@@ -88,7 +90,7 @@ impl Tracer {
         }
     }
 
-    /// Asks home to discard the given spare deputies.
+    /// Asks home to discard the given unused pre-forked deputies.
     pub(super) fn give_back(&mut self, parent: u32, pids: &[u32]) {
         for pid in pids {
             self.unfork(parent, *pid);

@@ -10,7 +10,7 @@ use tracing::debug;
 
 use super::Handle;
 
-/// The recipient of a guest's start result.
+/// Where to report whether a guest has started successfully.
 #[derive(Debug)]
 pub(super) enum StartWaiter {
     /// Home, which is starting a job.
@@ -24,7 +24,7 @@ impl Handle {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a guest's start result to the registered recipient, if any.
+    /// Reports whether a guest has started, to home or to the migration thread, if either is waiting.
     pub fn started(&self, pid: u32, result: Result<(), SpawnError>) {
         let starting = self.starting().remove(&pid);
         match starting {
@@ -39,7 +39,7 @@ impl Handle {
         }
     }
 
-    /// Registers home as the recipient of a guest's start result.
+    /// Stores home's pending request, to be answered once guest `pid` has started or failed to start.
     pub fn note_start(&self, pid: u32, answer: Answer<Result<(), SpawnError>>) {
         let earlier = self.starting().insert(pid, StartWaiter::Job(answer));
         // Home has reused the pid for another job. Dropping the old answer writes to the link, which this
@@ -49,7 +49,7 @@ impl Handle {
         }
     }
 
-    /// Registers a channel for the start result of a guest migrating to this node.
+    /// Registers a channel on which to report whether the process for a guest migrating here has started.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
         self.starting().insert(pid, StartWaiter::Moved(waiting));
     }

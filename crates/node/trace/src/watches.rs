@@ -27,8 +27,8 @@ pub enum Watch {
     /// `lseek` on files whose offset is at home. The sandbox's filter covers a job's inherited descriptor
     /// numbers, but a file received over a socket can have any number.
     Seeks,
-    /// `readlink` relative to a working directory in `/proc` that contains descriptor links. The FUSE server
-    /// detects paths that lead there from elsewhere.
+    /// `readlink` relative to a working directory of `/proc/PID/fd`. The FUSE server detects paths that lead
+    /// there from elsewhere.
     Links,
 }
 
@@ -62,7 +62,8 @@ impl Watches {
     }
 }
 
-/// Returns the pseudo call number that replaces a `readlink` or `readlinkat` of a descriptor link.
+/// Returns the afield-specific system call number under which a `readlink` or `readlinkat` of
+/// `/proc/PID/fd/N` is intercepted.
 pub(super) fn link_at_home(number: u64) -> Option<u32> {
     match u32::try_from(number).ok()? {
         nr::READLINK => Some(READLINK_AT_HOME),
@@ -72,8 +73,8 @@ pub(super) fn link_at_home(number: u64) -> Option<u32> {
 }
 
 impl Tracer {
-    /// Schedules installation of the filter for `watch` at a thread's next stop. Returns false if its process
-    /// already has the filter or cannot install it.
+    /// Schedules a seccomp filter that traces the calls in `watch`, to be installed at a thread's next stop.
+    /// Returns false if its process already has the filter or cannot install it.
     pub(super) fn watch(&mut self, tid: i32, watch: Watch) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;
@@ -89,8 +90,8 @@ impl Tracer {
         true
     }
 
-    /// Handles the seccomp stop of a watched call, redirecting it to the syscall supervisor if it involves a
-    /// home object.
+    /// Handles the seccomp stop of `lseek` or `readlink`, redirecting the call to the syscall supervisor if
+    /// it refers to a descriptor held at home.
     pub(super) fn watched_call(&mut self, tid: i32, watch: Watch, registers: &Registers) {
         let process = self.threads.get(&tid).map(|thread| thread.pid);
         let Some(pid) = process else { return };
@@ -124,7 +125,7 @@ impl Tracer {
     }
 }
 
-/// Returns whether a `readlink` relative to the working directory names a descriptor link.
+/// Returns whether a `readlink` relative to the working directory names a `/proc/PID/fd/N` link.
 fn names_descriptor(tid: i32, pid: u32, registers: &Registers) -> bool {
     let (directory, path) = match registers.orig_rax as u32 {
         nr::READLINK => (libc::AT_FDCWD as u32, registers.rdi),

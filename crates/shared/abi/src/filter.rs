@@ -38,7 +38,7 @@ pub struct FilterOptions {
     pub correct_owners: bool,
     /// Whether a file size limit applies, in which case calls that can exceed it stop in the tracer.
     pub limit_files: bool,
-    /// Whether [`IPC_CALLS`] are notified.
+    /// Whether [`IPC_CALLS`] raise a seccomp user notification.
     pub notify_ipc: bool,
 }
 
@@ -76,7 +76,7 @@ pub const FILE_WRITES: [u32; 7] = [
 pub const SEEKABLE_MAX: usize = 64;
 
 impl FilterOptions {
-    /// The class of a call under these options.
+    /// Returns where a system call is executed, or how it is intercepted, under these filter options.
     pub fn class_of(&self, number: u32, arguments: &[u64; 6]) -> Class {
         if number == nr::LSEEK && self.is_seekable(arguments[0] as u32) {
             return Class::Event(Interception::Notify);

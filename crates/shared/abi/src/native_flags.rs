@@ -9,7 +9,8 @@ const FLAGS: [&str; 5] = [
     "-xHost",
 ];
 
-/// Finds such an option anywhere in `text`, so also inside a shell command or a response file.
+/// Finds a CPU-dependent compiler option such as `-march=native` anywhere in `text`, which may be a shell
+/// command or a response file.
 pub fn find(text: &[u8]) -> Option<&'static str> {
     let text = String::from_utf8_lossy(text);
     FLAGS.into_iter().find(|flag| text.contains(flag))

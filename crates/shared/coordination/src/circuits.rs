@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number and total size of the packets that an endpoint buffers. A writer further ahead of its
-/// reader must fall back to the mailbox.
+/// Maximum number and total size of the packets that one end of a direct client-to-client channel buffers. A
+/// writer further ahead of its reader must send through the mailbox server instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
@@ -27,25 +27,26 @@ pub const BYTES_MAX: usize = 2 << 20;
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
-/// The role of a client on a direct mailbox circuit.
+/// The role of a mailbox client that exchanges messages directly with its peer, bypassing the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// Sends messages.
     Sender,
-    /// Sends calls and reads their replies in order.
+    /// Sends requests and reads their replies in order.
     Caller,
     /// Receives messages.
     Receiver,
-    /// Receives calls and replies to each.
+    /// Receives requests and replies to each.
     Server,
 }
 
-/// A packet exchanged between the two endpoints of a circuit.
+/// A packet on a direct channel between two mailbox clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// Cumulative acknowledgement: the number of the peer's packets that have been completed.
+    /// Cumulative acknowledgement: the number of the peer's packets that the client has read or, for
+    /// requests, answered.
     pub done: u64,
     /// The payload written by the client.
     pub body: Vec<u8>,
@@ -59,7 +60,8 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// The final state of a circuit endpoint, returned to the hub.
+/// The final state of one end of a direct client-to-client channel, from which the mailbox server resumes
+/// relaying.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that the client has written.
@@ -72,7 +74,7 @@ pub struct EndpointState {
     pub unread: Vec<Vec<u8>>,
 }
 
-/// One endpoint of a circuit, which connects two mailbox clients directly.
+/// One end of a direct channel between two mailbox clients, which bypasses the server.
 #[derive(Debug)]
 pub struct Endpoint {
     role: Role,
@@ -105,8 +107,8 @@ impl Endpoint {
         }
     }
 
-    /// Handles a write by the client and returns the packet for the peer. Returns `None` for a receiver, and
-    /// for a server without an unanswered call.
+    /// Handles a write by the client and returns the packet for the peer. Returns `None` if the client may
+    /// not write: it only receives, or is a server with no request to answer.
     ///
     /// # Errors
     /// Fails without changing any state if the send buffer is full.
@@ -196,7 +198,8 @@ impl Endpoint {
         })
     }
 
-    /// Shuts the endpoint down and returns the state from which the hub continues.
+    /// Closes this end of the direct channel, and returns the state that the mailbox server needs to resume
+    /// relaying.
     pub fn close(&mut self) -> EndpointState {
         EndpointState {
             written: self.written,
@@ -224,10 +227,11 @@ impl Endpoint {
     }
 }
 
-/// The outstanding messages that the hub takes over from a closed circuit.
+/// The outstanding messages that the mailbox server takes over when a direct channel between two clients
+/// closes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// The messages or calls that the receiving client has not completed.
+    /// The messages that the receiving client has not read, or the requests that it has not answered.
     pub written: Vec<Vec<u8>>,
     /// Whether the first entry of `written` is a call that the server may have read but has not answered.
     pub call_in_progress: bool,
@@ -235,10 +239,11 @@ pub struct Outstanding {
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Merges the final states of the sending (`front`) and receiving (`back`) endpoints.
+/// Computes the messages still outstanding when a direct channel closes, from the final states of its sending
+/// (`front`) and receiving (`back`) ends.
 ///
-/// An endpoint is `None` if its node is gone. `back` is also `None` if its node is unreachable and other
-/// clients should not wait for it. A missing `back` is assumed to have completed only what it acknowledged.
+/// An end is `None` if its node is gone. `back` is also `None` if its node is unreachable and other clients
+/// should not wait for it. A missing `back` is assumed to have processed only what it acknowledged.
 pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,

@@ -29,7 +29,8 @@ use std::time::Duration;
 /// Monotonic time since an arbitrary fixed epoch.
 pub type Time = Duration;
 
-/// Identifies a connection to the hub. Closing the connection releases everything that it holds.
+/// Identifies a client's connection to the coordination server. Closing the connection releases everything
+/// that it holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Connection(pub u64);
 

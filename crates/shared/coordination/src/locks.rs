@@ -226,8 +226,8 @@ impl LockTable {
         }
     }
 
-    /// Marks a client as unreachable: its leases start to run, and it is granted no further locks until it
-    /// returns.
+    /// Marks a client as unreachable: the expiry timers of its locks start, and it is granted no further
+    /// locks until it is reachable again.
     pub fn mark_unreachable(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {

@@ -49,7 +49,7 @@ pub enum Acknowledgement {
     Kept,
     /// Acknowledge once a receiver has confirmed the message.
     Received,
-    /// Acknowledge with the receiver's reply, which makes the message a call.
+    /// Acknowledge with the receiver's reply, as in a remote procedure call.
     Answered,
 }
 
@@ -77,17 +77,17 @@ pub struct Message {
 /// The result of a send, call or receive request.
 #[derive(Debug, Clone)]
 pub enum Outcome {
-    /// The sent message reached the requested acknowledgement point.
+    /// The message was stored or received, whichever the sender asked to wait for.
     Sent,
-    /// The reply to a call.
+    /// The receiver's reply to a message that asked for one.
     Answer(Arc<Vec<u8>>),
     /// The send failed because the mailbox is full.
     Full,
-    /// The direct send failed because no receiver was waiting.
+    /// The send failed because no receiver was waiting and the sender did not allow storing the message.
     NoReceiver,
     /// No reply or acknowledgement arrived before the sender's deadline.
     Unanswered,
-    /// The call failed because its receiver exited or is unreachable.
+    /// No reply will come, because the message's receiver exited or is unreachable.
     ReceiverGone,
     /// A message for a receiver, which must acknowledge it.
     Received {
@@ -156,14 +156,14 @@ struct Receiver {
 struct Mailbox {
     /// The undelivered messages, in arrival order.
     messages: BTreeSet<Ticket>,
-    /// The subset of `letters` that waits for free space in the mailbox.
+    /// The subset of `messages` that waits for free space in the mailbox.
     blocked: BTreeSet<Ticket>,
     receivers: VecDeque<Ticket>,
     kept: usize,
     kept_bytes: usize,
 }
 
-/// The state of all mailboxes of a hub.
+/// The state of all message queues of a coordination server.
 #[derive(Debug, Default)]
 pub struct Mailboxes {
     boxes: HashMap<Arc<str>, Mailbox>,
@@ -172,7 +172,7 @@ pub struct Mailboxes {
     by_connection: BTreeSet<(Connection, Ticket)>,
     /// The delivered but unacknowledged messages, by receiver.
     unacknowledged: BTreeSet<(Connection, Ticket)>,
-    /// Unreachable connections and the times at which their leases expire.
+    /// Unreachable connections, and the time at which each is treated as having exited.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
@@ -191,7 +191,8 @@ impl Mailboxes {
         self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
 
-    /// Submits a message. There must be [capacity](Self::has_capacity), and tickets must be increasing.
+    /// Submits a message. There must be [capacity](Self::has_capacity), and its `ticket` must be higher than
+    /// those of earlier messages.
     pub fn send(&mut self, now: Time, message: Message) {
         let (ticket, mailbox) = (message.ticket, Arc::clone(&message.mailbox));
         let until = match message.acknowledgement {
@@ -250,8 +251,8 @@ impl Mailboxes {
         }
     }
 
-    /// Completes the delivery of a message, passing `answer` to the sender if it was a call. Returns `false`
-    /// if `receiver` does not hold the message.
+    /// Completes the delivery of a message, passing `answer` to the sender if it expects a reply. Returns
+    /// `false` if `receiver` does not hold the message.
     pub fn acknowledge(&mut self, receiver: Connection, message: Ticket, answer: Arc<Vec<u8>>) -> bool {
         let is_its = |letter: &QueuedMessage| letter.receiver == Some(receiver);
         if !self.messages.get(&message).is_some_and(is_its) {
@@ -270,7 +271,8 @@ impl Mailboxes {
         true
     }
 
-    /// Cancels a pending send or receive request. Stored messages other than calls stay in the mailbox.
+    /// Cancels a pending send or receive request. A message already stored stays in the mailbox, unless it
+    /// expects a reply.
     pub fn withdraw(&mut self, connection: Connection, ticket: Ticket) -> bool {
         if !self.by_connection.contains(&(connection, ticket)) {
             return false;
@@ -317,7 +319,7 @@ impl Mailboxes {
         self.deadlines.first().map(|(time, _)| *time)
     }
 
-    /// Processes expired requests and leases.
+    /// Times out waiting requests, and receivers that have been unreachable for too long.
     pub fn advance(&mut self, now: Time) {
         while let Some(&(time, due)) = self.deadlines.first()
             && time <= now
@@ -515,8 +517,8 @@ impl Mailboxes {
         Some(letter)
     }
 
-    /// Requeues a receiver's unacknowledged messages at their original positions, and fails its unanswered
-    /// calls.
+    /// Requeues a receiver's unacknowledged messages at their original positions. Those that expect a reply
+    /// fail instead.
     fn requeue(&mut self, connection: Connection) {
         let all = (connection, Ticket(0))..=(connection, Ticket(u64::MAX));
         let held: Vec<_> = self

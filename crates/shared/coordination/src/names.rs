@@ -29,7 +29,7 @@ pub struct Service {
     pub address: String,
     /// The pid of the process that registered the service.
     pub pid: u32,
-    /// Keys of the homes that may find the service. If empty, all may.
+    /// Keys that identify the home machines whose clients may look up the service. If empty, all may.
     pub homes: Vec<String>,
     /// The connection that registered the service.
     pub connection: Connection,
@@ -38,8 +38,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Returns whether the service is visible to a client of `home`. `None` denotes a client on the hub's own
-    /// machine.
+    /// Returns whether the service is visible to a client from the machine `home`. `None` denotes a client on
+    /// the registry's own machine.
     pub fn is_visible_to(&self, home: Option<&str>) -> bool {
         self.homes.is_empty() || home.is_none_or(|home| self.homes.iter().any(|other| other == home))
     }
@@ -127,8 +127,8 @@ impl Names {
         self.services.insert(registered.service.id, registered);
     }
 
-    /// Returns the reachable services that match `query` and are visible to `home`, least recently chosen
-    /// first.
+    /// Returns the reachable services that match `query` and are visible to `home`. Successive lookups rotate
+    /// which one comes first, to balance load.
     pub fn find(&mut self, query: &Query, home: Option<&str>) -> Result<Vec<Service>, Missing> {
         let reachable = self.services.values().filter(|registered| !registered.is_cut_off);
         let (mut found, mut others) = (Vec::new(), Vec::new());

@@ -42,7 +42,7 @@ pub enum ProtocolError {
     /// The packets contain more data than the declared length.
     #[error("a packet exceeds its message's declared length")]
     Excess,
-    /// The request with this verb lacks its name.
+    /// A request with this verb does not name its target object, such as a lock or mailbox.
     #[error("`{0}` needs a name")]
     Name(String),
     /// The name is empty, too long or wrongly escaped.

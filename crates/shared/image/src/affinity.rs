@@ -3,7 +3,8 @@
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// Lists the CPUs of a thread (0: the caller). The list is empty if the thread has exited.
+/// Lists the CPUs in a thread's affinity mask (`tid` 0: the caller). The list is empty if the thread has
+/// exited.
 fn cpus_of(tid: i32) -> Vec<u16> {
     let set = sched_getaffinity(Pid::from_raw(tid)).unwrap_or_else(|_| CpuSet::new());
     (0..CpuSet::MAX_CPU as u16)
@@ -11,7 +12,8 @@ fn cpus_of(tid: i32) -> Vec<u16> {
         .collect()
 }
 
-/// Lists the CPUs of a thread that has fewer than the caller. An empty list means no restriction.
+/// Lists the CPUs in a thread's affinity mask if it has fewer than the caller's. Otherwise returns an empty
+/// list, meaning no restriction.
 pub fn restriction(tid: i32) -> Vec<u16> {
     let cpus = cpus_of(tid);
     if cpus.len() < cpus_of(0).len() {
@@ -21,7 +23,8 @@ pub fn restriction(tid: i32) -> Vec<u16> {
     }
 }
 
-/// Gives a thread as many of the caller's CPUs as `wanted` lists, avoiding those that occur in `occupied`.
+/// Pins a thread to as many CPUs as `wanted` lists (all if it is empty). They are chosen from the caller's
+/// affinity mask, avoiding those in `occupied`.
 pub fn restrict(tid: i32, wanted: &[u16], occupied: &[u16]) -> std::io::Result<()> {
     let mut set = CpuSet::new();
     for cpu in choose(cpus_of(0), wanted, occupied) {
@@ -46,7 +49,7 @@ fn choose(mut available: Vec<u16>, wanted: &[u16], occupied: &[u16]) -> Vec<u16>
     available
 }
 
-/// Applies the captured restrictions of all threads of a process.
+/// Restores the saved CPU affinity of all threads of a process.
 pub(crate) fn restore(threads: &[(i32, &[u16])]) -> std::io::Result<()> {
     let is_uniform = threads.windows(2).all(|pair| pair[0].1 == pair[1].1);
     for &(tid, cpus) in threads {

@@ -96,7 +96,7 @@ fn has_handler_waiting(tid: i32, status: &Status) -> Result<bool, Error> {
     Ok(pending(tid, false)?.iter().chain(&pending(tid, true)?).any(waits))
 }
 
-/// Whether a `SIGTRAP` is pending that a step of this thread would consume.
+/// Whether a `SIGTRAP` is pending that single-stepping this thread would consume.
 pub(crate) fn has_pending_trap(tid: i32) -> bool {
     let signals = [false, true]
         .into_iter()
@@ -461,7 +461,8 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
-/// The flags of `mlockall` that apply to new mappings, such as the scratch memory.
+/// Detects the process's `MCL_FUTURE` and `MCL_ONFAULT` flags from how the newly mapped scratch memory is
+/// locked.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
     let invalidate = Call::new(
         libc::SYS_msync,
@@ -476,7 +477,8 @@ fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> 
     Ok((libc::MCL_FUTURE | if on_fault { libc::MCL_ONFAULT } else { 0 }) as u32)
 }
 
-/// The allocated protection keys: `pkey_mprotect` checks the key before it finds that nothing is mapped.
+/// Returns the bitmask of allocated memory protection keys. Probes each with `pkey_mprotect` on an unmapped
+/// address, which gives `ENOMEM` only for an allocated key.
 fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error> {
     let protect = |key| Call::new(libc::SYS_pkey_mprotect, [ADDRESS_END, PAGE_BYTES, 0, key]);
     let results = injector.run(leader, &(1..16).map(protect).collect::<Vec<_>>())?;

@@ -1,4 +1,4 @@
-//! Detects process and thread state that no move carries.
+//! Detects process and thread state that cannot be migrated.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -14,7 +14,8 @@ use crate::injector::{Caller, Injector};
 use crate::procfs;
 use crate::sys::{process, ptrace};
 
-/// Checks what is visible from outside. This comes first: an injected call could kill the process.
+/// Checks for unmigratable state that can be detected without injecting system calls. Runs first, because an
+/// injected call could kill such a process.
 pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
     if File::open(format!("/proc/{leader}/pagemap"))
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
@@ -48,7 +49,7 @@ pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), 
     }
 }
 
-/// Checks what only the thread itself can query.
+/// Checks for unmigratable state, such as real-time scheduling, by injecting system calls into the thread.
 pub(crate) fn by_injection(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
     let policy = injector.call(caller, Call::new(libc::SYS_sched_getscheduler, [0]))? as i32;
     if [libc::SCHED_FIFO, libc::SCHED_RR, libc::SCHED_DEADLINE]

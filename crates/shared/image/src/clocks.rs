@@ -18,7 +18,8 @@ const NAMES: [&str; 2] = ["monotonic", "boottime"];
 pub struct Clocks(pub [i64; 2]);
 
 impl Clocks {
-    /// Maximum difference between two machines that is attributed to the delay of a message.
+    /// Maximum difference between two machines' clock readings that is treated as message latency rather than
+    /// a real offset.
     pub const TOLERANCE: Duration = Duration::from_secs(3);
 
     /// Reads the clocks of the calling process.
@@ -38,7 +39,8 @@ impl Clocks {
         Self::offsets(pid).plus(Self::of_kernel())
     }
 
-    /// Returns the time namespace offsets of an entry of `/proc`, or zero if there are none.
+    /// Reads `/proc/PROCESS/timens_offsets`, where `process` is a pid or `self`. Returns zero if there are no
+    /// offsets.
     pub fn offsets(process: impl std::fmt::Display) -> Self {
         Self::parse(&std::fs::read_to_string(format!("/proc/{process}/timens_offsets")).unwrap_or_default())
     }

@@ -7,7 +7,8 @@ use crate::image::Image;
 /// Why a process cannot continue on the target's CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CpuMismatch {
-    /// The move is unsafe, but the user may force it.
+    /// The target's CPU differs from the one on which the program started in a way that may break it. The
+    /// user may force the move.
     #[error(
         "compared with the CPU on which its program was started, the target's {0}; `afield move --force` moves it anyway, and a job started with `afield run --portable` can always come home"
     )]
@@ -17,7 +18,8 @@ pub enum CpuMismatch {
         "a thread has data in {0} registers, which cannot be restored on the target; `afield run --portable` keeps common libraries from using registers that home lacks"
     )]
     Registers(&'static str),
-    /// A signal frame has another layout than the target's. This ends when the handler returns.
+    /// A thread is in a signal handler whose frame has a different register layout from the target's. The
+    /// move becomes possible when the handler returns.
     #[error("a thread is running a signal handler, and the target's CPU saves registers in another layout")]
     SignalFrame,
 }

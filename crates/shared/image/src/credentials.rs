@@ -45,7 +45,7 @@ impl Ids {
         Ok(Self { users, groups })
     }
 
-    /// Sets a guest's ids. Its capabilities in the sandbox do not depend on them.
+    /// Sets a guest's user and group ids. Its capabilities in the node's sandbox do not depend on them.
     pub(crate) fn restore(
         &self,
         injector: &mut Injector,
@@ -63,7 +63,7 @@ impl Ids {
         }
     }
 
-    /// The calls that set the first three ids, and those that set the file-system ids.
+    /// Builds two pairs of calls: `setresgid` and `setresuid`, then `setfsgid` and `setfsuid`.
     fn calls(&self) -> [[Call; 2]; 2] {
         let [users @ .., file_user] = self.users.map(u64::from);
         let [groups @ .., file_group] = self.groups.map(u64::from);
@@ -93,7 +93,7 @@ pub struct Privileges {
 }
 
 impl Privileges {
-    /// Reads those of a thread.
+    /// Reads a thread's credentials from `/proc/TID/status`.
     ///
     /// # Errors
     /// If the thread has exited.
@@ -139,12 +139,12 @@ pub struct Credentials {
     privileges: Privileges,
     secure_bits: u32,
     no_new_privileges: bool,
-    /// Only for the main thread.
+    /// The parent-death signal (`PR_SET_PDEATHSIG`). It is restored only in the main thread.
     pub(crate) death_signal: u32,
 }
 
 impl Credentials {
-    /// Those of the calling thread, which is the main thread.
+    /// Reads the credentials of the calling thread, which must be the main thread.
     ///
     /// # Errors
     /// If `/proc` is not mounted.
@@ -162,7 +162,7 @@ impl Credentials {
         read().step(STEP)
     }
 
-    /// Those of a stopped thread.
+    /// Reads the credentials of a ptrace-stopped thread.
     pub(crate) fn read(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<Self, Error> {
         let mut get = |option, place| injector.call_checked(caller, STEP, prctl(option, place, 0));
         get(libc::PR_GET_PDEATHSIG, scratch)?;
@@ -176,10 +176,11 @@ impl Credentials {
         })
     }
 
-    /// Checks that `execve` leaves the process enough privilege to restore them; see capabilities(7).
+    /// Checks that `execve` leaves the process enough privilege to restore these credentials; see
+    /// capabilities(7).
     ///
     /// # Errors
-    /// A refusal that names what would be lost.
+    /// A refusal that names the capabilities or id that would be lost.
     pub fn check(&self) -> Result<(), Error> {
         let before = &self.privileges;
         let Ids { users, groups } = before.ids;
@@ -213,7 +214,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Restores them in a thread after `execve`, using 64 bytes at `scratch`.
+    /// Restores these credentials in a thread after `execve`, using 64 bytes of its memory at `scratch`.
     pub(crate) fn restore(
         &self,
         injector: &mut Injector,

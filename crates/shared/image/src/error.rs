@@ -8,7 +8,7 @@ use afield_abi::state::memory::KERNEL_MEMORY;
 /// Why a process cannot be moved, although nothing has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It has state that the state table refuses.
+    /// The process has kernel state that cannot be migrated; the message says which.
     #[error("{0}")]
     State(String),
     /// The caller is not permitted to trace the process.
@@ -38,7 +38,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The refusal of a row of the state table.
+    /// Builds the error for a process that cannot be moved because it has the kind of kernel state that `row`
+    /// describes.
     pub(crate) fn state(row: Row, detail: impl std::fmt::Display) -> Error {
         Self::State(row.refusal(detail)).into()
     }
@@ -64,7 +65,7 @@ pub enum Error {
     Malformed(&'static str),
 }
 
-/// Names the step that an I/O error belongs to.
+/// Adds context to an I/O error: the name of the capture or restore step that failed.
 pub(crate) trait Step<T> {
     fn step(self, step: &str) -> Result<T, Error>;
 }

@@ -37,8 +37,8 @@ pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'
 }
 
 impl Image {
-    /// Finds the words in `pieces` that equal the id of a thread other than the first, and so may name the owner of a
-    /// lock. Returns their addresses and values.
+    /// Searches the captured memory in `pieces` for words that equal the id of a non-leader thread, and so
+    /// may be a lock's owner field. Returns their addresses and values.
     pub fn find_lock_owners<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
         let mut ids: Vec<u32> = self.threads.iter().skip(1).map(|thread| thread.id).collect();
         ids.sort_unstable();
@@ -79,8 +79,9 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
     Ok(())
 }
 
-/// How many bytes before `address` a locked `pthread_mutex_t` or `pthread_rwlock_t` stores `id`. These words are
-/// rewritten, so the rest of the structure has to match as well.
+/// If `address` is the owner field of a `pthread_mutex_t` or `pthread_rwlock_t` held by thread `id`, returns
+/// the offsets back from `address` of all words that store `id`. They will be overwritten, so the rest of the
+/// structure must look like a lock too.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;
     const ERROR_CHECKING: u32 = 2;

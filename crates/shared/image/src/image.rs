@@ -48,7 +48,7 @@ pub struct ThreadId {
 /// The saved state of a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// The machine on which the program was executed.
+    /// Information about the machine on which the process last called `execve`, such as its CPU.
     pub origin: Origin,
     /// The frames of the signal handlers that are running.
     pub signal_frames: Vec<SignalFrame>,
@@ -72,18 +72,20 @@ pub struct Image {
     pub interval_timers: [(u64, u64); 3],
     /// Timers made by `timer_create`.
     pub timers: Vec<Timer>,
-    /// Its monotonic clocks when it was captured.
+    /// The process's monotonic and boot-time clocks at the time of capture.
     pub clocks: crate::Clocks,
     /// The flags of `mlockall` that apply to future mappings.
     pub future_locks: u32,
     /// The allocated protection keys, one bit each.
     pub keys: u16,
-    /// Its ids, for a target that is a node.
+    /// The process's user and group ids, which are restored when it moves to a node.
     pub ids: Ids,
-    /// Its deputy's credentials, if the target is home. They never come from a node.
+    /// The credentials to restore when the process moves home. They are taken from its deputy, never from a
+    /// node.
     #[serde(skip)]
     pub credentials: Option<Credentials>,
-    /// The result of [`Image::find_lock_owners`], if threads may get new ids.
+    /// Addresses and values of the words that may name a lock's owner ([`Image::find_lock_owners`]), to patch
+    /// if threads get new ids.
     #[serde(skip)]
     pub lock_owners: std::collections::BTreeMap<u64, u32>,
     /// Bitmask of the process's `membarrier` registrations.
@@ -92,7 +94,7 @@ pub struct Image {
     pub dumpable: bool,
     /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture`] adds it.
     pub bindings: Vec<crate::Binding>,
-    /// The System V objects that it could use. They are not restored.
+    /// The System V IPC objects that the process can access. They are not restored.
     pub system_v: Vec<crate::IpcObject>,
     /// Saved threads, leader first.
     pub threads: Vec<Thread>,
@@ -113,7 +115,8 @@ pub struct Memory {
     pub auxiliary: Vec<u8>,
 }
 
-/// Start and end of an area that need not be mapped.
+/// Start and end address of a region in the kernel's record of the memory layout. The region need not be
+/// mapped.
 pub type Area = (u64, u64);
 
 /// A signal's disposition (the kernel's `struct sigaction`).
@@ -200,7 +203,8 @@ impl Timer {
         !tid << 3 | 6
     }
 
-    /// Follows a thread to its new id.
+    /// Updates the timer's target thread and CPU-time clock after a thread's id has changed from `old` to
+    /// `new`.
     pub fn rename_thread(&mut self, old: i32, new: i32) {
         if self.thread == old {
             self.thread = new;
@@ -236,7 +240,8 @@ pub struct Thread {
     pub robust_list: (u64, u64),
     /// Address that the kernel clears when the thread exits (`set_tid_address`).
     pub clear_tid: u64,
-    /// The CPUs to which it is [restricted](crate::affinity::restriction).
+    /// The CPUs to which the thread's affinity is [restricted](crate::affinity::restriction); empty if it is
+    /// unrestricted.
     pub cpus: Vec<u16>,
     /// An interrupted timed wait whose `restart_syscall` state must be recreated in the target's kernel.
     pub wait: Option<Wait>,
@@ -247,7 +252,7 @@ pub struct Thread {
 pub struct Wait {
     /// Number of the system call that started the wait.
     pub call: i64,
-    /// When it ends, in nanoseconds of `CLOCK_MONOTONIC` as the process sees it.
+    /// When the timeout expires, in nanoseconds of `CLOCK_MONOTONIC` as the process sees it.
     pub deadline_ns: u64,
 }
 

@@ -1,12 +1,13 @@
-//! System calls made by stopped threads for us.
+//! Injects system calls into ptrace-stopped threads.
 //!
-//! A thread is sent to an instruction of its vDSO that makes a call, and stopped behind it; its registers are put back by whoever
-//! is done with it. For many calls there is a [stub](crate::arch::STUB) in its memory that makes them from a list.
+//! A thread is pointed at a `syscall` instruction in its vDSO and stopped after it; the caller restores its
+//! registers when done. For batches, a [stub](crate::arch::STUB) in its memory makes the calls from a list.
 //!
-//! Stops are waited for by thread, so the caller's own loop misses none of other threads.
+//! Each wait is for one specific thread, so the caller's own wait loop misses no stops of other threads.
 //!
-//! `SIGTRAP` must not be blocked meanwhile: the kernel would set its disposition back to the default. A process that ignores it, or has
-//! one pending, is therefore stopped at system calls instead, which is slower.
+//! `SIGTRAP` must not be blocked during injection, or the kernel would reset its disposition to the default.
+//! A process that ignores it, or has one pending, is therefore run with syscall stops instead, which is
+//! slower.
 
 use std::io;
 
@@ -38,7 +39,7 @@ impl Caller {
 /// Signal mask of a thread during injection.
 pub const ALL_BUT_TRAP: u64 = !(1 << (libc::SIGTRAP - 1));
 
-/// Location of the batch stub and its records in the tracee.
+/// Location in the tracee of the code that runs a batch of system calls, and of its list of calls.
 #[derive(Debug, Clone, Copy)]
 struct Stub {
     code: u64,
@@ -51,7 +52,7 @@ struct Stub {
 pub struct Injector {
     tid: i32,
     instruction: u64,
-    /// Calls must not cause `SIGTRAP`.
+    /// Whether injection must use syscall stops, because single steps and breakpoints would raise `SIGTRAP`.
     avoids_traps: bool,
     stub: Option<Stub>,
     /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
@@ -60,7 +61,7 @@ pub struct Injector {
     child: Option<i32>,
 }
 
-/// Size of the stub's code page, which precedes the records.
+/// Size of the page for the code that runs batched system calls. The list of calls follows it.
 pub(crate) const STUB_PAGE_BYTES: u64 = 4096;
 
 impl Injector {
@@ -96,12 +97,13 @@ impl Injector {
         self.instruction = instruction;
     }
 
-    /// Whether the process was to stop meanwhile. Stopping it is then the caller's job.
+    /// Returns whether a `SIGSTOP` was suppressed during injection, and clears that flag. If so, the caller
+    /// must stop the process.
     pub fn was_stopped(&mut self) -> bool {
         std::mem::take(&mut self.stopped)
     }
 
-    /// Causes no `SIGTRAP` from now on.
+    /// Makes later injections use syscall stops, so that they raise no `SIGTRAP` in the tracee.
     pub(crate) fn avoid_traps(&mut self) {
         self.avoids_traps = true;
     }
@@ -173,7 +175,8 @@ impl Injector {
         Ok(child)
     }
 
-    /// Installs the batch stub in a writable page of the tracee. The following pages hold the records.
+    /// Installs the code that runs batched system calls in a writable page of the tracee. The following pages
+    /// hold the list of calls.
     pub(crate) fn place_stub(&mut self, caller: &Caller, page: u64, records_max: usize) -> Result<(), Error> {
         memory::write(caller.tid, page, &STUB).step("writing code")?;
         let executable = (libc::PROT_READ | libc::PROT_EXEC) as u64;
@@ -189,7 +192,8 @@ impl Injector {
         Ok(())
     }
 
-    /// Stops using the batch stub. Must be called before it is unmapped.
+    /// Reverts to injecting calls one at a time. Must be called before the tracee's batching code is
+    /// unmapped.
     pub(crate) fn forget_stub(&mut self) {
         self.stub = None;
     }
@@ -232,7 +236,8 @@ impl Injector {
         self.leave_call(tid)
     }
 
-    /// Returns the result of the call at whose end a thread has stopped, and stops it again on its way back to its program.
+    /// Returns the system call result of a thread in a syscall-exit stop, and stops the thread again just
+    /// before it returns to user mode.
     fn leave_call(&mut self, tid: i32) -> Result<i64, Error> {
         let result = ptrace::registers(tid).step("registers")?.result();
         ptrace::interrupt(tid).step("interrupting a thread")?;

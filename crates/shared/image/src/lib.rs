@@ -1,14 +1,16 @@
-//! What a process is when it is not running, and how it becomes one again.
+//! Checkpoints a process into an image and restores it.
 //!
-//! The user mode of a process is captured here: threads, memory, and what its kernel keeps of them. Descriptors, working
-//! directory, parents and groups are the caller's.
+//! An image covers the user mode of a process: threads, memory, and the related kernel state. The caller
+//! handles descriptors, the working directory, the parent process and groups.
 //!
-//! All of this is done from outside, by ptrace(2) and `/proc`, without privilege, by the thread that traces the process.
+//! The thread that traces the process does all of this from outside, through ptrace(2) and `/proc`, without
+//! privilege.
 //!
-//! * Source: [`capture()`] gives an [`Image`] of a process whose threads are all stopped, and leaves them as they were.
-//!   [`Pages`] then reads what has to travel besides.
-//! * Home: [`StoppedProcess`] stops a process that nobody traces, and [`replace()`] has it execute its deputy in place.
-//! * Target: [`Restore`] makes the process of one that has just executed a program and not begun to run it.
+//! * Source: [`capture()`] returns an [`Image`] of a process whose threads are all stopped, and leaves them
+//!   as they were. [`Pages`] then reads the memory contents to transfer.
+//! * Home: [`StoppedProcess`] stops an untraced process, and [`replace()`] makes it execute the deputy
+//!   program.
+//! * Target: [`Restore`] rebuilds the captured process inside one that is stopped right after `execve`.
 
 pub mod affinity;
 mod arch;

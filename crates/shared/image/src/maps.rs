@@ -92,7 +92,8 @@ pub mod flags {
     pub const ACCOUNTED: u32 = 1 << 14;
     /// `MLOCK_ONFAULT`
     pub const LOCKED_ON_FAULT: u32 = 1 << 15;
-    /// It stands for a mapping of a removed file, so all of its pages travel.
+    /// The mapping replaces one of a deleted file, which the target cannot open, so all of its pages are
+    /// transferred.
     pub const COPIED: u32 = 1 << 16;
 }
 
@@ -118,8 +119,8 @@ const NAMES: [(&str, u32); 17] = [
     ("??", flags::LOCKED_ON_FAULT),
 ];
 
-/// `VmFlags` that follow from the protection, the file or the guards, or are the kernel's bookkeeping. Any flag that is
-/// neither here nor in [`NAMES`] refuses the move.
+/// `VmFlags` that need not be saved: they follow from the protection, backing file or guard regions, or are
+/// kernel bookkeeping. Any flag that is neither here nor in [`NAMES`] prevents migration.
 const DERIVED: [&str; 13] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "ht", "mm", "gu", "sd",
 ];

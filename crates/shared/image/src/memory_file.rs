@@ -1,6 +1,7 @@
-//! Contents of a memfd that are sent through one of the process's descriptors instead of a mapping.
+//! Transfers the contents of a memfd through one of the process's descriptors instead of a mapping.
 //!
-//! A piece is data, its offset (`u64`), the descriptor's number (`u32`), and [`MARK`] where other pieces have their count of spans.
+//! Each chunk consists of data, its file offset (`u64`), the descriptor number (`u32`), and the tag [`MARK`]
+//! where chunks of ordinary memory have their count of address ranges.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +20,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Makes `piece` the next one; false at the end.
+    /// Overwrites `piece` with the next chunk of the memfd's contents. Returns false at the end.
     pub(crate) fn next(&mut self, tid: i32, bytes_max: u64, piece: &mut Vec<u8>) -> io::Result<bool> {
         let file = File::open(format!("/proc/{tid}/fd/{}", self.number))?;
         let start = match seek(&file, SeekFrom::Data(self.offset)) {
@@ -48,7 +49,7 @@ impl Reader {
     }
 }
 
-/// Writes a piece; `None` if it is not one of a memfd.
+/// Writes a received chunk into the process's memfd. Returns `None` if the chunk is not memfd data.
 pub(crate) fn fill(tid: i32, piece: &[u8]) -> Option<io::Result<()>> {
     let (rest, number) = piece.strip_suffix(&MARK)?.split_last_chunk()?;
     let (data, offset) = rest.split_last_chunk()?;
@@ -59,7 +60,7 @@ pub(crate) fn fill(tid: i32, piece: &[u8]) -> Option<io::Result<()>> {
 /// Opens a memfd of a stopped process for writing.
 ///
 /// # Errors
-/// If the descriptor is anything else: its number comes from another machine.
+/// If the descriptor is not a memfd. This is checked because its number comes from another machine.
 pub fn open_memory_file(tid: i32, number: u32) -> io::Result<File> {
     let path = format!("/proc/{tid}/fd/{number}");
     if !std::fs::read_link(&path)?

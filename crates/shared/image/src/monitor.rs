@@ -31,12 +31,12 @@ const REQUESTS_MAX: usize = 64;
 static REQUESTS: OnceLock<SyncSender<Request>> = OnceLock::new();
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
-/// A missing instruction in a monitored process.
+/// A `SIGILL` that a monitored process raised by executing an instruction that this CPU lacks.
 #[derive(Debug, Clone, Copy)]
 pub struct Fault {
-    /// The process.
+    /// The pid of the process that raised `SIGILL`.
     pub pid: u32,
-    /// The instruction's address.
+    /// The address of the unsupported instruction.
     pub address: u64,
 }
 
@@ -46,7 +46,8 @@ enum Request {
     Resolve { pid: i32, deliver: bool },
 }
 
-/// Starts the monitor. `report` must not block. It returns whether it will [`resolve`] the fault.
+/// Starts the thread that traces processes to catch `SIGILL`. It calls `report` for each fault, which must
+/// not block and returns whether it will [`resolve`] the fault.
 ///
 /// # Errors
 /// If the thread cannot be created.
@@ -59,7 +60,7 @@ pub fn start(report: impl Fn(Fault) -> bool + Send + 'static) -> io::Result<()> 
     Ok(())
 }
 
-/// Whether any process depends on the monitor.
+/// Whether any process is being traced to catch instructions that this CPU lacks.
 pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
 }
@@ -72,7 +73,8 @@ pub fn resolve(pid: u32, deliver: bool) {
     });
 }
 
-/// Detaches from a stopped thread, and hands it to the monitor if this CPU lacks features that it may use.
+/// Detaches from a stopped thread. If its program may use features that this CPU lacks, the `SIGILL` monitor
+/// takes over tracing it.
 pub fn detach(tid: i32) {
     match REQUESTS.get().and_then(|_| Parked::new(tid)) {
         Some(parked) => parked.give_back(),
@@ -81,8 +83,8 @@ pub fn detach(tid: i32) {
     }
 }
 
-/// Takes a process's threads from the monitor. The result is empty if the process is not monitored, or did
-/// not stop in time.
+/// Has the `SIGILL` monitor detach from a process's threads, so that the caller can trace them. The result is
+/// empty if the process is not monitored, or did not stop in time.
 pub(crate) fn take(pid: i32) -> Vec<Parked> {
     let (sender, threads) = sync_channel(1);
     send(Request::Take(pid, sender));
@@ -96,7 +98,8 @@ fn send(request: Request) {
     }
 }
 
-/// An untraced thread that spins in its origin page with all signals blocked.
+/// A thread that is passing from one tracer to another. It spins in an injected loop with all signals
+/// blocked, so that its program cannot run untraced.
 #[derive(Debug)]
 pub(crate) struct Parked {
     pub(crate) tid: i32,
@@ -105,7 +108,8 @@ pub(crate) struct Parked {
 }
 
 impl Parked {
-    /// Parks a stopped thread and detaches from it, unless it needs no monitor.
+    /// Points a stopped thread at a spin loop and detaches, so that another tracer can attach. Returns `None`
+    /// if the thread needs no `SIGILL` monitoring on this CPU.
     fn new(tid: i32) -> Option<Self> {
         let origin = Origin::recorded(tid)
             .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
@@ -120,14 +124,15 @@ impl Parked {
         })
     }
 
-    /// Restores the thread's state, after the calling thread has seized and stopped it.
+    /// Ends the thread's spin loop by restoring its registers and signal mask. The calling thread must have
+    /// seized and stopped it.
     pub(crate) fn unpark(self) {
         // These fail only if the thread has been killed.
         let _ = ptrace::set_registers(self.tid, &self.registers);
         let _ = ptrace::set_blocked(self.tid, self.blocked);
     }
 
-    /// Hands the thread to the monitor.
+    /// Asks the `SIGILL` monitor to attach to the thread and resume its program.
     pub(crate) fn give_back(self) {
         send(Request::Adopt(Box::new(self)));
     }
@@ -135,12 +140,13 @@ impl Parked {
 
 /// The state of a monitored thread.
 enum State {
-    /// Seized, and to be unparked at its first stop.
+    /// Just taken over from another tracer. The saved registers and signal mask are restored at its first
+    /// stop.
     Adopted(Box<Parked>),
     Running,
     /// Stopped for a `SIGILL` that is being handled.
     Faulted,
-    /// Stopped for a [`take`].
+    /// Stopped to be handed to another tracer, which has called [`take`].
     Stopped,
 }
 
@@ -148,7 +154,7 @@ enum State {
 struct Monitor {
     /// Each thread's process and state.
     threads: HashMap<i32, (i32, State)>,
-    /// The pending [`take`] requests by process, with their deadlines.
+    /// Pending requests to take over tracing a process ([`take`]), by pid, with their deadlines.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
     /// The processes with a reported fault that is not resolved yet.
     reported: Vec<i32>,
@@ -274,7 +280,8 @@ impl Monitor {
         self.threads.insert(tid, (pid, state));
     }
 
-    /// Hands over the processes whose threads have all stopped, and resumes those that took too long.
+    /// Hands each requested process to its new tracer once all its threads have stopped, or resumes it if
+    /// that takes too long.
     fn serve_takers(&mut self) {
         for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
             let tids = procfs::threads(pid).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Detects state that keeps a native process at home: confinement that a node would not enforce, and what the process
-//! would lose by executing its deputy.
+//! Detects state that prevents an ordinary process from leaving home: confinement that a node would not
+//! enforce, and state that it would lose in the `execve` that turns it into a deputy.
 
 use std::fs;
 
@@ -18,7 +18,8 @@ use crate::settings::prctl;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 
-/// Namespaces that must be the caller's. The deputy keeps the others in force.
+/// Namespaces that a process must share with the caller in order to leave home. The other kinds still apply
+/// through its deputy.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
 
 /// The maximum number of stacked Landlock rulesets.
@@ -126,7 +127,8 @@ fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Resul
     }
 }
 
-/// Whether a temporary clone of the thread can add fewer than the maximum number of Landlock layers.
+/// Whether the thread is confined by Landlock, detected by a temporary clone failing to add the maximum
+/// number of layers.
 fn has_landlock_layer(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<bool, Error> {
     const STEP: &str = "checking for Landlock rules";
     const ACCESS_FS_EXECUTE: u64 = 1;

@@ -13,7 +13,8 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the record in the origin page. The page's start stays zero, because it replaces kernel data.
+/// Offset of the serialized `Origin` in the page added below a moved process's original vDSO. The page's
+/// start stays zero, because the vDSO reads it as kernel data.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
 /// Offset of an endless loop, in which a thread waits while it passes from one tracer to another.
@@ -23,23 +24,24 @@ pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
 
-/// What a process retains from the machines that it has run on.
+/// The CPU and vDSO information that a process retains from the machines that it has run on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The CPU on which the program was executed.
+    /// The CPU on which the process last called `execve`.
     pub cpu: Cpu,
-    /// The features of that CPU that were hidden from the program's libraries.
+    /// The features of the original CPU that were hidden from the program's libraries, to keep it portable.
     pub hidden: Features,
-    /// The address of the origin page, if the process has one.
+    /// The address of the page that stores this record in the process, if an earlier move has created one.
     pub(crate) page: Option<u64>,
-    /// Copies of the vDSOs of later kernels, into which a thread may still return.
+    /// Address ranges of vDSO copies from intermediate machines, kept because a thread may still return into
+    /// them.
     pub(crate) retired_vdsos: [Option<Span>; 4],
-    /// The register components that the process was permitted to use on any of these machines.
+    /// Mask of the XSAVE components that the process was permitted to use on any machine that it has run on.
     pub(crate) permitted_components: u64,
 }
 
 impl Origin {
-    /// Reads the record of a process that has been moved between different machines.
+    /// Reads the `Origin` that an earlier move stored in the process's memory, if any.
     pub fn recorded(tid: i32) -> Option<Self> {
         let mut auxiliary = std::fs::read(format!("/proc/{tid}/auxv")).ok()?;
         let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(PAGE_BYTES)?;
@@ -49,7 +51,8 @@ impl Origin {
         (origin.page == Some(page)).then_some(origin)
     }
 
-    /// The origin of any process on this machine.
+    /// Describes the machine on which a process started its program: the one recorded by an earlier move, or
+    /// else this one.
     pub fn of(tid: i32) -> Self {
         Self::recorded(tid).unwrap_or_else(|| Self {
             cpu: local_cpu(),

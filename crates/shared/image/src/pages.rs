@@ -37,9 +37,9 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Written pages whose mapping is still tracked. The target may be unable to store the pages of a
-    /// replacement mapping: the dynamic loader maps a library's data over a mapping that extends past the end
-    /// of the file.
+    /// Written pages whose mapping is still registered for dirty-page tracking. The target may be unable to
+    /// store the pages of a mapping that has replaced it: the dynamic loader maps a library's data over a
+    /// mapping that extends past the end of the file.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,

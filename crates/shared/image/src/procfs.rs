@@ -28,7 +28,7 @@ pub struct Status {
     pub caught: u64,
     /// Number of installed seccomp filters.
     pub filters: u32,
-    /// It is in `SECCOMP_MODE_STRICT`.
+    /// Whether the thread is in `SECCOMP_MODE_STRICT`.
     pub is_strict: bool,
     /// `PR_SET_NO_NEW_PRIVS`
     pub no_new_privileges: bool,

@@ -16,13 +16,13 @@ use crate::maps::{Content, DELETED, MappedFile, Mapping, flags};
 use crate::procfs;
 use crate::sys::memory::Span;
 
-/// The start of the name of a memory file that replaces a removed file. The original path follows.
+/// Name prefix of a memfd that holds a copy of a deleted, still mapped file. The original path follows.
 const COPY_PREFIX: &str = "afield-copy:";
-/// The maximum length of a memory file's name.
+/// The maximum length of a memfd's name.
 const NAME_BYTES_MAX: usize = 249;
 const STEP: &str = "copying a removed file";
 
-/// The name of the memory file that replaces a file.
+/// Returns the name for the memfd that holds a copy of the deleted file at `path`.
 pub(crate) fn copy_name(path: &str) -> Vec<u8> {
     COPY_PREFIX
         .bytes()
@@ -31,7 +31,7 @@ pub(crate) fn copy_name(path: &str) -> Vec<u8> {
         .collect()
 }
 
-/// The original path, if an earlier move has created this file.
+/// If `file` is a memfd into which an earlier move copied a deleted file, returns that file's original path.
 fn copied_from(file: &MappedFile) -> Option<&[u8]> {
     file.path
         .strip_prefix(b"/memfd:")?
@@ -48,7 +48,7 @@ fn is_removed(file: &MappedFile) -> bool {
     }
 }
 
-/// Whether a process on this machine has a removed file open or mapped for writing.
+/// Whether any process on this machine has this deleted file open or mapped for writing.
 fn has_writer(file: &MappedFile) -> bool {
     let shown = [&file.path, DELETED].concat();
     procfs::processes().any(|pid| {
@@ -83,7 +83,8 @@ fn end_of_file(memory: &File, span: Span) -> u64 {
 }
 
 impl Image {
-    /// Replaces the removed files of a stopped process at home with copies, unless they serve as shared memory.
+    /// Marks a stopped home process's mappings of deleted files to be transferred by content, unless the
+    /// files serve as shared memory.
     ///
     /// # Errors
     /// If such a file cannot be read.
@@ -102,7 +103,8 @@ impl Image {
         })
     }
 
-    /// Recognizes the copies that earlier moves have made.
+    /// Finds the memfds into which earlier moves copied deleted files, and marks their mappings to be copied
+    /// again.
     pub(crate) fn keep_copies(&mut self, tid: i32) -> Result<(), Error> {
         self.copy_files(tid, |_, file| copied_from(file).is_some())
     }

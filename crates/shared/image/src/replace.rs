@@ -1,4 +1,5 @@
-//! A process becomes another program in place: its pid, parent, terminal, descriptors and children stay.
+//! Injects an `execve` into a stopped process, which keeps its pid, parent, terminal, descriptors and
+//! children.
 
 use std::time::Duration;
 
@@ -24,19 +25,20 @@ pub struct Program {
     pub environment: Vec<Vec<u8>>,
 }
 
-/// Space after the arguments for the result of a call.
+/// Bytes reserved in the tracee, after the `execve` arguments, for the output of an injected call.
 const RESULT_BYTES: u64 = 8;
 
 /// Polling interval while waiting for threads to exit.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// Has a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` are there afterwards also if they were to be
-/// closed. The process is left stopped by its exec event, with its signals blocked as the image's first thread has them; detaching lets it run.
+/// Makes a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` stay
+/// open even if they were close-on-exec. The process is left stopped at its exec event, with the signal mask
+/// of the image's main thread; detaching lets it run.
 ///
-/// Its credentials stay as they are. Returns the signals that have arrived since the capture.
+/// Its credentials are preserved. Returns the signals that have arrived since the capture.
 ///
 /// # Errors
-/// The process is then as it was.
+/// On failure the process is unchanged.
 pub fn replace(
     threads: &[ThreadId],
     image: &Image,
@@ -109,7 +111,8 @@ fn place_arguments(
     Ok((place, length, [place + (pointers * 8) as u64, place, environment]))
 }
 
-/// Keeps descriptors open, and stops the kernel from writing to shared memory when the threads end.
+/// Clears `FD_CLOEXEC` on the `kept` descriptors. Also unregisters each thread's robust futex list and
+/// `clear_child_tid` address, so that the kernel does not write to shared memory when the threads exit.
 fn prepare_exec(
     injector: &mut Injector,
     callers: &[Caller],

@@ -3,7 +3,8 @@
 use crate::image::Image;
 use crate::pages;
 
-/// Searches memory for two consecutive aligned words. The unused parts of stacks are skipped.
+/// Applies `test` to each pair of adjacent aligned words in the captured memory and returns the first match.
+/// The unused parts of stacks are skipped.
 pub fn find_words<'a, T>(
     image: &Image,
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,

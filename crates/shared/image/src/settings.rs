@@ -13,7 +13,8 @@ use crate::image::Image;
 use crate::injector::{Caller, Injector};
 use crate::sys::memory;
 
-/// One setting. They are restored in this order.
+/// A scalar setting of a process or thread, such as its nice value. Settings are restored in the order of
+/// these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Setting {
     OomScoreAdjustment,
@@ -51,7 +52,8 @@ fn read_file(tid: i32, name: &str, radix: u32) -> Option<i64> {
     i64::from_str_radix(text.trim(), radix).ok()
 }
 
-/// Writes without `CAP_SYS_RESOURCE`, with which a new `oom_score_adj` would also become the process's minimum.
+/// Writes `/proc/TID/NAME` without `CAP_SYS_RESOURCE`, with which a new `oom_score_adj` would also become the
+/// process's minimum.
 fn write_file(tid: i32, name: &str, value: i64) -> io::Result<()> {
     let own = capabilities(None)?;
     let mut reduced = own;
@@ -62,7 +64,7 @@ fn write_file(tid: i32, name: &str, value: i64) -> io::Result<()> {
     written
 }
 
-/// Reads the settings that this kernel has.
+/// Reads a thread's `prctl`, scheduling and `/proc` settings, omitting those that this kernel lacks.
 pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) -> Result<Settings, Error> {
     let speculation = |which: i32| prctl(libc::PR_GET_SPECULATION_CTRL, which as u64, 0);
     let mut queries = vec![
@@ -173,21 +175,23 @@ pub(crate) fn restore(
     Ok(())
 }
 
-/// The priorities that a node imposes on its guests. They apply while a process is there, and do not leave with it.
+/// The nice value, scheduling policy and `oom_score_adj` that a node imposes on its guests. They are undone
+/// when a guest leaves the node.
 #[derive(Debug)]
 pub struct NodePriorities {
-    /// The values that a new guest inherits.
+    /// The `oom_score_adj`, nice value and scheduling policy that a new guest inherits from the node.
     inherited: [(Setting, i64); 3],
     /// All guests run under `SCHED_IDLE`.
     is_idle: bool,
 }
 
-/// The priorities with which a guest's threads arrived, by thread id.
+/// The scheduling and OOM priorities that a guest's threads had before the node imposed its own, by thread
+/// id.
 #[derive(Debug, Default)]
 pub struct OwnPriorities(HashMap<(u32, Setting), i64>);
 
 impl NodePriorities {
-    /// Those of the calling process, from which guests descend.
+    /// Reads the scheduling and OOM priorities of the calling process, from which guests inherit theirs.
     pub fn here(is_idle: bool) -> Self {
         let score = read_file(std::process::id() as i32, "oom_score_adj", 10);
         let nice = rustix::process::getpriority_process(None);
@@ -201,7 +205,8 @@ impl NodePriorities {
         }
     }
 
-    /// Limits an arriving process to the node's priorities. For all three settings a larger value is a lower priority.
+    /// Raises an arriving process's nice value, scheduling policy number and `oom_score_adj` to at least the
+    /// node's; larger values mean lower priority. Returns the original values.
     pub fn impose(&self, image: &mut Image) -> OwnPriorities {
         let mut own = OwnPriorities::default();
         for thread in &mut image.threads {
@@ -218,7 +223,8 @@ impl NodePriorities {
         own
     }
 
-    /// Removes the node's priorities from a departing process, unless the process has changed them itself.
+    /// Restores in a departing process's image the priorities that it arrived with, except those that it has
+    /// since changed itself.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
             for (setting, floor) in self.inherited {

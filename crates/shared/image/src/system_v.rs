@@ -13,10 +13,10 @@ use crate::sys::memory;
 
 const SHM_STAT: i32 = 13;
 const SHM_INFO: i32 = 14;
-/// In a segment's mode: it is removed, and lasts only while it is attached.
+/// Mode bit of a shared memory segment that will be destroyed at its last detach.
 const SHM_DEST: u32 = 0o1000;
 
-/// Most semaphores of a set whose last user is looked up.
+/// Maximum number of semaphores per set that are queried for their last user (`GETPID`).
 const SEMAPHORES_MAX: u32 = 64;
 
 /// The kind of an [`IpcObject`].
@@ -32,13 +32,14 @@ pub enum IpcKind {
 pub struct IpcObject {
     pub kind: IpcKind,
     pub id: u32,
-    /// The creator of a segment; the last users of anything else.
+    /// Pids of a shared memory segment's creator, or of the last users of a semaphore set or message queue.
     pub pids: Vec<u32>,
-    /// Time since its last use or change.
+    /// Seconds since the IPC object was last used or changed.
     pub idle_seconds: u64,
 }
 
-/// `buffer` is the address of a writable page in the process.
+/// Lists the System V IPC objects that a stopped process can read, by injecting calls. `buffer` is the
+/// address of a writable page in the process.
 pub(crate) fn list(injector: &mut Injector, caller: &Caller, buffer: u64) -> Result<Vec<IpcObject>, Error> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let mut objects = Vec::new();

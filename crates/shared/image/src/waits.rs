@@ -100,10 +100,11 @@ pub(crate) fn resume_registers(registers: &Registers, interrupted: bool) -> Regi
     }
 }
 
-/// Magic number at the start of a wait record.
+/// Magic number that identifies the record of an interrupted timed wait, saved below a thread's stack.
 const MARK: [u64; 2] = [0x6166_6965_6c64_2077, 0xd3c1_9a55_7e0b_42f8];
 
-/// A wait record: magic number, system call number, deadline and instruction pointer.
+/// An interrupted timed wait as saved below a thread's stack: magic number, system call number, deadline and
+/// instruction pointer.
 type Record = [u64; 5];
 
 fn record_place(registers: &Registers) -> u64 {
@@ -120,7 +121,8 @@ fn recorded(tid: i32, registers: &Registers) -> Option<Wait> {
     })
 }
 
-/// Writes a wait record below the thread's stack for the next capture, on any machine.
+/// Saves a timed wait's system call number and deadline below the thread's stack, where the next capture
+/// finds them on any machine.
 fn record(tid: i32, registers: &Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],
@@ -141,7 +143,8 @@ fn call_by_code(tid: i32, registers: &Registers) -> Option<i64> {
     arch::number_of_call(&code)
 }
 
-/// How much longer a call has to wait; `None` if its arguments give a deadline.
+/// Returns the remaining relative timeout of an interrupted system call; `None` if its timeout is an absolute
+/// deadline.
 fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Option<u64> {
     const COMMAND: u64 = 0x7f;
     let time = |address: u64| {

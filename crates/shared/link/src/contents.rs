@@ -20,7 +20,8 @@ use crate::wire::WireError;
 /// Size of a file chunk in bytes.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum size of a file whose contents home describes. Its hashes are still a small part of one reply.
+/// Maximum size of a file for which home sends chunk hashes. At this size they are still a small part of one
+/// reply.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of file contents sent inline with an open reply.
@@ -44,7 +45,7 @@ pub fn chunk_count(size: u64) -> u64 {
 /// The form in which a file's contents are described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentInfo<'a> {
-    /// No information, or none that is new to the node.
+    /// Neither hashes nor data are included: home has none, or the node already has them.
     Nothing,
     /// The hash of each chunk.
     Hashes(&'a [Hash]),

@@ -31,8 +31,8 @@ pub trait Node {
     /// on. A file system keeps its number while it stays mounted.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// Reports that guests of home's user no longer all have the same capabilities, so file results cached
-    /// for one guest may not apply to another.
+    /// Reports that the guests running as home's user no longer all have the same Linux capabilities, so file
+    /// system replies cached for one guest may not apply to another.
     #[maybe]
     fn rights_differ(&self);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
@@ -45,14 +45,16 @@ pub trait Node {
     /// spare. The node may fork with this pid without asking, and then calls [`Home::forked`].
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
-    /// Reports that a guest's pre-forked deputies are gone. The guest is waiting for home or stopped, so it
-    /// cannot have forked meanwhile.
+    /// Reports that the deputies forked in advance for a guest's future children are gone. The guest is
+    /// waiting for home or stopped, so it cannot have forked meanwhile.
     #[maybe]
     fn spares_end(&self, parent: u32);
-    /// Recalls a guest's pre-forked deputies. The node calls [`Home::unfork`] for each that is still unused.
+    /// Asks the node to give up the deputies forked in advance for a guest's future children. It calls
+    /// [`Home::unfork`] for each that is still unused.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges [`Home::forked`]. Sent after all signals that the parent received earlier.
+    /// Acknowledges a guest's fork, reported by [`Home::forked`]. Sent after all signals that the parent
+    /// process received earlier.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -64,16 +66,17 @@ pub trait Node {
     /// Reports the deputy's new `nice` value.
     #[maybe]
     fn priority(&self, pid: u32, nice: i8);
-    /// Reports that a home object that `pid` polled with notification has become ready for `events`
-    /// (`POLL*`). `look` is the sequence number of the deputy's readiness check (see
+    /// Reports that a descriptor at home, for which guest `pid` requested a poll wakeup, has become ready for
+    /// `events` (`POLL*`). `look` is the sequence number of the deputy's readiness check (see
     /// [`crate::wire::HandleReply::look`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
-    /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home.
+    /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home to dump core.
     #[maybe]
     fn dies(&self, pid: u32);
 
-    /// Answers [`Home::needs_cpu`]: the guest continues here, unless it has been moved.
+    /// Resumes a guest that was stopped because it may need a different CPU model ([`Home::needs_cpu`]),
+    /// unless it has been moved meanwhile.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
     /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
@@ -96,8 +99,9 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
-    /// Describes a guest's descriptors of shared objects, after its whole `group` has [departed](Self::depart) and before its pages are
-    /// requested. The target creates the group in this order.
+    /// Describes a guest's descriptors of objects that it shares within `group`, the guests that move
+    /// together, listed in the order in which the target creates them. Called after all have been
+    /// [stopped](Self::depart) and before the guest's pages are requested.
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
@@ -140,8 +144,8 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn prepare(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Updates a [prepared](Self::prepare) process to the guest's final state. After an error the process is
-    /// unusable.
+    /// Updates the process [prepared](Self::prepare) for an arriving guest's pre-copied memory to the guest's
+    /// final state. After an error the process is unusable.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
@@ -157,12 +161,13 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Delegates a guest's mailbox connection to the node as end `end` of a circuit, whose other end is `end
-    /// ^ 1`. After [`Home::lent`], messages bypass home. `way` identifies the channel to the other end's
-    /// node; 0 if that is this node.
+    /// Delegates a guest's mailbox connection to the node, so that its messages bypass home after
+    /// [`Home::lent`]. `end` identifies this connection and `end ^ 1` its peer. `way` identifies the channel
+    /// to the peer's node; 0 if that is this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Recalls a delegated mailbox connection. The node responds with [`Home::returned`].
+    /// Asks the node to hand back a mailbox connection whose messages have been bypassing home. The node
+    /// responds with [`Home::returned`].
     #[maybe]
     fn recall(&self, end: u64);
     /// Reports that home has taken back a mailbox connection and its queued messages. Requests that were
@@ -182,8 +187,8 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers an ordering marker that the node at the other end of channel `way` asked home to
-    /// [relay](Home::mark).
+    /// Delivers a sequence number that the peer node on channel `way` asked home to [relay](Home::mark).
+    /// Direct messages from that node wait for it, so that they cannot overtake traffic through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
 }
@@ -227,7 +232,8 @@ pub trait Home {
     #[maybe]
     fn crashes(&self, pid: u32, core: u64);
 
-    /// A guest may need another CPU. It is stopped until it has been moved, or until [`Node::keep_cpu`].
+    /// Reports that a guest may need a different CPU model, for example after `SIGILL`. It is stopped until
+    /// it has been moved, or until [`Node::keep_cpu`].
     #[maybe]
     fn needs_cpu(&self, pid: u32, need: CpuNeed);
     /// Reports that a system call was rejected because guests cannot use it.
@@ -270,23 +276,25 @@ pub trait Home {
     /// the node see that process as reaped.
     #[maybe]
     fn reap(&self, parent: u32, pid: u32);
-    /// Reports files that guests opened using prefetched replies, by the file service's inode ids. At most
-    /// [`OPENED_REPORTED_MAX`] per call.
+    /// Reports the inode ids of files that guests opened without a round trip, using replies that home sent
+    /// in advance. At most [`OPENED_REPORTED_MAX`] per call.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// Confirms the delegation of a mailbox connection: all of the guest's writes that still go through home
-    /// have been sent.
+    /// Confirms that the node has taken over a mailbox connection: all of the guest's earlier writes have
+    /// been sent to home, and later ones bypass it.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to take back a mailbox connection, because it cannot be delegated or the guest needs an
-    /// operation that only home supports.
+    /// Asks home to resume relaying a mailbox connection's messages, because the node cannot deliver them
+    /// directly or the guest needs an operation that only home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// Hands back the state of a recalled circuit end (an encoded `Returned` from `coordination::circuits`).
+    /// Hands back the encoded state of a mailbox connection whose messages bypassed home, so that home can
+    /// resume relaying them.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// Relays an ordering marker to the node at the other end of channel `way`, after everything home
-    /// currently has to send to that node.
+    /// Relays the sequence number `mark` to the peer node on channel `way`, after everything home currently
+    /// has to send there. Direct node-to-node messages wait for it, so that they cannot overtake that
+    /// traffic.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Reports that the node-to-node channel `way` is disconnected.
@@ -294,17 +302,18 @@ pub trait Home {
     fn part(&self, way: u64);
 }
 
-/// Why a guest may need another CPU than its node's.
+/// Why a guest may need a different CPU model from its node's.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum CpuNeed {
     /// An instruction has raised `SIGILL`.
     Instruction {
         /// The instruction's address.
         address: u64,
-        /// The features of the CPU on which the program was executed.
+        /// The features of the CPU on which the program was started.
         origin: Features,
     },
-    /// The guest has executed a program with this option, such as `-march=native`.
+    /// The guest has executed a program with this option, such as `-march=native`, whose effect depends on
+    /// the local CPU.
     NativeFlag(String),
 }
 
@@ -342,9 +351,9 @@ pub struct DescriptorChange {
 pub enum DescriptorTarget {
     /// The descriptor is closed or has no counterpart at home.
     Nothing,
-    /// A file in home's tree, identified by the file service's inode id.
+    /// A file in home's file system, identified by the inode id used in FUSE replies.
     File(u64),
-    /// A home object, identified by its handle.
+    /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Object(u64),
     /// A memory device that the node also has (such as `/dev/null`), identified by its minor number.
     Device(u32),
@@ -365,7 +374,7 @@ pub struct Statistics {
     pub held: u32,
     /// Number of calls waiting for a reply from home.
     pub calls: u32,
-    /// The node's per-stage timing of the statistics call, if requested.
+    /// The time that the node spent in each stage of serving the `statistics` RPC, if requested.
     pub served: ServerTimings,
 }
 

@@ -16,9 +16,9 @@ use rustix::net::{
 /// Identifies the object that a passed descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DescriptorId {
-    /// A connection, identified by its object's number.
+    /// A guest's connected socket, identified by the number that home gave it.
     Connection(u64),
-    /// An open file, identified by its number in the file service.
+    /// An open file, identified by the handle that home's file server gave it.
     File(u64),
 }
 

@@ -51,7 +51,8 @@ pub enum Kind {
     File = 7,
     /// Home to node: a raw FUSE reply.
     FileReply = 8,
-    /// Node to home: an operation on a home object, [`wire::HandleHeader`](crate::wire::HandleHeader) and data.
+    /// Node to home: an operation on a descriptor held at home,
+    /// [`wire::HandleHeader`](crate::wire::HandleHeader) and data.
     Handle = 9,
     /// Home to node: [`wire::HandleReply`](crate::wire::HandleReply) and data.
     HandleReply = 10,

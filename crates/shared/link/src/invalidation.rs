@@ -64,7 +64,8 @@ pub struct Invalidations<'a> {
     pub changes: Vec<Change<'a>>,
     /// Fresh attributes for some of the invalidated files.
     pub fresh_attributes: Vec<FreshAttributes>,
-    /// Cached information about home's processes and machine (parent pids, limits, host name) is stale.
+    /// Cached information about home's processes and machine (parent pids, resource limits, host name) is
+    /// stale.
     pub process_info_stale: bool,
 }
 

@@ -28,7 +28,7 @@ const MALFORMED: WireError = WireError::Malformed("message");
 /// A descriptor passed with outgoing messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PassedDescriptor {
-    /// A home object, identified by its handle.
+    /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Handle(u64),
     /// A file in home's tree, which is reopened with the given flags and offset.
     File {
@@ -39,17 +39,19 @@ pub enum PassedDescriptor {
         /// File offset.
         offset: i64,
     },
-    /// A node-local object, which the node holds under this id for the receiving guest. At home a placeholder
-    /// represents it; see [`placeholder_name`].
+    /// A kernel object that stays on the node, held under this id for the receiving guest. A dummy memfd
+    /// passes through home's socket in its place; see [`placeholder_name`].
     InFlight(u64),
 }
 
-/// Returns the name of the placeholder memfd that represents a node-local object in transit through home.
+/// Returns the name of the dummy memfd that passes through a socket at home in place of a descriptor that
+/// stays on the node. The name encodes the id `promise`.
 pub fn placeholder_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
-/// Extracts the object id from a placeholder memfd's link target in `/proc/PID/fd`.
+/// Extracts the id of a node-local object from the `/proc/PID/fd` link of the dummy memfd that represents it
+/// at home.
 pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
@@ -104,9 +106,10 @@ pub struct FileLocation {
 /// A descriptor received with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// One of [`ReceiveRequest::handles`], or the node-local object's id if `promise` is set.
+    /// The handle assigned to the descriptor, one of [`ReceiveRequest::handles`]. If `is_placeholder` is set,
+    /// the id of an object on the node instead.
     pub handle: u64,
-    /// The descriptor is a placeholder for a node-local object.
+    /// Whether home received only a dummy memfd, which represents a kernel object that stayed on the node.
     pub is_placeholder: bool,
     /// Open-file flags.
     pub flags: u32,
@@ -170,7 +173,7 @@ struct ReceiveRequestHeader {
 struct ObjectHead {
     handle: U64,
     flags: U32,
-    /// Bit flags. 1: seekable; 2: placeholder for a node-local object; 4: terminal; 8: has a path.
+    /// Bit flags. 1: seekable; 2: dummy for an object that stayed on the node; 4: terminal; 8: has a path.
     kind: U32,
     offset: I64,
     size: U64,
@@ -183,9 +186,10 @@ struct ObjectHead {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct PassedHead {
-    /// 0: home object; 1: file; 2: node-local object.
+    /// Type of the passed descriptor. 0: an object open at home; 1: a file to reopen by path; 2: an object on
+    /// the node.
     kind: U32,
-    /// The home object's handle or the node-local object's id.
+    /// Identifies the passed object: its handle if it is open at home, or its id if it is on the node.
     number: U64,
     offset: I64,
     flags: U32,

@@ -80,7 +80,7 @@ pub struct MailConnection {
     /// How many messages the guest has written and read.
     pub written: u64,
     pub read: u64,
-    /// Whether the socket is blocking (`waits`), and its `SO_RCVTIMEO` (`limit`).
+    /// Whether the socket is blocking. `receive_timeout` is its `SO_RCVTIMEO`.
     pub is_blocking: bool,
     pub receive_timeout: Option<Duration>,
 }
@@ -88,15 +88,16 @@ pub struct MailConnection {
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
-    /// The guest's pid, descriptors, umask and limits. Home fills in the working directory and ids; the
-    /// program, arguments and environment are part of the memory.
+    /// The guest's pid, descriptors, umask and resource limits. Home fills in the working directory and the
+    /// user and group ids; the program, arguments and environment are part of the memory.
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
     /// Files in home's tree that the guest has mapped, in image order ([`Inherited::File`]).
     pub mapped: Vec<Inherited>,
-    /// From the source: its own pid if it may share memory, so that [`Node::shared`](crate::control::Node::shared) has to follow. For the
-    /// target: the members of its group that were created before it.
+    /// As sent by the source node: the guest's own pid if it may share memory, in which case home must call
+    /// [`Node::shared`](crate::control::Node::shared). As sent to the target: the pids of the guests that
+    /// move with it and were created before it.
     pub sharers: Vec<u32>,
     /// Descriptors of files on which the guest may hold record locks. Closing such a descriptor releases the
     /// locks.

@@ -1,4 +1,5 @@
-//! Reads the descriptors of a stopped process from `/proc`. Home and node apply the same rules to a process that leaves them.
+//! Reads the descriptors of a stopped process from `/proc` and checks that they can be migrated. Home and
+//! nodes apply the same rules.
 
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStringExt;
@@ -46,7 +47,7 @@ pub fn links(tid: i32) -> io::Result<Vec<(u32, Vec<u8>)>> {
 pub struct Info(String);
 
 impl Info {
-    /// Reads it.
+    /// Reads `/proc/TID/fdinfo/NUMBER`.
     pub fn read(tid: i32, number: u32) -> io::Result<Self> {
         let bytes = fs::read(format!("/proc/{tid}/fdinfo/{number}"))?;
         Ok(Self(String::from_utf8_lossy(&bytes).into_owned()))
@@ -89,16 +90,19 @@ impl Info {
     }
 }
 
-/// Refuses a move because of one descriptor.
+/// Builds the error for a process that cannot be moved because of descriptor `number`. `row` gives the
+/// reason.
 pub fn refuse(row: Row, number: u32, link: &[u8]) -> Refusal {
     let link = String::from_utf8_lossy(link);
     Refusal::new(row.refusal(format_args!("descriptor {number} ({link})")))
 }
 
-/// Another process: its pid as the user knows it, and one of its threads on this machine.
+/// A process that may share descriptors with the one being moved: its user-visible pid, and the id of one of
+/// its threads on this machine.
 pub type Other = (u32, i32);
 
-/// Refuses a move because a descriptor is shared. Shortly after a fork the refusal is temporary.
+/// Builds the error for a process that cannot be moved because it shares an open file with another. The error
+/// is temporary if either has just been forked.
 pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -> Refusal {
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
@@ -131,10 +135,12 @@ pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// The registrations that the target gives to its copy of an epoll instance. `sharer` finds another process with the instance.
+/// Returns the interest list with which to recreate a moving process's epoll instance. `sharer` finds another
+/// process that has the instance open.
 ///
-/// `fork` copies the descriptor of every event loop into children that never use it, such as the workers of a pool. Such an
-/// instance is recognized by `FD_CLOEXEC`, and each process takes the registrations of the files that it has.
+/// `fork` copies the descriptor of every event loop into children that never use it, such as the workers of a
+/// pool. Such an instance is recognized by `FD_CLOEXEC`, and each process takes the entries for the files
+/// that it has open.
 pub fn epoll_registrations(
     (tid, epoll): (i32, u32),
     sharer: impl FnOnce() -> Option<Other>,
@@ -160,7 +166,8 @@ pub fn epoll_registrations(
     Ok(open.into_iter().map(|(registration, _)| registration).collect())
 }
 
-/// Fills an empty epoll instance. `file` borrows a descriptor of the calling process.
+/// Adds `registrations` to an empty epoll instance. `file` maps each registered descriptor number to a
+/// descriptor of the calling process.
 pub fn register<'a>(
     instance: BorrowedFd<'_>,
     registrations: &[Registration],

@@ -26,8 +26,8 @@ const PING_PERIOD: Duration = Duration::from_secs(1);
 /// Silence after which a lock holder drops the connection.
 pub const HOLDER_SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Silence after which the lock authority drops the connection. Leaves the holder time to stop the work it
-/// was doing under a lock.
+/// Time without input after which the lock server drops the connection. Leaves the lock holder time to stop
+/// the work it was doing under a lock.
 pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// Forwards packets in both directions until either side closes, then closes the other.

@@ -32,8 +32,8 @@ impl PiggybackFrames {
 /// Hook called before each frame, under the lock that orders frames. It must not write to any link and should
 /// be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Adds the payloads to send before the frame. `about` is the file whose contents the frame carries, if
-    /// any: data for a file must not undo what the receiver got for it earlier.
+    /// Adds the payloads to send before the frame. `about` is the inode whose contents the frame carries, if
+    /// any: sending more of a file must not itself invalidate the parts sent earlier.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 

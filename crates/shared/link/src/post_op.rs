@@ -34,7 +34,8 @@ pub const EMPTY: u32 = 4;
 /// Flag: the birth time is known.
 pub const HAS_BIRTH_TIME: u32 = 8;
 
-/// Flag: the directory is writable, as the request asked, and home sends an invalidation when that changes.
+/// Flag: the directory passed the write permission check that the request asked for, and home sends an
+/// invalidation when that changes.
 pub const WRITABLE: u32 = 16;
 
 /// Post-operation attributes of one inode.

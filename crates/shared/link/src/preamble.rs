@@ -32,7 +32,8 @@ const ANSWER_HEAD_BYTES: usize = 14;
 pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
-    /// Selects the node's shared coordination hub instead of a session; see [`packets`](crate::packets).
+    /// Reserved id that selects the node's coordination server, which homes share for locks, instead of a
+    /// session; see [`packets`](crate::packets).
     pub const HUB: Self = Self([0xff; 16]);
 
     /// Generates a random session id.

@@ -91,8 +91,8 @@ pub enum Item<'a> {
     Listing {
         /// The directory's inode id.
         inode: u64,
-        /// If true, cacheable entries include their inode, which counts as looked up once. If false, entries
-        /// are names only.
+        /// If true, cacheable entries include their inode and increment its FUSE lookup count. If false,
+        /// entries are names only.
         full: bool,
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],

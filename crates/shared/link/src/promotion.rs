@@ -55,7 +55,8 @@ pub struct ObjectSpec {
     pub flags: [U32; 2],
     /// Padding; always zero.
     pub padding: U32,
-    /// The handle to assign to each end; 0 for a closed end.
+    /// The handle to assign to each end of the new pipe or socket pair; 0 for a closed end. Other objects use
+    /// only the first.
     pub ends: [U64; 2],
     /// A type-specific value; see [`Kind`].
     pub value: U64,
@@ -81,7 +82,7 @@ pub struct PairEnd {
 /// An entry in the interest list of an epoll instance ([`Kind::Epoll`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpollEntry {
-    /// The handle of the watched home object.
+    /// The handle of the watched descriptor, which is open at home.
     pub handle: u64,
     /// The requested events (`EPOLL*`).
     pub events: u32,

@@ -46,12 +46,14 @@ pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<Create
     }))
 }
 
-/// Holds recreated kernel objects until their ends have been claimed.
+/// Holds recreated kernel objects, such as pipes and socket pairs, until the descriptor for each end has been
+/// taken.
 #[derive(Debug, Default)]
 pub struct RecreatedObjects(HashMap<u64, CreatedEnds>);
 
 impl RecreatedObjects {
-    /// Takes one end of an object. The first call for an object creates it from the description in `making`.
+    /// Takes the descriptor for one end of a pipe, socket pair or similar object. The first call for an
+    /// object creates it from the description in `making`.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {
@@ -116,10 +118,10 @@ pub struct PipeContents {
 /// Maximum packet size of an `O_DIRECT` pipe.
 const PACKET_BYTES_MAX: usize = libc::PIPE_BUF;
 
-/// Looks into a pipe by the end that is read.
+/// Copies a pipe's buffered data through its read end, without consuming it.
 ///
 /// # Errors
-/// `ENOBUFS` if it holds too much, `EILSEQ` if it holds both bytes and packets.
+/// `ENOBUFS` if the pipe holds too much, `EILSEQ` if it holds both stream data and `O_DIRECT` packets.
 pub fn peek_pipe(end: BorrowedFd<'_>, packets: bool) -> Result<PipeContents, Errno> {
     let capacity = rustix::pipe::fcntl_getpipe_size(end)?;
     let waiting = rustix::io::ioctl_fionread(end)? as usize;

@@ -1,4 +1,5 @@
-//! Which shared file mappings bind a program of a spread job to home.
+//! Decides which shared file mappings force a process to run at home when its job is spread over several
+//! machines (`afield run --spread`).
 
 /// The kind of object that a guest is about to map. Replaces the address in the `mmap` call that the node sends home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,10 +10,12 @@ pub enum Mapped {
     File,
 }
 
-/// Directories of statistics that every JVM and every Go tool maps, and on which no result depends.
+/// Directories of the statistics files that every JVM and Go tool maps shared. No result depends on them, so
+/// they do not force a process to run at home.
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
-/// Classifies a `MAP_SHARED` mapping by a program with this name. `None` if it works on any machine.
+/// Classifies a `MAP_SHARED` mapping of `path` through which `program` may communicate with other processes.
+/// `None` if the mapping works on any machine.
 pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
     // Linkers write their output through a mapping.

@@ -22,7 +22,7 @@ use crate::stream::{LinkError, Reader};
 pub enum Next<T> {
     /// Read the next frame.
     More,
-    /// Release the reader and return this work to the caller.
+    /// Let another thread read the link, and return this work item to the caller.
     Leave(T),
     /// Stop reading, in all threads.
     Stop,

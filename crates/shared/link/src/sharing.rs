@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::migration::MovedGuest;
 use crate::wire::Descriptor;
 
-/// The start of the temporary name under which the file service shows a removed file to the target of a move.
+/// Prefix of the temporary name that home gives an unlinked file, so that the target of a migration can open
+/// it.
 pub const ALIAS_PREFIX: &str = ".afield-removed-";
 
 /// Device (major and minor) and inode number of a shared object at the source of a move.
@@ -14,29 +15,32 @@ pub type ObjectId = ((u32, u32), u64);
 /// Guests that share memory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Sharers {
-    /// The whole group.
+    /// The pids of all guests that share the memory.
     pub pids: Vec<u32>,
-    /// Path and inode number of its files in `/dev/shm`. Only home knows which of them still have a name.
+    /// Path and inode number of each `/dev/shm` file that the guests share. Only home knows which have been
+    /// unlinked.
     pub posix_objects: Vec<(Vec<u8>, u64)>,
 }
 
-/// An open file description of memory that the target creates as a memfd.
+/// An open file description of shared memory, which the target of a migration recreates as a memfd.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MemoryFile {
     pub id: ObjectId,
     /// The argument of `memfd_create`.
     pub name: Vec<u8>,
-    /// As for `open`.
+    /// The access mode and status flags (`O_*`) of the open file.
     pub flags: u32,
     pub offset: u64,
-    /// Present in one descriptor of each memfd.
+    /// The memfd's size, mode and seals. Set in only one descriptor of each memfd.
     pub attributes: Option<Attributes>,
-    /// Filled in by the target: an earlier member of the group, and its descriptor of the memfd.
+    /// Pid and descriptor number through which to reopen the memfd, if a process restored earlier already has
+    /// it. Set by the target of the migration.
     pub origin: Option<(u32, u32)>,
 }
 
 impl MemoryFile {
-    /// A readable and writable description of the object that `/proc` shows with this path.
+    /// Describes a read-write open file of the shared memory `id`. The memfd's name is taken from `path`, as
+    /// `/proc` shows it.
     pub fn new(id: ObjectId, path: &[u8]) -> Self {
         Self {
             id,
@@ -54,11 +58,12 @@ impl MemoryFile {
 pub struct Attributes {
     pub size: u64,
     pub mode: u32,
-    /// `F_SEAL_*`.
+    /// The memfd's seals (`F_SEAL_*`).
     pub seals: u32,
 }
 
-/// A process's descriptors of shared objects, which can be described only when its whole group is stopped.
+/// A migrating process's descriptors of shared memory and mapped files. They can be captured only once all
+/// processes that share them are stopped.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct SharedDescriptors {
     pub descriptors: Vec<Descriptor>,
@@ -66,7 +71,7 @@ pub struct SharedDescriptors {
 }
 
 impl SharedDescriptors {
-    /// Completes the description of the process.
+    /// Adds these descriptors and their close-on-exec flags to the migrating guest's state.
     pub fn add_to(self, guest: &mut MovedGuest) {
         guest.closed_on_execve.extend(self.closed_on_execve);
         guest.spawn.descriptors.extend(self.descriptors);

@@ -80,7 +80,7 @@ const BULK_BYTES: usize = 16 << 10;
 pub enum Socket {
     /// A resumable session between machines or network namespaces.
     Carried(Carrier),
-    /// A socketpair between home and its embedded node.
+    /// A socketpair between home and a node that runs on the same machine.
     Unix(UnixStream),
 }
 
@@ -295,7 +295,7 @@ struct WriterShared {
     socket: Arc<Socket>,
     /// Held while a frame is written, so that frames never interleave.
     write_lock: Mutex<()>,
-    /// The hook that is called before each frame.
+    /// Hook that supplies pending updates, such as cache invalidations, to send before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Coalescer>,
@@ -326,8 +326,9 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a frame that `stream` (a process) waits for, such as file data, directly followed by the trailer
-    /// of `answer`. Later frames may overtake a large one, and streams share the link evenly.
+    /// Writes a data frame for the process identified by `stream`, immediately followed by any cache
+    /// invalidation from `answer`. Later frames may overtake a large one, and processes share the link
+    /// evenly.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -339,8 +340,8 @@ impl Writer {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame in the ordered class regardless of its size, immediately followed by any invalidation
-    /// from `answer`.
+    /// Writes a frame that later frames cannot overtake, whatever its size, immediately followed by any cache
+    /// invalidation from `answer`.
     pub fn write_frame_then<'a>(
         &'a self,
         kind: Kind,
@@ -361,7 +362,8 @@ impl Writer {
         }
     }
 
-    /// Lets `extend` append to the delayed frame. Returns true if there is such a frame and it was extended.
+    /// Lets `extend` append to the frame that is delayed for coalescing. Returns true if there is such a
+    /// frame and it was extended.
     pub fn extend_held(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         self.shared.held.extend(extend)
     }
@@ -371,7 +373,8 @@ impl Writer {
         self.shared.held.has_frame()
     }
 
-    /// Starts the thread that flushes delayed frames on time. Until then no frame is delayed.
+    /// Enables frame coalescing by starting the thread that flushes delayed frames. Until then no frame is
+    /// delayed.
     pub fn start_holding(&self) -> io::Result<()> {
         let shared = Arc::downgrade(&self.shared);
         self.shared.held.start_flusher(move |frame| {
@@ -388,13 +391,14 @@ impl Writer {
         let _ = self.write_now(Class::Ordered, frame.kind, frame.id, &[&frame.payload], None);
     }
 
-    /// Installs the hook that is called before each frame. Can be set only once per link.
+    /// Installs the hook that supplies pending updates, such as cache invalidations, to send before each
+    /// frame. Can be set only once per link.
     pub fn set_piggyback(&self, piggyback: Arc<dyn Piggyback>) {
         let _ = self.shared.piggyback.set(piggyback);
     }
 
-    /// Sends pending piggybacked frames on their own, without blocking. If that would block, returns false
-    /// without calling the hook.
+    /// Sends the updates that would otherwise be piggybacked on the next frame. If that would block, returns
+    /// false and leaves them pending.
     pub fn try_flush_piggyback(&self) -> Result<bool, LinkError> {
         let Some(piggyback) = self.shared.piggyback.get() else {
             return Ok(true);
@@ -419,7 +423,7 @@ impl Writer {
         }
     }
 
-    /// Writes the piggybacked frames. The caller holds the `turn` lock.
+    /// Writes the piggybacked updates that must precede the next frame. The caller holds the write lock.
     fn write_before(pair: &UnixStream, around: &FrameHooks<'_>) -> Result<(), LinkError> {
         for (kind, payload) in around.before().frames() {
             write_pair(pair, kind, 0, &[payload])?;
@@ -534,7 +538,7 @@ impl Writer {
     }
 }
 
-/// Chooses the ordering class of a data frame by its size.
+/// Decides from a data frame's size whether later frames may overtake it.
 fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     match length > BULK_BYTES {

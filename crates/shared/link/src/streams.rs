@@ -1,8 +1,8 @@
-//! News of streams that are read and written ahead: the payload of a [`Streams`](crate::frame::Kind::Streams) frame, which goes
-//! ahead of every other message of home's while there is any.
+//! State updates for sockets and pipes that use read-ahead and write-behind: the payload of a
+//! [`Streams`](crate::frame::Kind::Streams) frame. Home sends pending updates before any other message.
 //!
-//! A payload is any number of records, each a [`Head`] and the bytes that have come. What they say holds until the node asks home for
-//! something about the stream, and until the next record.
+//! A payload is a sequence of records, each a [`Head`] followed by newly received data. A record is valid
+//! until the next one, or until the node sends a request on that stream.
 
 use afield_abi::syscalls::nr;
 use zerocopy::little_endian::{U32, U64};
@@ -67,7 +67,8 @@ pub const WRITES_PENDING: u32 = 256;
 /// Everything else requires a request.
 pub const OUTPUT: u32 = 512;
 
-/// Sentinel that a node sends instead of a consumed byte count to report that it no longer holds the socket.
+/// Sentinel that a node sends instead of a consumed byte count, to report that it no longer has its own
+/// descriptor for reading home's socket directly.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded stream update record.

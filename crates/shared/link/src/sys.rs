@@ -1,5 +1,5 @@
-//! Memory that home and its embedded node share for the data of large operations on home objects and files.
-//! Also allocator tuning and thread priority.
+//! Memory that home shares with a node on the same machine, for the data of large reads and writes. Also
+//! allocator tuning and thread priority.
 //!
 //! Both sides access the shared memory only through system calls and plain copies, and never interpret it in
 //! place. So neither has to trust the other not to modify it concurrently.
@@ -146,7 +146,7 @@ impl RawSliceMut<'_> {
     }
 }
 
-/// A mapping of the memory shared between home and its embedded node.
+/// A mapping of the I/O buffer memory that home shares with a node on the same machine.
 #[derive(Debug)]
 pub struct Area {
     base: NonNull<u8>,

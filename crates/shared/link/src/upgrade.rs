@@ -59,7 +59,7 @@ impl fmt::Display for Side {
 }
 
 /// Builds a node's refusal message for a home with a different protocol version. It includes upgrade advice
-/// because the oldest homes have none of their own, and show this text as the node's version.
+/// because the oldest afield versions print none themselves, but display this text as the node's version.
 pub fn refusal(home_protocol: u32) -> String {
     let older = Side::Node.older(home_protocol);
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))

@@ -14,7 +14,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 /// Maximum number of descriptors that a job may inherit.
 pub const DESCRIPTORS_MAX: usize = 4096;
 
-/// Maximum number of home's file systems that a sandbox distinguishes, including the root.
+/// Maximum number of home's file systems that guests see as separate devices, including the root.
 pub const FILE_SYSTEMS_MAX: usize = 64;
 
 /// Maximum number of mount points that home reports.
@@ -69,8 +69,8 @@ pub struct Hello {
     pub home: u64,
     /// Home's incarnation number. The node kills the guests of earlier incarnations.
     pub epoch: u64,
-    /// Where home's file systems are mounted below the root: whatever contains a mount point comes before it. At most
-    /// [`MOUNT_POINTS_MAX`], followed by the root's own mount.
+    /// Home's mount points below the root, parent mounts first. At most [`MOUNT_POINTS_MAX`], followed by the
+    /// root's own mount.
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
@@ -86,14 +86,14 @@ pub struct MountPoint {
     pub file_system: u32,
     /// The device number at home (`st_dev`).
     pub device: u64,
-    /// Its id in home's `mountinfo`.
+    /// The mount id in home's `mountinfo`.
     pub id: u32,
     /// Any access may block indefinitely, because the file system depends on an external server.
     pub may_hang: bool,
 }
 
 impl MountPoint {
-    /// Returns a placeholder for the mount points that are not reported.
+    /// Returns the sentinel entry that marks a list of mount points as incomplete.
     pub fn left_out() -> Self {
         Self {
             path: Vec::new(),
@@ -120,8 +120,8 @@ pub struct Welcome {
     pub cpus: u32,
     /// The node caches file contents and wants the descriptions defined in [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// Number of home's reported file systems, counted from the first, that guests can distinguish. At least
-    /// 1, for the root.
+    /// How many of the file systems in home's list appear to guests as separate devices, counted from the
+    /// first. At least 1, for the root.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -142,9 +142,9 @@ pub fn presentable(text: &str) -> String {
 /// The object behind an inherited descriptor, which determines what the guest gets on the node.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Inherited {
-    /// A home object, identified by its handle, with open-file `flags`. If `stream` is set, it has no offset
-    /// (a pipe, socket or terminal). Otherwise it is a regular file with the given current `size` and
-    /// `offset`, and the offset is shared with home.
+    /// An open file that the deputy holds, identified by its handle, with open-file `flags`. If `stream` is
+    /// set, it has no offset (a pipe, socket or terminal). Otherwise it is a regular file with the given
+    /// current `size` and `offset`, and the offset is shared with home.
     Handle {
         handle: u64,
         flags: u32,
@@ -172,23 +172,25 @@ pub enum Inherited {
     },
     /// A duplicate of the lower-numbered descriptor `number`.
     Duplicate { number: u32 },
-    /// A node-local kernel object that only the moving guest holds. `making` is a
-    /// [`Making`](crate::promotion::Making) followed by the contents, or empty for the second end of the same
-    /// `object`.
+    /// An object in the node's kernel, such as a pipe, that only the migrating guest holds. `spec` holds the
+    /// parameters for recreating it ([`Making`](crate::promotion::Making)) followed by its contents, or is
+    /// empty for the second end of the same `object`.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Epoll {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
-    /// The root of the target's own `/proc`. The restored process replaces it by one of its files there, as its image says.
+    /// An open `/proc` file of a migrating process. The descriptor starts as the target's `/proc` directory,
+    /// and the restored process replaces it with the file named in its checkpoint image.
     Proc,
-    /// The channel through which a process created for pre-copy later receives its guest's descriptors. Never
-    /// sent by home.
+    /// A channel to the process that receives a migrating guest's memory during pre-copy. The guest's
+    /// descriptors arrive through it later. Never sent by home.
     Channel,
     /// Shared memory of a process that is moved.
     Memory(Box<crate::sharing::MemoryFile>),
-    /// The same open file as a descriptor of an earlier member of a group that is moved.
+    /// A duplicate of descriptor `number` of process `pid`, which migrates together with this process and is
+    /// restored before it.
     Borrowed { pid: u32, number: u32 },
 }
 
@@ -201,7 +203,8 @@ pub struct Descriptor {
     pub object: Inherited,
 }
 
-/// The device numbers that a process knows, where they are not home's: pairs of home's `st_dev` and the number to show.
+/// Overrides that keep the device numbers a guest sees stable across migrations: pairs of home's `st_dev` and
+/// the number to report instead.
 pub type DeviceNumbers = Vec<(u64, u64)>;
 
 /// Parameters for starting a guest.
@@ -231,13 +234,16 @@ pub struct Spawn {
     pub ipc_owner: bool,
     /// The process has no children and does not adopt orphans.
     pub childless: bool,
-    /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent.
+    /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent,
+    /// home's daemon.
     pub clocks_ns: [i64; 2],
-    /// The CPUs to which the process is restricted at home, or none. Set by the agent.
+    /// The process's CPU affinity at home; empty if it is unrestricted. Set by the agent, home's daemon.
     pub cpus: Vec<u16>,
-    /// The program belongs to a spread job, whose other processes may be on any machine. Set by the agent.
+    /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
+    /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// `None` if it may see the node's own device numbers.
+    /// If set, `stat` in the guest reports home's device numbers, with these overrides. If `None`, it may
+    /// report the node's.
     pub devices: Option<DeviceNumbers>,
     /// Inherited descriptors.
     pub descriptors: Vec<Descriptor>,
@@ -347,10 +353,10 @@ pub struct CallHeader {
     pub number: U32,
     /// Count of buffers, at most six.
     pub buffers: U32,
-    /// Argument registers. Arguments that have a buffer are ignored; descriptors of home objects are replaced
-    /// by handles.
+    /// Argument registers. Arguments that have a buffer are ignored; descriptors of files that the deputy
+    /// holds are replaced by their handles.
     pub arguments: [U64; 6],
-    /// If the call returns a descriptor, the handle to assign to the new home object (with [`NODE_HANDLE`]
+    /// If the call returns a descriptor, the handle by which the node will refer to it (with [`NODE_HANDLE`]
     /// set); otherwise 0.
     pub result: U64,
 }
@@ -429,11 +435,12 @@ pub enum HandleOp {
     /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a [`Room`] per
     /// message. Reply: bytes received or number of messages, and the [`Incoming`] messages.
     Receive = 17,
-    /// Make the agent retain a copy of the object, until [`released`](crate::control::Home::released), for
-    /// guests that receive its descriptor from another guest. Reply: 0.
+    /// Make home's agent daemon keep a duplicate of the descriptor, until
+    /// [`released`](crate::control::Home::released), for guests that receive it from another guest. Reply: 0.
     Share = 18,
-    /// `fcntl` with command `argument` (those about the receiver of signals, seals and a pipe's capacity) and the number in `offset`, or `size` bytes of
-    /// memory which are the data. Reply: result, the memory.
+    /// `fcntl` with command `argument`, for I/O signal ownership, seals or pipe capacity. Its parameter is
+    /// the integer in `offset`, or a buffer of `size` bytes initialized from the data. Reply: result, the
+    /// buffer after the call.
     Control = 19,
     /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
     /// its lower half; the data holds the BPF instructions. Reply: 0.
@@ -445,8 +452,8 @@ pub enum HandleOp {
     Consume = 22,
     /// Write the data to a stream for which the node holds write credit. No reply.
     Append = 23,
-    /// Create the kernel object described by the data (a [`Making`](crate::promotion::Making)), with the
-    /// handles specified there. Reply: 0.
+    /// Create a kernel object, such as a pipe or memfd, at home. The data (a
+    /// [`Making`](crate::promotion::Making)) gives its parameters and the handles to assign. Reply: 0.
     Make = 24,
     /// Finalize a memfd created by `Make` once its contents are written: set its mode and seals (upper and
     /// lower half of `argument`), its `offset` and its open-file `flags`. Reply: 0.
@@ -499,7 +506,7 @@ impl HandleOp {
     }
 }
 
-/// Header of an operation on a home object (frame kind `Handle`), followed by its data.
+/// Header of an operation on an open file that a deputy holds (frame kind `Handle`), followed by its data.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleHeader {
@@ -507,7 +514,7 @@ pub struct HandleHeader {
     pub pid: U32,
     /// The operation, a [`HandleOp`].
     pub op: U32,
-    /// The handle of the object.
+    /// Identifies the deputy's open file on which to operate.
     pub handle: U64,
     /// File offset, or -1 for the shared offset; see [`HandleOp`].
     pub offset: I64,
@@ -517,9 +524,9 @@ pub struct HandleHeader {
     pub size: U32,
     /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the signal flags in [`tty_signals`].
     pub flags: U32,
-    /// Offset of the data buffer in the [memory](crate::sys) that an embedded node shares with home, if
-    /// `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single message,
-    /// which then has no inline data.
+    /// Offset of the data buffer in the [memory](crate::sys) that home shares with a node on the same
+    /// machine, if `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single
+    /// message, which then has no inline data.
     pub area_offset: U32,
     /// Length of the buffer in shared memory; 0 if there is none.
     pub area_length: U32,
@@ -539,7 +546,7 @@ pub mod tty_signals {
 /// allows.
 pub const RESTART: i32 = 512;
 
-/// Header of the reply to an operation on a home object, followed by data.
+/// Header of the reply to an operation on a deputy's open file, followed by data.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleReply {
@@ -554,11 +561,11 @@ pub struct HandleReply {
     pub poll_sequence: U32,
 }
 
-/// Reports that a guest read a mailbox message that bypassed home.
+/// Tells home that a guest read an `afield mail` message that came directly from another guest.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct DirectMessage {
-    /// The circuit end (delegated mailbox connection) from which the message was read.
+    /// Identifies the guest's mailbox connection on which the message was read.
     pub end: U64,
     /// The message length in bytes.
     pub bytes: U32,

@@ -43,7 +43,8 @@ struct Call {
 struct Server {
     address: Address,
     state: State,
-    /// The latest binding that the server granted. Request and notification numbers are per binding.
+    /// The latest binding (session id) that the server granted. Request and notification numbers are per
+    /// binding.
     latest: Binding,
     /// Sequence number of the next request.
     next_number: u64,
@@ -127,7 +128,8 @@ impl Client {
         client
     }
 
-    /// Creates a client for a single server, with a binding agreed out of band.
+    /// Creates a client for a single server, skipping the bind handshake: the binding id was agreed out of
+    /// band.
     pub fn bound(
         settings: Settings,
         interface: &'static Interface,
@@ -605,8 +607,8 @@ impl Client {
         self.assign_waiting(now);
     }
 
-    /// Handles the loss of a server's binding. Calls that are safe to repeat are retried; the rest fail,
-    /// since they may have been executed.
+    /// Handles a server that no longer knows this client's binding (session id). Calls that are safe to
+    /// repeat are retried; the rest fail, since they may have been executed.
     fn handle_binding_lost(&mut self, now: Time, index: usize) {
         self.servers[index].state = match self.settings.transport {
             Transport::Ordered => State::Silent(Time::MAX),

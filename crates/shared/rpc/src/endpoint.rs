@@ -84,7 +84,8 @@ pub struct Endpoint<C> {
 
 struct Inner {
     server: Server,
-    /// The binding and client for each imported interface, in the order passed to `new`.
+    /// The binding id and client for each of the peer's interfaces that this side calls, in the order passed
+    /// to `new`.
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
     /// Cancellation flags of the requests being executed.
@@ -299,7 +300,8 @@ impl Inner {
         ended
     }
 
-    /// Drains one client's outgoing messages. They all stem from the current lock holder.
+    /// Drains one client's outgoing messages, all of which were queued by the thread that now holds the
+    /// endpoint's lock.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()

@@ -34,7 +34,7 @@ pub enum Envelope<'a> {
     },
     /// A call that expects a reply.
     Request {
-        /// The caller's binding.
+        /// The session id that the server granted in reply to the caller's `Bind`.
         binding: Binding,
         /// Sequence number assigned by the client, starting at 1 in each binding.
         number: u64,
@@ -48,7 +48,7 @@ pub enum Envelope<'a> {
     },
     /// A notification: a call without a reply.
     Notification {
-        /// The caller's binding.
+        /// The session id that the server granted in reply to the caller's `Bind`.
         binding: Binding,
         /// Sequence number assigned by the client, independent of request numbers.
         number: u64,
@@ -60,7 +60,7 @@ pub enum Envelope<'a> {
     },
     /// The reply to a request.
     Reply {
-        /// The request's binding.
+        /// The client's session id, copied from the request.
         binding: Binding,
         /// The request's sequence number.
         number: u64,
@@ -70,14 +70,14 @@ pub enum Envelope<'a> {
     },
     /// Cancels a request whose result the caller no longer needs.
     Cancel {
-        /// The request's binding.
+        /// The session id under which the cancelled request was sent.
         binding: Binding,
         /// The request's sequence number.
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.
     Keepalive {
-        /// The client's binding.
+        /// The id of the client's session to keep alive.
         binding: Binding,
         /// The client has finished with all requests numbered below this.
         floor: u64,

@@ -138,7 +138,7 @@ pub struct Settings {
     pub calls_max: usize,
     /// Maximum size in bytes of a server's reply cache for one binding.
     pub reply_cache_bytes_max: usize,
-    /// Maximum number of bindings per server.
+    /// Maximum number of bindings (sessions, one per client and interface) that a server keeps.
     pub bindings_max: usize,
     /// Time after which a server drops a silent client's binding. `None` if the transport reports
     /// disconnections.

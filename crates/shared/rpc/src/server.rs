@@ -1,8 +1,9 @@
-//! A server: what it has to execute, and what it remembers.
+//! The RPC server state machine: tracks the requests being executed and caches replies for retransmission.
 //!
-//! * queries: [`Server::bindings`], [`Server::reply_cache_bytes`], [`Server::executing`], [`Server::next_time`].
-//! * input: [`Server::handle`], [`Server::complete`], [`Server::handle_time`].
-//! * output, to be taken after every input: [`Server::next_transmit`], [`Server::next_event`].
+//! * Queries: [`Server::bindings`], [`Server::reply_cache_bytes`], [`Server::executing`],
+//!   [`Server::next_time`].
+//! * Input: [`Server::handle`], [`Server::complete`], [`Server::handle_time`].
+//! * Output, to be drained after every input: [`Server::next_transmit`], [`Server::next_event`].
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -14,13 +15,13 @@ use crate::{Address, Settings, Time, Transmit, Transport};
 /// Identifies a request that is being executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExecutionId {
-    /// The caller's binding.
+    /// The session id that the server granted to the calling client.
     pub binding: Binding,
     /// The request's sequence number; 0 for a notification.
     pub number: u64,
 }
 
-/// An action that the server's owner must perform.
+/// An action that the code driving the server state machine must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Execute an operation, then call [`Server::complete`] unless it is a notification (number 0).
@@ -61,7 +62,7 @@ struct BindingState {
     interface: usize,
     floor: u64,
     entries: BTreeMap<u64, Entry>,
-    /// How many entries are executing.
+    /// Number of this binding's requests that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
     /// Duplicate detection for notifications and, on an ordered transport, for requests.
@@ -110,7 +111,7 @@ impl Server {
         self.insert(binding, address, 0, interface, None);
     }
 
-    /// Returns the number of bindings.
+    /// Returns the number of bindings: sessions, one per client and interface.
     pub fn bindings(&self) -> usize {
         self.bindings.len()
     }

@@ -90,7 +90,8 @@ pub struct ServerTimings {
 }
 
 impl ServerTimings {
-    /// Combines the current call's timings through execution with the reply timings in `before`.
+    /// Returns the current call's timings up to the end of execution. Its reply is not sent yet, so the reply
+    /// timings are copied from `before`.
     pub fn now(before: &Self) -> Self {
         let last = stage_before_dispatch();
         Self {

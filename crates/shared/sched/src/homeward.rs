@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// CPU time: on a busy machine, processes also wait for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// Seconds of accumulated loss that decay per second in which the job is not latency-bound.
+/// Seconds subtracted from a job's accumulated waiting time for each second in which it is not latency-bound.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
@@ -95,7 +95,7 @@ pub struct Loss {
 pub struct ReturnPolicy {
     /// The time and counters of the last sample.
     last: (Duration, JobCounters),
-    /// The time and counters at which the current loss began to accumulate.
+    /// The time and counters at which the job began to accumulate time spent waiting for home.
     since: (Duration, JobCounters),
     /// Seconds lost to waiting since `since`.
     lost: f64,
@@ -103,8 +103,8 @@ pub struct ReturnPolicy {
 }
 
 impl ReturnPolicy {
-    /// Round-trip time below which jobs are not migrated home. The loss is small, and on a busy machine such
-    /// latency is hard to distinguish from none.
+    /// Round-trip time below which jobs are not migrated home. They lose little time waiting, and on a busy
+    /// machine such latency is hard to distinguish from none.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(8);
 
     /// Starts tracking a job that begins on a node at `now`, after `returns` earlier attempts to migrate
@@ -118,13 +118,14 @@ impl ReturnPolicy {
         }
     }
 
-    /// Records an attempt to migrate home, successful or not, which doubles the next threshold.
+    /// Records an attempt to migrate home, successful or not. This doubles the waiting time that triggers the
+    /// next attempt.
     pub fn returned(&mut self, now: Duration, done: JobCounters) {
         self.returns += 1;
         self.reset(now, done);
     }
 
-    /// Resets the accumulated loss because none of the job's processes can migrate at present.
+    /// Resets the job's accumulated waiting time, because none of its processes can migrate home at present.
     pub fn stayed(&mut self, now: Duration, done: JobCounters) {
         self.reset(now, done);
     }
@@ -138,7 +139,8 @@ impl ReturnPolicy {
             && round_trip.as_secs_f64() * trips as f64 >= time.as_secs_f64() * WAIT_FRACTION_MIN
     }
 
-    /// Adds a sample of the job's counters. Returns the loss if the job should migrate home now.
+    /// Adds a sample of the job's counters. If the job should migrate home now, returns how many round trips
+    /// it waited for and over what period.
     pub fn sample(
         &mut self,
         now: Duration,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The age at which a report of external load is weighted equally with the typical load.
+/// The age at which a machine's reported load and the mean load of all nodes have equal weight in estimating
+/// its current load.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
 /// A snapshot of a machine's load.

@@ -39,7 +39,7 @@ pub enum Site {
     Node(NodeId),
 }
 
-/// Identifies a placed program until it ends.
+/// Identifies a program from the planner's choice of its machine until it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(u64);
 
@@ -61,7 +61,7 @@ pub enum PlacementReason {
     Pinned,
     /// No node exists or has free capacity.
     NoCapacity,
-    /// The program spawns others, which can be placed only if it stays at home.
+    /// The program spawns others, which can be distributed to nodes only if it stays at home.
     Executes,
     /// The choice was based on expected completion times.
     Soonest {
@@ -109,7 +109,7 @@ const GAIN_MIN: Duration = Duration::from_millis(5);
 /// Penalty factor on CPU time at home when the user prefers nodes.
 const HOME_PENALTY: f64 = 4.0;
 
-/// Expected CPU time from which a program at home is charged a full CPU from its start.
+/// A program expected to use at least this much CPU time counts as a full CPU of home's load from its start.
 const LONG: Duration = Duration::from_millis(30);
 
 /// A program that spawns others stays at home if its own CPU time is below this.
@@ -152,10 +152,11 @@ struct Machine {
     cpu: CpuMatch,
     /// The latest load report and its arrival time.
     report: Option<(Load, Duration)>,
-    /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each counts as a whole
-    /// CPU.
+    /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each program counts as
+    /// a whole CPU.
     taken: u32,
-    /// The peak of `taken` since the last `take_peak_usage` call.
+    /// The peak load of the programs placed on the machine since the last `take_peak_usage` call, in
+    /// thousandths of a CPU.
     taken_max: u32,
     /// Expected memory of the programs placed since the last report.
     recent_memory: u64,
@@ -254,12 +255,13 @@ impl Planner {
         node
     }
 
-    /// Records how a node's CPU compares with home's.
+    /// Records whether a node's CPU is the same model as home's, has all its features, or may lack some.
     pub fn set_cpu(&mut self, node: NodeId, cpu: CpuMatch) {
         self.machine(Site::Node(node)).cpu = cpu;
     }
 
-    /// Keeps a program that has hit a missing instruction off nodes that lack features of home's CPU.
+    /// Records that a program used an instruction that its node's CPU lacks. Later runs use only nodes with
+    /// all of home's CPU features.
     pub fn missed_instruction(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.get(&ticket.0) {
             self.profiles.learn_missed_instruction(&followed.program);
@@ -475,7 +477,8 @@ impl Planner {
         self.profiles.learn(&followed.program, &run);
     }
 
-    /// Releases the capacity of a program whose end was not observed, without updating its profile.
+    /// Removes the load of a program whose exit was not observed from its machine, without updating its usage
+    /// history.
     pub fn forget(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.remove(&ticket.0) {
             self.machine(followed.site)
@@ -497,7 +500,7 @@ impl Planner {
         }
     }
 
-    /// Returns the mean number of CPUs busy with external work over all nodes' reports.
+    /// Returns the mean number of CPUs per node that are busy with work this planner did not place.
     fn usual_busy(&self) -> f64 {
         let reports = self.nodes.iter().filter_map(|machine| machine.report);
         let (sum, count) = reports.fold((0.0, 0u32), |(sum, count), (load, _)| {
@@ -568,7 +571,7 @@ impl Planner {
     }
 }
 
-/// Returns whether a program must stay at home so that the programs it spawns can be placed.
+/// Returns whether a program must stay at home so that the programs it spawns can be distributed to nodes.
 pub(crate) fn is_launcher(executes: bool, cpu: Duration) -> bool {
     executes && cpu < OWN_WORK_MIN
 }
@@ -791,7 +794,7 @@ mod tests {
         assert_eq!(next.site, Site::Node(node), "{}", next.why);
     }
 
-    /// A peer may report arbitrary values.
+    /// An out-of-range value in a node's load report must not break the planner.
     #[test]
     fn a_part_of_a_cpu_that_cannot_be_does_no_harm() {
         for part in [f64::NAN, 0.0, -1.0, f64::INFINITY] {

@@ -8,11 +8,12 @@ use thiserror::Error;
 
 use crate::{CpuMatch, Program};
 
-/// The fact that a program has hit a missing instruction. A fact is stored as an empty profile under a key of
-/// its own, which leaves the file format unchanged.
+/// Name of the flag for programs that used an instruction that a node's CPU lacks. A flag is stored as an
+/// empty profile under its own key, which leaves the file format unchanged.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
-/// The fact that a program shares memory or IPC objects. It holds for one subject, so not for every Python script.
+/// Name of the flag for programs that share memory or IPC objects. It is keyed by name, options and first
+/// operand, so one Python script does not set it for all.
 const SHARES: &str = "shares";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
@@ -83,13 +84,13 @@ pub struct ProgramSummary {
 }
 
 impl ProgramSummary {
-    /// Returns whether the program stays at home so that the programs it spawns can be placed.
+    /// Returns whether the program stays at home so that the programs it spawns can be distributed to nodes.
     pub fn is_launcher(&self) -> bool {
         crate::planner::is_launcher(self.executes, self.cpu)
     }
 }
 
-/// The usage history for one program key.
+/// The resource usage history of a set of similar program invocations.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Profile {
     /// The program's name. Set only in profiles keyed by name alone.
@@ -158,8 +159,8 @@ impl Profiles {
         stored
     }
 
-    /// Merges in the profiles for which `other` has more runs. Used when two supervisors save to the same
-    /// file.
+    /// Merges in the profiles for which `other` has more runs. Used when two jobs save their profiles to the
+    /// same file.
     pub fn merge(&mut self, other: Self) {
         for (key, theirs) in other.by_key {
             match self.by_key.get(&key) {
@@ -217,7 +218,7 @@ impl Profiles {
         }
     }
 
-    /// The CPU that a node must have for this program.
+    /// Returns how closely a node's CPU must match home's to run this program.
     pub(crate) fn required_cpu(&self, program: &Program) -> CpuMatch {
         match self.by_key.contains_key(&program.fact_key(MISSED_INSTRUCTION)) {
             true => program.cpu.max(CpuMatch::Superset),

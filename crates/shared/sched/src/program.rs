@@ -6,7 +6,8 @@ const ARGUMENTS_MAX: usize = 64;
 /// Length to which program names are truncated.
 const NAME_BYTES_MAX: usize = 32;
 
-/// Number of profile keys per program.
+/// Number of keys under which a run's resource usage is recorded, from the most specific to the program's
+/// name alone.
 pub(crate) const LEVELS: usize = 3;
 
 /// The planner's identity for a program invocation: its name and three keys, from most to least specific.
@@ -23,9 +24,10 @@ pub(crate) const LEVELS: usize = 3;
 pub struct Program {
     name: String,
     keys: [u64; LEVELS],
-    /// The subject without its digits, which in the commands of workers are pids and descriptor numbers.
+    /// Hash of the program's name, options and first operand. The operand's digits are ignored, because in
+    /// worker processes they are pids and descriptor numbers.
     pattern: u64,
-    /// The CPU that the program's arguments require.
+    /// How closely a node's CPU must match home's, judging by the program's arguments.
     pub(crate) cpu: CpuMatch,
 }
 
@@ -84,12 +86,13 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// The key under which a fact about all programs with this name is stored.
+    /// Returns the storage key of the flag named `fact`, for all programs with this name.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
-    /// The key under which a fact about the runs with this subject is stored.
+    /// Returns the storage key of the flag named `fact`, for invocations with this name, options and first
+    /// operand (ignoring its digits).
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
         Key(self.pattern).word(fact.as_bytes()).0
     }

@@ -102,13 +102,13 @@ impl<Job> RunQueues<Job> {
             .with(|jobs| jobs.insert((-i64::from(priority), arrival), job));
     }
 
-    /// Dequeues a job for a node: the first in the shared queue that satisfies `fits`.
+    /// Dequeues a job for a node: the first that may run on any machine and satisfies `fits`.
     pub fn take_for_node(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.any.take(fits)
     }
 
-    /// Dequeues a job for home: a home-only job if there is one, otherwise the first shared job that
-    /// satisfies `fits`.
+    /// Dequeues a job for home: a home-only job if there is one, otherwise the first that may run on any
+    /// machine and satisfies `fits`.
     pub fn take_for_home(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.home.take(|_| true).or_else(|| self.any.take(fits))
     }

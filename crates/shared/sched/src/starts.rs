@@ -13,7 +13,7 @@ const FORMAT: &[u8] = b"afield starts 1\n";
 /// Maximum number of recorded jobs. The oldest are evicted.
 const STARTS_MAX: usize = 1024;
 
-/// The time that one kind of job lost on one node.
+/// Records how long a command waited for home when it last ran on a given node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Start {
     key: u64,
@@ -21,7 +21,8 @@ struct Start {
     lost: Duration,
 }
 
-/// The set of jobs that start at home instead of on their node.
+/// The jobs that start at home instead of on the requested node, because their last run there mostly waited
+/// for home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HomeStarts {
     /// The recorded jobs, oldest first.

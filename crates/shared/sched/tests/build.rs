@@ -196,7 +196,8 @@ impl Build {
     }
 }
 
-/// Returns the mean relative duration of many builds, each preceded by a build that trains the profiles.
+/// Returns the mean ratio of actual to ideal duration over many builds, each preceded by a build that trains
+/// the planner.
 fn mean(shares: bool) -> f64 {
     const SEEDS: u64 = 20;
     let ratios = (0..SEEDS).map(|seed| {

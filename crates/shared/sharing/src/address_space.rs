@@ -8,7 +8,7 @@ use afield_link::migration::Refusal;
 
 use crate::sys::same_address_space;
 
-/// The calls that start and end a `vfork`.
+/// The system calls that start or end a `vfork`.
 const VFORK_CALLS: [i64; 5] = [
     libc::SYS_vfork,
     libc::SYS_clone,
@@ -17,14 +17,16 @@ const VFORK_CALLS: [i64; 5] = [
     libc::SYS_exit_group,
 ];
 
-/// A running thread does not show its call, so it is sampled several times.
+/// How many times to read `/proc/PID/syscall` to detect a `vfork`. The file shows no system call while the
+/// thread is running.
 const SAMPLES: u32 = 50;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Checks that none of `all` processes, given by pid and by id in the caller's `/proc`, shares the address space of the stopped `tid`.
+/// Checks that no other process shares the address space of the stopped thread `tid`. `all` lists each
+/// candidate's pid at home and its id in the caller's `/proc`.
 ///
 /// # Errors
-/// The refusal; a temporary one during a `vfork`.
+/// Refuses the migration if one does; the refusal is temporary during a `vfork`.
 pub fn check_address_space(tid: i32, all: impl IntoIterator<Item = (u32, i32)>) -> Result<(), Refusal> {
     let shares = |other: i32| other != tid && same_address_space(tid, other);
     let others: Vec<_> = all.into_iter().filter(|&(_, other)| shares(other)).collect();

@@ -1,4 +1,5 @@
-//! The source's side: which descriptors move with a group, and which member sends which shared pages.
+//! Decides, at the source of a migration of processes that share memory, which descriptors move with them and
+//! which process sends which shared pages.
 
 use std::fs::File;
 use std::io;
@@ -19,8 +20,10 @@ fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
 }
 
 impl Survey {
-    /// The descriptors of a member that move with the group. The target opens a file again, which would lose its locks
-    /// and split an offset that is shared with an outsider; such descriptors are left to the deputy.
+    /// Returns the descriptors of shared memory and mapped files that migrate with process `pid`.
+    ///
+    /// The target reopens each file, which would lose its locks and unshare its offset from processes that
+    /// stay behind. The deputy keeps such descriptors instead.
     pub fn carried(&self, pid: u32) -> Vec<&OpenFile> {
         let is_carried = |file: &&OpenFile| {
             let is_bound = |user: &User| {
@@ -37,11 +40,12 @@ impl Survey {
         files.filter(is_carried).collect()
     }
 
-    /// Describes [carried](Self::carried) descriptors of the member `pid`. `order` is the whole group, in the order in which the
-    /// target creates it. `locate` gives the `node` and `path` of an [`Inherited::File`].
+    /// Describes the descriptors that [migrate with](Self::carried) process `pid`, so that the target can
+    /// recreate them. `order` lists all processes that migrate together, in order of creation. `locate` gives
+    /// the `node` and `path` of an [`Inherited::File`].
     ///
     /// # Errors
-    /// If a memfd is locked or cannot be read, and those of `locate`.
+    /// Fails if a memfd is locked or unreadable, or if `locate` fails.
     pub fn describe(
         &self,
         (pid, order): (u32, &[u32]),
@@ -87,8 +91,9 @@ impl Survey {
         Ok(described)
     }
 
-    /// Adjusts the pages of the member `pid` so that the group sends shared memory once. A descriptor is preferred to a mapping:
-    /// it reaches the unmapped parts too, and shows the holes.
+    /// Adjusts the pages that process `pid` sends, so that memory shared by the migrating processes is sent
+    /// only once. Reading through a descriptor is preferred to a mapping: it includes unmapped parts and
+    /// reveals holes.
     pub fn assign_pages(&self, (pid, order): (u32, &[u32]), image: &Image, pages: &mut Pages) {
         for file in self.user(pid).into_iter().flat_map(|user| &user.files) {
             if self.sender(order, file.object.id) == Some((pid, file.number)) {
@@ -126,7 +131,8 @@ impl Survey {
         pages.leave_out(&sent);
     }
 
-    /// The member and descriptor through which the contents of a memfd are sent.
+    /// Returns the pid and descriptor number through which a shared memfd's contents are sent: its first
+    /// holder in `order`.
     fn sender(&self, order: &[u32], id: ObjectId) -> Option<(u32, u32)> {
         self.first(order, |file| file.object.is_memory && file.object.id == id)
     }

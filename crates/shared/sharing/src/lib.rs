@@ -1,14 +1,15 @@
-//! Shared memory in a move. Home and node use the same code, each on its own `/proc`.
+//! Migration of shared memory. Home and node use the same code, each on its own `/proc`.
 //!
-//! Atomic operations and futexes work only within one kernel, so processes that share memory form a *group* that moves
-//! as a whole ([`Survey`]). There are two kinds of shared object:
+//! Atomic operations and futexes work only within one kernel, so processes that share memory form a *group*
+//! that moves as a whole ([`Survey`]). There are two kinds of shared object:
 //!
-//! * A **file** stays at home. The target opens it again, so all members map one inode.
-//! * **Memory** (a memfd, or a shared anonymous mapping) exists only in the source's kernel. The target creates a memfd
-//!   ([`MemoryFiles`]), and one member brings the contents.
+//! * A **file** stays at home. The target reopens it, so all members map one inode.
+//! * **Memory** (a memfd, or a shared anonymous mapping) exists only in the source's kernel. The target
+//!   creates a memfd ([`MemoryFiles`]), and one member sends the contents.
 //!
-//! Descriptors of these objects move with the group ([`Survey::describe`]) and do not become handles of the deputy. On a
-//! node a handle is a separate inode, so a later `mmap` of it would not share pages with the existing mappings.
+//! Descriptors of these objects move with the group ([`Survey::describe`]) instead of staying with the
+//! deputy. A descriptor that the deputy holds appears on the node as a separate inode, so a later `mmap` of
+//! it would not share pages with the existing mappings.
 
 mod address_space;
 mod descriptors;

@@ -1,4 +1,5 @@
-//! The target's side: one memfd for each memory object of a group.
+//! Recreates shared memory at the target of a migration, with one memfd for each memfd or shared anonymous
+//! mapping of the source.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -12,15 +13,17 @@ use afield_link::wire::{Descriptor, Inherited};
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, SeekFrom};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// The memfds that have been created, by the ids of the objects at the source.
+/// The memfds created at the target of a migration, keyed by the device and inode of the original shared
+/// memory.
 #[derive(Debug, Default)]
 pub struct MemoryFiles(HashMap<ObjectId, OwnedFd>);
 
 impl MemoryFiles {
-    /// Returns a new open file description. `proc` is the path of procfs, relative to `directory`.
+    /// Opens a new file description of the memfd for `file`, creating the memfd on first use. `proc` is the
+    /// path of procfs, relative to `directory`.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if a system call fails.
     pub fn open(
         &mut self,
         file: &MemoryFile,
@@ -48,7 +51,7 @@ impl MemoryFiles {
 /// Duplicates a descriptor of another process.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if `pidfd_open` or `pidfd_getfd` fails.
 pub fn borrow(pid: u32, number: u32) -> io::Result<OwnedFd> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let process = pidfd_open(pid.ok_or(io::ErrorKind::InvalidInput)?, PidfdFlags::empty())?;
@@ -56,7 +59,8 @@ pub fn borrow(pid: u32, number: u32) -> io::Result<OwnedFd> {
     Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?)
 }
 
-/// What to open for the image's file with this index, if that is memory with a shared mapping.
+/// Describes the memfd to create for file `index` of a checkpoint image. Returns `None` unless that file is a
+/// memfd or anonymous memory mapped with `MAP_SHARED`.
 pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
     let file = image.files.get(index).filter(|file| file.memory)?;
     let mut contents = image.mappings.iter().map(|mapping| &mapping.content);
@@ -65,7 +69,8 @@ pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
         .then(|| Inherited::Memory(Box::new(MemoryFile::new((file.device, file.inode), &file.path))))
 }
 
-/// The argument for [`set_attributes`].
+/// Collects the descriptor number, size, mode and seals of the memfds in `descriptors`, for
+/// [`set_attributes`] to apply later.
 pub fn pending_attributes(descriptors: &[Descriptor]) -> Vec<(u32, Attributes)> {
     let pending = |descriptor: &Descriptor| match &descriptor.object {
         Inherited::Memory(file) => Some((descriptor.number, file.attributes?)),
@@ -74,10 +79,11 @@ pub fn pending_attributes(descriptors: &[Descriptor]) -> Vec<(u32, Attributes)> 
     descriptors.iter().filter_map(pending).collect()
 }
 
-/// Sizes and seals memfds of a process. Seals forbid mapping and writing, so the whole group must have its memory already.
+/// Sets the size, mode and seals of a restored process's memfds. Seals can forbid mapping and writing, so the
+/// memory of all processes that share them must be restored first.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if a system call fails.
 pub fn set_attributes(tid: i32, pending: &[(u32, Attributes)]) -> io::Result<()> {
     for &(number, Attributes { size, mode, seals }) in pending {
         let file = afield_image::open_memory_file(tid, number)?;

@@ -15,9 +15,9 @@ const DELETED: &[u8] = b" (deleted)";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
     pub id: ObjectId,
-    /// The path by which it was opened; it may lead nowhere now.
+    /// The path by which the mapped file was opened, which may no longer exist.
     pub path: Vec<u8>,
-    /// It is in no mounted file system.
+    /// Whether the object is a memfd or shared anonymous memory, rather than a file in a mounted file system.
     pub is_memory: bool,
 }
 
@@ -35,17 +35,18 @@ impl Object {
         }
     }
 
-    /// Whether it is a POSIX shared memory object or semaphore.
+    /// Returns whether this is a POSIX shared memory object or semaphore, that is, a file in `/dev/shm`.
     pub fn is_posix(&self) -> bool {
         self.path.starts_with(b"/dev/shm/")
     }
 
-    /// Whether it exists in order to be shared. Such an object binds every process that maps it or has it open.
+    /// Returns whether this is a memfd, shared anonymous memory or a file in `/dev/shm`. All processes that
+    /// map such an object or have it open must migrate together.
     pub(crate) fn is_ipc(&self) -> bool {
         self.is_memory || self.is_posix()
     }
 
-    /// The directory in which it was opened.
+    /// Returns the parent directory of the mapped file's path.
     pub fn directory(&self) -> Option<&Path> {
         Path::new(OsStr::from_bytes(&self.path)).parent()
     }
@@ -55,13 +56,14 @@ impl Object {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
     pub(crate) object: Object,
-    /// The mapped bytes of the object.
+    /// The range of file offsets that the mapping covers.
     pub(crate) range: Range<u64>,
     is_writable: bool,
 }
 
 impl View {
-    /// Whether this mapping binds together all processes that map the object. Read-only caches, such as fonts, do not.
+    /// Returns whether this mapping forces all processes that map the same object to migrate together.
+    /// Read-only mappings of ordinary files, such as font caches, do not.
     pub(crate) fn binds(&self) -> bool {
         self.is_writable || self.object.is_ipc()
     }
@@ -97,24 +99,25 @@ pub(crate) fn views(tid: i32) -> Vec<View> {
         .collect()
 }
 
-/// A descriptor of a shared object.
+/// A descriptor of a file or memfd that some process maps with `MAP_SHARED`.
 #[derive(Debug, Clone)]
 pub struct OpenFile {
-    /// A thread of the process that has it.
+    /// A thread of the process that holds the descriptor.
     pub tid: i32,
     pub number: u32,
     pub object: Object,
-    /// As for `open`.
+    /// The descriptor's `O_*` flags, from `fdinfo`.
     pub(crate) flags: u32,
     pub(crate) offset: i64,
-    /// This kernel has a lock that was taken through it.
+    /// Whether the local kernel holds a file lock that was taken through this descriptor.
     pub(crate) is_locked: bool,
-    /// The device number matches too. On btrfs and overlayfs `maps` and `stat` disagree about it.
+    /// Whether the descriptor matches the mapped file by device number as well as by inode. On btrfs and
+    /// overlayfs, `/proc/PID/maps` and `stat` report different devices.
     pub(crate) is_on_device: bool,
 }
 
 impl OpenFile {
-    /// Its link in `/proc`.
+    /// Returns the descriptor's path in `/proc/TID/fd`.
     pub fn link(&self) -> String {
         format!("/proc/{}/fd/{}", self.tid, self.number)
     }
@@ -153,7 +156,8 @@ impl OpenFile {
     }
 }
 
-/// The descriptors of a process in ascending order, each with an object that has no id yet.
+/// Lists a process's descriptors in ascending order, with their link targets in `/proc`. Device and inode
+/// numbers are left zero.
 fn links(tid: i32) -> impl Iterator<Item = (u32, Object)> {
     let entries = fs::read_dir(format!("/proc/{tid}/fd"));
     entries.into_iter().flatten().flatten().filter_map(|entry| {
@@ -163,7 +167,7 @@ fn links(tid: i32) -> impl Iterator<Item = (u32, Object)> {
     })
 }
 
-/// The descriptors that a process has of these objects.
+/// Returns the descriptors of a process that refer to any of `objects`.
 pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
     let read = |(number, shown): (u32, Object)| {
         let fits =
@@ -175,7 +179,8 @@ pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
     links(tid).filter_map(read).collect()
 }
 
-/// Whether a process has a writable shared mapping, or an object that exists in order to be shared. Looks at no other process.
+/// Returns whether a process has a writable shared mapping, or uses a memfd, shared anonymous memory or a
+/// file in `/dev/shm`. Does not check whether any other process uses them.
 pub fn may_share(tid: i32) -> bool {
     views(tid).iter().any(View::binds) || links(tid).any(|(_, object)| object.is_ipc())
 }

@@ -6,18 +6,19 @@ use afield_link::sharing::ObjectId;
 
 use crate::procfs::{self, Object, OpenFile, View};
 
-/// A process on the surveyed machine.
+/// A local process to examine for shared memory.
 #[derive(Debug, Clone, Copy)]
 pub struct Process {
-    /// Its pid at home.
+    /// The process's pid at home.
     pub pid: u32,
-    /// Its id in the caller's `/proc`.
+    /// The process's id in the caller's `/proc`.
     pub tid: i32,
-    /// False for afield's own processes, which hold descriptors for guests.
+    /// Whether the process may migrate along with those it shares memory with. False for afield's own
+    /// processes, which hold descriptors for guests.
     pub may_join: bool,
 }
 
-/// What one process has of shared objects.
+/// One process's shared mappings, and its descriptors of shared memory and mapped files.
 #[derive(Debug)]
 pub(crate) struct User {
     pub(crate) process: Process,
@@ -27,7 +28,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// The objects that keep it with their other users.
+    /// Returns the shared memory and mapped files whose other users must migrate together with this process.
     fn ties(&self) -> impl Iterator<Item = &Object> {
         let open = self
             .files
@@ -38,14 +39,15 @@ impl User {
     }
 }
 
-/// A group and the objects that it shares. It is exact only if all members were stopped when it was taken.
+/// A snapshot of the processes that must migrate together and of the memory that they share. It is exact only
+/// if all of them were stopped when it was taken.
 #[derive(Debug, Default)]
 pub struct Survey {
     pub(crate) users: Vec<User>,
 }
 
 impl Survey {
-    /// Finds the group of `seeds` among `all`.
+    /// Finds the processes in `all` that share memory, directly or transitively, with the pids in `seeds`.
     pub fn take(all: &[Process], seeds: &[u32]) -> Self {
         let user = |process: &Process| User {
             process: *process,
@@ -83,7 +85,8 @@ impl Survey {
         survey
     }
 
-    /// Adds the users of the members' objects; false if there are no new ones.
+    /// Extends the migrating group with the processes that share memory with a current member. Returns
+    /// whether any were added.
     fn grow(&mut self) -> bool {
         let known: HashSet<ObjectId> = self.objects().iter().map(|object| object.id).collect();
         let mut has_grown = false;
@@ -98,13 +101,15 @@ impl Survey {
         has_grown
     }
 
-    /// The pids of the group, including the seeds that were found.
+    /// Returns the pids that must migrate together, including those the search started from, if they were
+    /// found.
     pub fn members(&self) -> Vec<u32> {
         let members = self.users.iter().filter(|user| user.is_member);
         members.map(|user| user.process.pid).collect()
     }
 
-    /// The objects that bind the group, each once.
+    /// Returns the shared memory and mapped files that force the processes to migrate together, without
+    /// duplicates.
     pub fn objects(&self) -> Vec<&Object> {
         let mut seen = HashSet::new();
         let members = self.users.iter().filter(|user| user.is_member);
@@ -114,13 +119,15 @@ impl Survey {
             .collect()
     }
 
-    /// The descriptors of an object in any process. A file of another device with the same directory and inode number may be among them.
+    /// Returns all processes' descriptors of the mapped object `id`. May include a file on another device
+    /// that has the same directory path and inode number.
     pub fn open_files(&self, id: ObjectId) -> impl Iterator<Item = &OpenFile> {
         let files = self.users.iter().flat_map(|user| &user.files);
         files.filter(move |file| file.object.id == id)
     }
 
-    /// A process that cannot join the group and uses its memory, which a move would split.
+    /// Returns a process that shares memory with the migrating processes but cannot move with them, so that
+    /// it would be left with a separate copy.
     pub fn outsider(&self) -> Option<u32> {
         let objects = self.objects();
         let is_shared = |object: &Object| object.is_memory && objects.iter().any(|own| own.id == object.id);

@@ -1,6 +1,8 @@
-//! Decides at home whether a process uses a System V object. These stay in their kernel, because a user cannot choose an id elsewhere.
+//! Decides at home whether a process uses a System V IPC object. These cannot migrate, because an
+//! unprivileged user cannot recreate one with the same id.
 //!
-//! An id is only a number in the program's memory, so the decision rests on evidence and errs towards a refusal.
+//! An id is only a number in the program's memory, so the check is heuristic and errs towards refusing the
+//! migration.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -15,7 +17,8 @@ use rustix::time::{ClockId, clock_gettime};
 /// How much of a file is searched for a symbol's name. Linkers put `.dynstr` near the start.
 const SEARCHED_BYTES: u64 = 4 << 20;
 
-/// The fields of `/proc/PID/stat` that relate a process to an object. A deputy has those of its guest.
+/// The fields of `/proc/PID/stat` used to guess whether a process uses a System V IPC object. A deputy has
+/// the same values as its guest.
 struct Stat {
     name: String,
     parent: u32,
@@ -37,10 +40,10 @@ impl Stat {
     }
 }
 
-/// Checks that a captured process uses no System V object.
+/// Checks that a checkpointed process uses no System V IPC object.
 ///
 /// # Errors
-/// The refusal, which names the object.
+/// Returns the reason for refusing the migration, which names the object.
 pub fn check_system_v(pid: u32, image: &Image) -> Result<(), String> {
     let Some(own) = image.system_v.first().and_then(|_| Stat::of(pid)) else {
         return Ok(());
@@ -96,7 +99,8 @@ fn waits_on(image: &Image, object: &IpcObject) -> bool {
     })
 }
 
-/// Whether the program or a library, other than the C library that defines them, names one of these functions.
+/// Returns whether the program or one of its libraries contains any of these symbol names. The C library,
+/// which defines them, is skipped.
 fn imports(image: &Image, symbols: &[&str]) -> bool {
     let code = image
         .mappings

@@ -10,15 +10,17 @@ use super::order::{Event, INITIAL};
 enum Meaning {
     Send(u64),
     Receive(u64),
-    /// Writes this value to the register, unless the result is an error.
+    /// Writes this value to the named register (a tracked piece of file state), unless the result is an
+    /// error.
     Write(String, u64),
-    /// Reads the register; its value is the result's second word.
+    /// Reads the named register (a tracked piece of file state); its value is the second word of the worker's
+    /// reply.
     Word(String),
-    /// Reads the first two 8-byte registers of file `c`.
+    /// Reads the first two 8-byte values in file `c`, which are checked separately.
     Parts,
     Size,
     Mode,
-    /// Unlinks a name, which resets its register.
+    /// Unlinks a name, which the checker treats as writing "absent" to it.
     Remove(String),
     /// Reads whether a name exists.
     Exists(String),

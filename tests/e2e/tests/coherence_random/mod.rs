@@ -29,7 +29,8 @@ const STEPS: usize = 60;
 /// Number of directories that runs cycle through, so that names are reused.
 const DIRECTORIES: u64 = 3;
 
-/// Workers that cover every channel type, at home and on both nodes.
+/// Workers at home and on both nodes that cover every way of receiving commands: FIFO, poll, socket and
+/// signal.
 const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Poll),
@@ -39,7 +40,7 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
-/// Workers whose channel can carry multi-line batches.
+/// The workers that can receive several command lines at once.
 const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),
@@ -49,7 +50,7 @@ const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Poll),
 ];
 
-/// Generates tests from functions that take an arena with two nodes and the seeds to run.
+/// Generates tests from functions that take a test fixture with two nodes and the seeds to run.
 macro_rules! tests {
     ($($(#[$attribute:meta])* $name:ident: $user:literal, $delay_us:literal, $runs:expr, $function:ident;)*) => { $(
         #[test]

@@ -13,23 +13,23 @@ pub enum Event {
     Send(u64),
     /// The message with this number was received.
     Receive(u64),
-    /// This value was successfully written to the register.
+    /// This value was successfully written to the named register (a tracked piece of file state).
     Write(String, u64),
-    /// This value was read from the register.
+    /// This value was read from the named register (a tracked piece of file state).
     Read(String, u64),
-    /// Several registers were read, each at some time during the operation.
+    /// Several registers (tracked pieces of file state) were read, each at some time during the operation.
     ReadMany(Vec<(String, u64)>),
-    /// An operation that involves no register.
+    /// An operation that neither reads nor writes any tracked file state.
     Other,
 }
 
-/// The initial value of every register.
+/// The initial value of every register (tracked piece of file state).
 pub const INITIAL: u64 = 0;
 
 /// A vector clock: for each process, the number of its events known to have taken effect.
 type Clock = Vec<usize>;
 
-/// A write of a register.
+/// A write to a register: a tracked piece of file state, such as a size or mode.
 struct Write {
     process: usize,
     index: usize,

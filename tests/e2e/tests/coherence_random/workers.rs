@@ -148,7 +148,8 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts workers that share the folder `name` of the arena. `remote` is the address of the node that is reached by TCP.
+    /// Starts workers that share the test's subdirectory `name`. `remote` is the address of the node that is
+    /// reached by TCP.
     pub fn start(arena: &Arena, name: &str, kinds: &[(Site, Channel)], remote: &str) -> Self {
         let folder = arena.work().join(name);
         let count = kinds.len();

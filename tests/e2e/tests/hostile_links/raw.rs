@@ -86,7 +86,7 @@ impl Raw {
         }
     }
 
-    /// Waits for the peer's second piece, which shows that it accepted our first frame.
+    /// Waits for the peer's second data record (`PIECE`), which shows that it accepted our first frame.
     pub fn expect_more(&self) {
         loop {
             let mut head = [0; HEAD_BYTES];
@@ -139,7 +139,7 @@ fn slotted(kind: u8, flags: u8, length: u16, slot: u32, number: u64, received: u
     bytes
 }
 
-/// Encodes a `PIECE` record with this payload.
+/// Encodes a `PIECE` record, which carries `bytes` as a fragment of a frame.
 fn piece(number: u64, flags: u8, slot: u32, bytes: &[u8]) -> Vec<u8> {
     let mut record = slotted(PIECE, flags, bytes.len() as u16, slot, number, 0);
     record.extend_from_slice(bytes);
@@ -159,7 +159,7 @@ pub fn whole(number: u64, kind: Kind, payload: &[u8]) -> Vec<u8> {
     piece(number, FIRST | LAST, 0, &[&head, payload].concat())
 }
 
-/// Returns protocol violations to send after the first piece, each with its expected error text.
+/// Returns protocol violations to send after the link's first data record, each with its expected error text.
 pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
     let both = FIRST | LAST;
     vec![

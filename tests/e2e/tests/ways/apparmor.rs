@@ -4,7 +4,8 @@ use afield_e2e::Outcome;
 
 use super::{arena_with, script};
 
-/// Runs `outside`, then `inside` as root of a namespace in which `root/opt` is `/opt`.
+/// Runs the script `outside`, then the script `inside` as root in new user and mount namespaces, with
+/// `root/opt` bind-mounted on `/opt`.
 fn with_own_opt(outside: &str, inside: &str) -> Outcome {
     let mut arena = arena_with("[node.box]\ncommand = [\"sh\"]\n");
     std::fs::write(

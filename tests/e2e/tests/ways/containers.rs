@@ -1,4 +1,4 @@
-//! The container recipe with podman, as an ordinary user and with an image made of busybox.
+//! Tests the container setup from `docs/nodes.md` with podman, as an ordinary user and with a busybox image.
 
 use afield_e2e::{Arena, Outcome, need};
 
@@ -43,7 +43,7 @@ impl Podman {
 }
 
 impl Drop for Podman {
-    /// Also ends the process that holds podman's user namespace.
+    /// Removes the container and image, and ends the process that holds podman's user namespace.
     fn drop(&mut self) {
         self.run(
             "set +e; afield agent stop --force; podman rm -f -t 0 box; podman rmi -a; podman system migrate",
@@ -68,7 +68,8 @@ fn start_without(omitted: &str) -> Option<Podman> {
     Some(podman)
 }
 
-/// One test, because all podman stores of a user share their locks in `/dev/shm`.
+/// The documented podman options suffice, and omitting one gives an error that names it. Both checks are in
+/// one test, because all podman stores of a user share their locks in `/dev/shm`.
 #[test]
 fn podman_recipe() {
     the_documented_options_suffice();

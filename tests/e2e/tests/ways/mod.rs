@@ -1,4 +1,5 @@
-//! Ways to a node. Recipes are read from `docs/nodes.md`, so that the page and the product cannot drift apart.
+//! Tests the documented ways to set up a node. The commands are read from `docs/nodes.md`, so that the page
+//! and the product cannot drift apart.
 
 mod apparmor;
 mod containers;
@@ -14,13 +15,13 @@ const PAGE: &str = include_str!("../../../../docs/nodes.md");
 
 const TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Returns the code block that starts with `start`.
+/// Returns the code block in `docs/nodes.md` that starts with `start`.
 fn recipe(start: &str) -> &'static str {
     let at = PAGE.find(&format!("\n{start}")).expect("a documented recipe");
     PAGE[at..].split("```").next().unwrap().trim()
 }
 
-/// Returns an arena of an ordinary user with this configuration file.
+/// Creates a test fixture for an unprivileged user, with this text as afield's configuration file.
 fn arena_with(configuration: &str) -> Arena {
     let arena = Arena::new(Mode {
         place: Place::Embedded,

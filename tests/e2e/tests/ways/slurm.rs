@@ -1,4 +1,5 @@
-//! The Slurm recipe with a mock of `srun`: the shared wait in the queue, its cancellation, and the drain.
+//! Tests the documented Slurm setup with a mock `srun`: jobs waiting for the same allocation, cancelling that
+//! wait, and migrating home when the allocation ends.
 
 use std::fs;
 
@@ -102,7 +103,8 @@ fn stopping_the_agent_withdraws_the_request() {
     });
 }
 
-/// Checks that `notice` brings a job home and ends the allocation, and that the next job gets a new one.
+/// Checks that a job migrates home and the Slurm allocation ends when `notice` warns the node of termination,
+/// and that the next job gets a new allocation.
 fn drains(notice: impl FnOnce(&Arena)) {
     with_cluster(|arena| {
         touch(arena, "grant");
@@ -129,7 +131,8 @@ fn the_notice_before_the_time_limit_drains_the_node() {
     drains(|arena| touch(arena, "limit"));
 }
 
-/// With cgroups, Slurm signals every process of a step, guests included.
+/// Jobs still migrate home when Slurm signals every process of a job step, guests included, as it does with
+/// cgroups.
 #[test]
 fn signals_to_the_whole_step_drain_the_node() {
     for signal in [Signal::USR1, Signal::TERM] {

@@ -14,7 +14,7 @@ use crate::session::SessionError;
 /// Maximum interval between checks of whether a node has become idle.
 const IDLE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// Usage of the nodes that are launched by commands.
+/// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
 #[derive(Debug, Default)]
 pub struct Instances {
     /// Number of reservations per node, held by starting jobs and by `--spread` jobs.
@@ -43,7 +43,8 @@ impl Drop for Reservation<'_> {
 }
 
 impl Instances {
-    /// Assigns a job to the instance of a command-launched node with the fewest processes, and reserves it.
+    /// Assigns a job to the node with the fewest processes among those that its launch command provides, and
+    /// reserves that node.
     pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
@@ -64,7 +65,8 @@ impl Instances {
         self.hold(&request.place)
     }
 
-    /// Reserves a command-launched node, so that it does not count as idle.
+    /// Keeps a node that was started by a configured command from being shut down as idle, until the result
+    /// is dropped.
     pub fn hold(&self, place: &Place) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = place else {
             return None;

@@ -1,4 +1,5 @@
-//! Connects to a node through a login, both for a session's first connection and for reconnects.
+//! Connects to a node through ssh or a configured command that provides a shell there, both for a session's
+//! first connection and for reconnects.
 
 use std::io;
 use std::net::TcpStream;
@@ -21,7 +22,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use crate::{Agent, Event};
 
 impl Agent {
-    /// Returns a connector that runs a login command. Each session runs one command at a time.
+    /// Returns a connector that reaches a node by running ssh or a configured command. Each session runs one
+    /// such command at a time.
     pub(crate) fn by_login(
         &self,
         place: &Place,
@@ -96,7 +98,7 @@ struct Running {
 }
 
 impl Running {
-    /// Starts a login, terminating the previous one.
+    /// Runs ssh or the configured command to reach the node, terminating the previous run.
     fn connect(
         &self,
         login: io::Result<Login>,
@@ -124,7 +126,8 @@ impl Running {
         })
     }
 
-    /// Waits for a shell: without a time limit if the command is a configured one and clients wait for it.
+    /// Waits until the login command provides a shell on the node. A configured command, which may sit in a
+    /// batch queue, has no time limit as long as clients wait for it.
     fn await_shell(&self, copying: &mut Bootstrap, waiters: Option<&Waiters>) -> Result<(), Refusal> {
         let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
         match (waiters, &self.command) {

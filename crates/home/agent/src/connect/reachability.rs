@@ -23,8 +23,8 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Silence after which a node's `--spread` programs are abandoned. No user manages them individually, and
-/// other nodes can do their work.
+/// Time without data from a node after which the programs that `--spread` placed there are terminated. No
+/// user manages them individually, and other nodes can do their work.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of recent signals remembered in case the node turns out to be unreachable.

@@ -11,14 +11,15 @@ use afield_dial::nodes;
 use afield_home_sys::thread::lock;
 use afield_link::secure::{Fingerprint, Identity};
 
-/// Maximum number of shared locks cached at a time.
+/// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// Request count of each cached lock that has a thread, by local lock name.
+/// The distributed locks that a thread is caching at home: maps each local lock name to a count of the
+/// requests to cache it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 
-/// A node that grants a shared lock.
+/// A node that acts as a lock server for several homes.
 #[derive(Debug, Clone)]
 struct Authority {
     address: String,
@@ -26,8 +27,9 @@ struct Authority {
 }
 
 impl CachedLocks {
-    /// Starts caching a shared lock. The request, sent by [`afield_client::TokenLock`], is `travel HERE
-    /// name=THERE nodes=ADDRESS/KEY,...`.
+    /// Starts a thread that caches a distributed lock at home, unless one is running. The request, sent by
+    /// [`afield_client::TokenLock`], is `travel HERE name=THERE nodes=ADDRESS/KEY,...`, with the lock's names
+    /// at home and on the nodes.
     pub fn start_caching(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();

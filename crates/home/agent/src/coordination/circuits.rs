@@ -38,24 +38,26 @@ use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
 use super::{Service, is_down};
 
-/// Number of messages after which a mailbox is delegated to the nodes. The threshold doubles after each
-/// recall, unless a client has migrated.
+/// Number of messages through home after which the nodes deliver a mailbox's messages directly. The threshold
+/// doubles each time home takes the mailbox back, unless a client has migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Timeout for each of two setup steps: until the reader's connection can be delegated, and until its node
-/// confirms.
+/// Timeout for each of two steps in handing a mailbox reader's connection to its node: waiting until no
+/// message is in flight, and waiting for the node's confirmation.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum number of ordering marks queued for one node.
+/// Maximum number of marks queued for one node. A mark is a sequence number that home relays to order direct
+/// node-to-node messages after earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
-/// A node's message about a delegated mailbox connection or a node-to-node connection.
+/// A node's message about a mailbox connection that it serves in place of home, or about its direct
+/// connection to another node.
 #[derive(Debug)]
 pub(crate) struct CircuitMessage {
     /// Number of the sending node's session.
     pub session: u64,
-    /// The circuit endpoint (twice the circuit number, plus one for the reader), or the number of a
-    /// node-to-node connection.
+    /// The connection that the message is about: either a node-to-node connection's number, or one end of a
+    /// mailbox that bypasses home (twice the number of that bypass, plus one for the reader).
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -64,13 +66,14 @@ pub(crate) struct CircuitMessage {
 pub(crate) enum CircuitEvent {
     /// The node has taken over the mailbox connection; no more messages reach home on it.
     Lent,
-    /// The node can no longer serve the mailbox connection and requests a recall.
+    /// The node can no longer serve the mailbox connection and asks home to take it back.
     RecallRequested,
     /// The guest has read a message of this many bytes.
     MessageRead(u32),
     /// The node has returned the mailbox connection, with its state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
-    /// An ordering mark to relay to the peer of a node-to-node connection.
+    /// A sequence number for home to relay to the peer node, which holds back later direct messages until it
+    /// arrives. This keeps them from overtaking traffic through home.
     Mark(u64),
     /// The node-to-node connection was lost.
     PeerLost,
@@ -86,7 +89,8 @@ type NodeCall = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<Session>,
     queue: Sender<NodeCall>,
-    /// Number of queued ordering marks. Other messages need no limit, as there are only a few per circuit.
+    /// Number of queued marks, the sequence numbers that home relays to order node-to-node messages. Other
+    /// messages need no limit, as there are only a few per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -119,15 +123,15 @@ fn send(session: &Weak<Session>, order: NodeCall) {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The writer's connection has been offered to its node.
+    /// Home has asked the node of the mailbox's writer to take over the writer's connection.
     Beginning,
     /// The writer's node has taken over its connection. The reader's follows once no message is in flight.
     Front(Instant),
-    /// The reader's connection has been offered to its node.
+    /// Home has asked the node of the mailbox's reader to take over the reader's connection.
     Back(Instant),
     /// Both nodes have taken over their mailbox connections.
     Both,
-    /// Both mailbox connections are being recalled.
+    /// Home has asked the nodes to hand both mailbox connections back.
     Ending(Instant),
 }
 
@@ -146,17 +150,17 @@ struct Circuit {
     stage: Stage,
     /// Number of the node-to-node connection; 0 if both guests are on the same node.
     route: u64,
-    /// The writer's and the reader's endpoint.
+    /// The two mailbox connections that are handed to nodes: the writer's, then the reader's.
     ends: [LentEndpoint; 2],
 }
 
-/// All circuits, that is, mailboxes currently delegated to nodes.
+/// All circuits: mailboxes whose messages the nodes currently deliver directly, bypassing home.
 #[derive(Default)]
 pub(super) struct Circuits {
     routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
-    /// Clients blocked until delegated connections are returned.
+    /// Clients that are blocked until nodes hand a mailbox's connections back to home.
     waiting: HashSet<u64>,
     send_queues: RefCell<Vec<SendQueue>>,
 }
@@ -182,8 +186,8 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Relays an ordering mark from a peer node. A node that sends marks faster than they drain loses some,
-    /// and with them its own messages.
+    /// Relays a mark, the sequence number that a node waits for before it delivers its peer's direct
+    /// messages. A peer that sends marks faster than they drain loses some, and with them its own messages.
     fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -198,12 +202,13 @@ impl Circuits {
         });
     }
 
-    /// Returns whether a mailbox is delegated, being delegated or being recalled.
+    /// Returns whether a mailbox's messages bypass home, or such a bypass is being set up or torn down.
     fn has(&self, mailbox: &str) -> bool {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Recalls the circuits that match `is_it` from their nodes. Returns `false` if none matches.
+    /// Asks the nodes to hand back the mailboxes that bypass home and match `is_it`. Returns `false` if none
+    /// matches.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -224,8 +229,8 @@ impl Circuits {
         is_any
     }
 
-    /// Returns whether a client's request must wait because it concerns a delegated mailbox, and recalls the
-    /// mailbox if so.
+    /// Returns whether a client's request must wait because its mailbox currently bypasses home. If so, asks
+    /// the nodes to hand the mailbox back.
     pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -251,13 +256,13 @@ impl Circuits {
         waits
     }
 
-    /// Recalls a client's connection if it is delegated to a node. Returns whether it is.
+    /// If a node serves a client's mailbox connection in place of home, asks for it back and returns `true`.
     pub fn recall_of(&mut self, client: u64) -> bool {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Recalls the connection of a client that has hung up. Returns `true` if closing the client must wait
-    /// for the recall.
+    /// Asks a node to hand back the mailbox connection of a client that has hung up. Returns `true` if
+    /// closing the client must wait for that.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -268,7 +273,8 @@ impl Circuits {
 }
 
 impl Service {
-    /// Delegates the mailbox of a client that has just read a message to the nodes, if worthwhile.
+    /// Lets the nodes deliver a mailbox's messages directly, bypassing home, if worthwhile. `back` is the
+    /// client that has just read a message from it.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;
@@ -339,7 +345,8 @@ impl Service {
         Some(())
     }
 
-    /// Delegates one connection of a circuit to its guest's node.
+    /// Hands the mailbox connection of the writer (`index` 0) or the reader (1) to the node on which that
+    /// guest runs.
     fn lend_endpoint(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {
@@ -356,7 +363,7 @@ impl Service {
             .enqueue(&lent.session, move |session| session.node.lend(end, socket, way));
     }
 
-    /// Handles a node's message about a circuit or a node-to-node connection.
+    /// Handles a node's message about a mailbox that bypasses home, or about a node-to-node connection.
     pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.routes;
         let text = match message.event {
@@ -376,7 +383,7 @@ impl Service {
         }
     }
 
-    /// Handles a node's message about a delegated mailbox connection.
+    /// Handles a node's message about a mailbox connection that it serves in place of home.
     fn handle_endpoint_message(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &LentEndpoint| {
@@ -416,8 +423,8 @@ impl Service {
         }
     }
 
-    /// Advances each circuit's state machine: delegates the reader's connection, and removes circuits whose
-    /// connections have been returned.
+    /// Advances the state machine of each mailbox that bypasses home: hands the reader's connection to its
+    /// node, or ends the bypass once the nodes have returned the connections.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];
@@ -470,7 +477,7 @@ impl Service {
         all.min().map(|left| left + Duration::from_millis(1))
     }
 
-    /// Tears down a circuit, so that its messages pass through home again.
+    /// Ends the nodes' direct delivery of a mailbox's messages, so that they pass through home again.
     fn take_back(&mut self, now: Now, circuit: &Circuit) {
         let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
         let settled = settle(circuit.is_call, front.returned.as_ref(), back.returned.as_ref());

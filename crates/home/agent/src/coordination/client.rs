@@ -61,15 +61,17 @@ pub(super) struct Client {
     pub mailbox: Option<Arc<str>>,
     /// Number of messages that the client has written or read through home.
     pub messages: u64,
-    /// Value of `messages` at which the client's mailbox is delegated to the nodes.
+    /// Value of `messages` at which home lets the nodes deliver the messages of this client's mailbox
+    /// directly.
     pub messages_min: u64,
-    /// The session to which this connection was last delegated.
+    /// The session with the node that last served this mailbox connection in place of home.
     pub lent_to: Weak<Session>,
-    /// The client already read the next message while its connection was delegated to a node.
+    /// The next message must not be sent, because the client already read it while its node served this
+    /// connection in place of home.
     pub skip_next: bool,
-    /// A request deferred until its mailbox has been recalled from the nodes.
+    /// A request deferred until the nodes that serve its mailbox have handed the mailbox back to home.
     postponed: Option<(String, Vec<u8>)>,
-    /// Messages that the client wrote while its connection was delegated to a node.
+    /// Undelivered messages that the client wrote while its node served this connection in place of home.
     packets: VecDeque<Vec<u8>>,
     /// The session of the node where the client runs, if it is a guest.
     pub session: Weak<Session>,
@@ -113,12 +115,14 @@ impl Client {
         }
     }
 
-    /// Returns the implicit initial request of the client's role, if any.
+    /// Returns the request implied by connecting: `receive` for a client that reads from a mailbox socket,
+    /// otherwise `None`.
     pub fn first_request(&self) -> Option<&'static str> {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns whether the client has migrated to `session` since its connection was last delegated.
+    /// Returns whether the client has migrated to the node of `session` since a node last served its
+    /// connection in place of home.
     pub fn has_moved_to(&self, session: &Arc<Session>) -> bool {
         self.lent_to.strong_count() > 0 && !self.lent_to.ptr_eq(&Arc::downgrade(session))
     }
@@ -201,8 +205,8 @@ impl Client {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Resumes a connection returned by a node, with the messages that the client wrote meanwhile and the
-    /// replies it has not read.
+    /// Resumes serving a mailbox connection that a node had taken over, with the messages that the client
+    /// wrote meanwhile and the replies it has not read.
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
         self.packets.extend(written);
         for answer in answers {
@@ -219,7 +223,8 @@ impl Client {
         Some(format!("done number={number}"))
     }
 
-    /// Sends a reply from the hub, translated for the client's role.
+    /// Sends the client a reply from the lock and mailbox state machine, translated for the kind of socket
+    /// that it connected to.
     pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> ReplyOutcome {
         let body = body.as_deref().map_or(&[][..], Vec::as_slice);
         let sent = match (self.role, Line::new(line).verb()) {

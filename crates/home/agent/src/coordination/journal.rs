@@ -1,5 +1,5 @@
-//! The coordination thread's input queue: process events for the event log, and nodes' messages about
-//! circuits.
+//! The input queue of the thread that serves locks and mailboxes: process events for the event log, and
+//! nodes' messages about mailboxes that bypass home.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,8 +15,8 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Per-node queue limits, so that one node cannot crowd out others. The lower applies to log-only messages,
-/// the higher to messages that a circuit needs to make progress.
+/// Limits on queued messages per node, so that one node cannot crowd out others. The lower applies to
+/// messages that are only logged, the higher to those that control direct mailbox delivery between nodes.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
@@ -25,7 +25,7 @@ const MESSAGES_MAX: usize = 8192;
 pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
     Event(Kind, u32, String),
-    /// A node's message about a delegated mailbox or a node-to-node connection.
+    /// A node's message about a mailbox that bypasses home, or about a node-to-node connection.
     Circuit(CircuitMessage),
 }
 

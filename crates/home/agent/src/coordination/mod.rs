@@ -50,7 +50,8 @@ use tokens::Tokens;
 /// Name of the main coordination socket in the agent's runtime directory.
 const SOCKET: &str = "hub.sock";
 
-/// Marker file that exists while an agent may have granted locks.
+/// Name of the file that exists while home's daemon may have granted locks. Finding it at startup means that
+/// the previous daemon was killed.
 const MARKER_FILE: &str = "hub.open";
 
 /// Maximum number of concurrent clients.
@@ -68,12 +69,13 @@ const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// Epoll tokens of the main socket and the journal. All other tokens identify connections or mailbox sockets.
+/// Epoll tokens of the main listening socket and of this thread's input queue. All other tokens identify
+/// connections or mailbox sockets.
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
 
-/// Usage of the coordination service, published for other threads.
+/// The current use of locks, mailboxes and service names, published for other threads.
 #[derive(Debug, Default)]
 pub(crate) struct CoordinationUsage {
     /// The service has clients or stored messages, so the agent is not idle.
@@ -108,7 +110,8 @@ pub(crate) struct Service {
     last_checked: Instant,
 }
 
-/// Removes the coordination sockets and the marker file when the agent exits.
+/// Removes the lock and mailbox sockets at exit, along with the file by which the next daemon would detect a
+/// crash.
 pub(crate) fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
@@ -365,8 +368,8 @@ impl Service {
         }
     }
 
-    /// Performs the I/O that a request needs before the hub sees it. Returns the reply if the hub has nothing
-    /// left to do.
+    /// Performs the I/O that a request needs, such as reserving fencing tokens, before the lock and mailbox
+    /// state machine sees it. Returns the reply if that already settles the request.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,
@@ -403,7 +406,8 @@ impl Service {
         }
     }
 
-    /// Handles a `travel` request, which caches a lock shared between homes here while it is uncontended.
+    /// Handles a `travel` request, which asks home to acquire a distributed lock and keep it for local
+    /// programs until another home wants it.
     fn cache_lock(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();
@@ -432,7 +436,7 @@ impl Service {
         }
     }
 
-    /// Sends the hub's pending replies to their clients.
+    /// Sends clients the replies that the lock and mailbox state machine has queued.
     fn send_replies(&mut self, now: Now) {
         if self.closed_until.is_none() && self.hub.lacks_tokens() {
             self.add_tokens(now);
@@ -452,7 +456,7 @@ impl Service {
         }
     }
 
-    /// Reports to the hub which guests have become unreachable or reachable again.
+    /// Reports to the lock and mailbox state machine which guests have become unreachable or reachable again.
     fn check_reachability(&mut self, now: Now) {
         let Some(agent) = self.agent.upgrade() else {
             return;

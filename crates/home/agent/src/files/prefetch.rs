@@ -1,4 +1,4 @@
-//! Decides when, and for which program, file replies are prefetched to a node.
+//! Decides when, and for which program, home sends a node the replies to predicted file requests.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -74,8 +74,8 @@ impl Session {
             .prefetch_listings(asking.as_ref(), request, reply, send)?)
     }
 
-    /// Prefetches the files needed to start a job's program. The result attributes all the job's initial
-    /// requests to that program.
+    /// Sends the node the files needed to start a job's program, before it asks. Returns a tracker that
+    /// attributes the job's initial file requests to that program.
     pub(crate) fn prefetch_for_spawn(&self, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
         let mut executed = ProgramTracker::default();
         let send = |answers: PrefetchBatch| self.send_early(&answers);

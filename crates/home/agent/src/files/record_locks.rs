@@ -176,7 +176,8 @@ impl Session {
         }
     }
 
-    /// Sends a file reply, with a trailer that reports changes made while it was prepared.
+    /// Sends the reply to a file request, with a trailer that reports file changes made while the reply was
+    /// prepared.
     fn reply_then(
         &self,
         id: u64,
@@ -249,8 +250,8 @@ impl Session {
         self.send_message(deputy, id, &message, is_new.then_some(descriptor))
     }
 
-    /// Replaces a request's `Beginning` state with `waiting`. If the request was cancelled meanwhile, removes
-    /// it and returns `true`.
+    /// Records what a file lock request, so far in the state `Beginning`, is now waiting for. If the request
+    /// was cancelled meanwhile, removes it and returns `true`.
     fn replace_beginning(&self, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
         if let Some(Outstanding::File(PendingLock::Beginning(true))) = self.pending.remove(id) {
             return Ok(true);

@@ -40,8 +40,8 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
-    /// Waits for the pending unlocks of all deputies except `asked`, which is the deputy that alone handles
-    /// the next request, if any.
+    /// Waits until deputies have released the record locks that their guests have unlocked. Skips the deputy
+    /// that `asked` returns, which handles the next request by itself and so keeps the order anyway.
     pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;

@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, Weak};
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 
-/// The placeholder processes that write-protect guests' executables, by device and inode.
+/// The stopped processes that keep guests' executables busy at home, so that writes fail with `ETXTBSY`.
+/// Keyed by device and inode.
 #[derive(Debug, Default)]
 pub struct ProtectedPrograms(Mutex<HashMap<(u64, u64), Weak<WriteGuard>>>);
 

@@ -1,8 +1,8 @@
-//! Moves processes that need another CPU than the one they are on.
+//! Migrates processes that need CPU features that their current machine lacks.
 //!
-//! A process that hits a missing instruction goes to a machine with features that its program may have
-//! counted on: those of the CPU where it was executed, and home's, for which it may have been compiled. The
-//! instruction is not decoded. Instead the agent remembers the CPUs on which it has failed, so a really invalid
+//! A process that hits an unsupported instruction goes to a machine with features that its program may rely
+//! on: those of the CPU where it was executed, and home's, for which it may have been compiled. The
+//! instruction is not decoded. Instead home remembers the CPUs on which it has failed, so a truly invalid
 //! instruction raises its `SIGILL` after a bounded number of moves.
 
 use std::collections::VecDeque;
@@ -23,7 +23,8 @@ use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, SessionError};
 
-/// The environment entry by which a job asks for `--portable`. Programs that the job spreads inherit it.
+/// The environment variable for `--portable`, which hides CPU features that home lacks. Programs that the job
+/// starts on nodes inherit it.
 pub const PORTABLE: (&str, &str) = ("AFIELD_PORTABLE", "1");
 
 /// Maximum number of faulting instructions that are remembered.
@@ -41,7 +42,7 @@ pub(crate) fn compare(node: &Cpu) -> CpuMatch {
     }
 }
 
-/// Hides the node's extra features from a job that has asked for it.
+/// Hides the node's CPU features that home lacks from a job that runs with `--portable`.
 pub(crate) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
     let environment = &mut spawn.environment;
     if environment.contains(&format!("{}={}", PORTABLE.0, PORTABLE.1).into_bytes()) {
@@ -50,12 +51,14 @@ pub(crate) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
     }
 }
 
-/// For recent faults by pid and address, the combined features of the CPUs on which they occurred.
+/// Recent `SIGILL` faults by pid and address, each with the union of the features of the CPUs on which it
+/// occurred.
 #[derive(Debug, Default)]
 pub(crate) struct Faults(Mutex<VecDeque<((u32, u64), Features)>>);
 
 impl Faults {
-    /// Records a fault on a CPU with `features`, and returns all features that are known not to help.
+    /// Records a `SIGILL` on a CPU with `features`. Returns the union of the features of all CPUs on which
+    /// that instruction has failed.
     fn record(&self, fault: Fault, mut features: Features) -> Features {
         let (mut faults, key) = (lock(&self.0), (fault.pid, fault.address));
         let known = faults.iter().position(|(other, _)| *other == key);
@@ -69,7 +72,8 @@ impl Faults {
 }
 
 impl Session {
-    /// Handles a guest's request for another CPU. The guest is stopped until it has moved or the node is answered.
+    /// Handles a node's report that a guest needs a machine with different CPU features. The guest stays
+    /// stopped until it has migrated or home replies.
     pub(crate) fn needs_cpu(self: &Arc<Self>, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
         let (Some(agent), Some(guest)) = (self.agent.get().and_then(Weak::upgrade), self.deputy(pid)) else {
             return Ok(self.node.keep_cpu(pid)?);
@@ -156,7 +160,8 @@ impl Session {
 }
 
 impl Agent {
-    /// Starts catching missing instructions in processes that have come home from a CPU with more features.
+    /// Starts catching `SIGILL` in processes that have migrated home from a CPU with more features, to move
+    /// them to a machine that supports the instruction.
     pub(crate) fn start_monitor(self: &Arc<Self>) -> std::io::Result<()> {
         let agent = Arc::clone(self);
         monitor::start(move |fault| {

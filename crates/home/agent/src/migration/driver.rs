@@ -1,9 +1,11 @@
-//! The steps of a move, for any [`Source`] and [`Target`].
+//! The steps of a migration, for any [`Source`] and [`Target`]. Processes that share memory migrate together,
+//! as a group.
 //!
-//! The memory of a single process is pre-copied while it runs. There is one round: a second would miss what calls in
-//! progress write. Then the group is stopped, created at the target, filled and completed. Each step is done for all
-//! members before the next, since each may bring memory that the others use. Until the first member is committed, any
-//! failure lets the group continue at the source.
+//! The memory of a single process is pre-copied while it runs. There is one round: a second would miss writes
+//! by system calls in progress. Then the group is stopped and recreated at the target, where its memory and
+//! remaining state are restored. Each step is done for all members before the next, since each may bring
+//! memory that the others use. Until the first member is committed, any failure lets the group continue at
+//! the source.
 
 use std::fs;
 use std::path::Path;
@@ -23,48 +25,51 @@ use super::in_progress::{ActiveMigrations, MigrationGuard};
 use super::{RetryPolicy, Watcher};
 use crate::process::deputies::DeputyEntry;
 
-/// A process as its source describes it.
+/// The state of a migrating process, as captured on the machine that it leaves.
 pub(super) struct Snapshot {
     pub(super) guest: MovedGuest,
     /// The decoded form of `guest.image`.
     pub(super) image: Image,
 }
 
-/// Receives a piece of memory, and may take the buffer.
+/// A callback that receives each chunk of a migrating process's memory. It may take ownership of the buffer.
 pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
 
-/// The machine that a group leaves. The methods are listed in the order in which they are called.
+/// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
-    /// The processes among `seeds` that run here, with all that share memory with them; and whether one of their POSIX
-    /// semaphores or shared memory objects has a name.
+    /// Returns the processes among `seeds` that run on this machine, plus all that share memory with them.
+    /// The flag is set if they use a named POSIX semaphore or shared memory object.
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts tracking the pages that a running process writes. Also returns for how long that paused it.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
-    /// Stops a process. Returns false if it cannot have begun to share memory since the last survey.
+    /// Stops a process. Returns `true` if it may have begun to share memory since `sharers` was last called.
     fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
-    /// Describes a member once the whole group is stopped. The target creates the members in `order`.
+    /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
+    /// pids in the order in which the target creates them.
     fn describe(&mut self, pid: u32, order: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal>;
-    /// Lets the target use a member's deputy.
+    /// Lets the target machine send requests to the deputy of the migrating process `pid`.
     fn hand_over(&mut self, pid: u32) -> Result<(), String>;
-    /// Reads the pages of a tracked or stopped process that have not been read yet.
+    /// Passes the pages of a process that have not been copied yet to `sink`. The process must be stopped or
+    /// under dirty-page tracking.
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String>;
-    /// Gives a member up. After an error it can still be resumed.
+    /// Relinquishes a stopped process to the target machine. After an error it can still be resumed at the
+    /// source.
     fn release(&mut self, pid: u32) -> Result<(), String>;
-    /// Ends tracking, and resumes the members that were not released.
+    /// Ends dirty-page tracking, and resumes the stopped processes that were not released to the target.
     fn resume(&mut self);
 }
 
-/// The machine that a group goes to. The methods are listed in the order in which they are called.
+/// The machine that processes migrate to. The methods are listed in the order in which they are called.
 pub(super) trait Target {
     fn name(&self) -> &str;
     fn cpu(&self) -> Cpu;
     fn wants_precopy(&self) -> bool {
         true
     }
-    /// Gets ready for the memory of a process that is still running.
+    /// Prepares to receive the pre-copied memory of a process that is still running at the source.
     fn prepare(&mut self, snapshot: Snapshot) -> Result<(), String>;
-    /// Gets ready for the remaining memory of a stopped member.
+    /// Prepares to receive the remaining memory of a process that is now stopped at the source.
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure>;
     /// Stores the pieces of memory that `read` supplies.
     fn write(
@@ -72,23 +77,25 @@ pub(super) trait Target {
         pid: u32,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
     ) -> Result<(), String>;
-    /// Does everything else for a member that can fail.
+    /// Performs the remaining restore steps that can fail, once the process's memory has been copied.
     fn complete(&mut self, pid: u32) -> Result<(), Refusal>;
-    /// The last chance to refuse the group.
+    /// Makes a final check before the migration is committed. An error leaves all processes at the source.
     fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), String> {
         Ok(())
     }
-    /// Does what cannot be undone. After an error the member is lost.
+    /// Performs the irreversible part of a process's migration. After an error the process cannot continue on
+    /// either machine.
     fn commit(&mut self, _pid: u32) -> Result<(), String> {
         Ok(())
     }
-    /// Starts the members that have arrived.
+    /// Resumes the migrated processes on the target machine.
     fn run(&mut self, pids: &[u32]);
-    /// Completes and records the account of a member's move.
+    /// Adds the target's details to the report of a process's migration, and logs it.
     fn record(&mut self, _pid: u32, _: &mut Moved) {}
-    /// Called when the move has failed for good, before the group continues at the source.
+    /// Called when the migration has failed and will not be retried, before the processes resume at the
+    /// source.
     fn give_up(&mut self, _: &Refusal) {}
-    /// Discards whatever has not been started.
+    /// Discards the target's copies of the migrating processes that have not been resumed.
     fn discard(&mut self);
 }
 
@@ -136,13 +143,13 @@ struct Precopy {
     pause: Duration,
 }
 
-/// The members' deputies, each with the bytes of memory that were copied.
+/// The deputies of the processes that migrate together, each with the number of memory bytes copied.
 type Members = Vec<(Arc<DeputyEntry>, u64)>;
 
 /// A request to move the process `pid`.
 pub(super) struct Driver<'a, 'b> {
     pub(super) pid: u32,
-    /// Accept a CPU that lacks features.
+    /// Whether to migrate even if the target's CPU lacks features that the process may use.
     pub(super) force: bool,
     pub(super) patience: RetryPolicy,
     pub(super) watcher: &'a mut Watcher<'b>,
@@ -150,7 +157,8 @@ pub(super) struct Driver<'a, 'b> {
 }
 
 impl<'a> Driver<'a, '_> {
-    /// Moves the process, which the caller has reserved in `movers`.
+    /// Performs the migration, and rolls it back on failure. The caller must have marked the process as
+    /// migrating in `movers`.
     pub(super) fn run(
         &mut self,
         source: &mut impl Source,
@@ -218,7 +226,8 @@ impl<'a> Driver<'a, '_> {
         named.ok_or_else(|| "it has ended".into())
     }
 
-    /// Returns `None` if pre-copy is impossible. If the move is too, a later step gives the reason.
+    /// Copies the process's memory to the target while it still runs. Returns `None` if that is impossible;
+    /// if the whole migration is, a later step reports why.
     fn precopy(
         &mut self,
         source: &mut impl Source,
@@ -247,7 +256,8 @@ impl<'a> Driver<'a, '_> {
         }
     }
 
-    /// The checks that are the same on every route.
+    /// Checks the conditions common to all migrations: the process's root directory, its System V IPC use,
+    /// and the target's CPU features.
     fn check(&self, Snapshot { guest, image }: &Snapshot, target: &impl Target) -> Result<(), Refusal> {
         let root = fs::read_link(format!("/proc/{}/root", guest.spawn.pid));
         if root.map_err(|error| format!("its root directory: {error}"))? != Path::new("/") {
@@ -262,7 +272,7 @@ impl<'a> Driver<'a, '_> {
             })
     }
 
-    /// Builds a complete copy of the stopped group at the target.
+    /// Builds a complete copy of the stopped processes on the target machine.
     fn transfer(
         &mut self,
         source: &mut impl Source,
@@ -356,7 +366,8 @@ impl<'a> Driver<'a, '_> {
     }
 }
 
-/// The source takes the deputies back first, so that they do not see the target's copies close their files.
+/// Rolls back a failed migration. The source takes the deputies back first, so that they do not see the
+/// discarded processes at the target close their files.
 fn undo(source: &mut impl Source, target: &mut impl Target) {
     source.resume();
     target.discard();

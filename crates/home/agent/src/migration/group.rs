@@ -9,13 +9,13 @@ use afield_supervisor::parent;
 use super::driver::{Failure, Source};
 use super::in_progress::{ActiveMigrations, MigrationGuard};
 
-/// Most processes that one move tries to stop.
+/// Maximum number of memory-sharing processes that one migration tries to stop.
 const MEMBERS_MAX: usize = 4096;
 
-/// The processes that have to move with `seeds`, including these.
+/// Returns `seeds` and the processes that must migrate with them because they share memory.
 ///
-/// If the group has a named object, its descendants belong to it: a worker that is still starting, or the next child
-/// of a fork server, is about to open that name.
+/// If they use a named semaphore or shared memory object, their descendants are included: a worker that is
+/// still starting, or the next child of a fork server, is about to open that name.
 pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32>, Refusal> {
     let (mut pids, has_names) = source.sharers(seeds)?;
     if has_names {
@@ -39,11 +39,12 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
     Ok(pids)
 }
 
-/// Stops the group of `pid`, which was `found` a moment ago, and returns its members in the order of
-/// their stops. The other members' reservations are added to `reserved`.
+/// Stops `pid` and the processes that share memory with it, starting from the recent list `found`. Returns
+/// their pids in the order stopped. The guards that mark the others as migrating are added to `reserved`.
 ///
-/// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is stopped. The
-/// group is surveyed again after each generation, so members that fork or exit all the time do not prevent the move.
+/// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is
+/// stopped. The list is recomputed after each generation, so processes that constantly fork or exit do not
+/// prevent the migration.
 pub(super) fn stop<'a>(
     source: &mut impl Source,
     (pid, mut found): (u32, Vec<u32>),
@@ -81,7 +82,7 @@ pub(super) fn stop<'a>(
     }
 }
 
-/// The reason why `pid` stays, given the reason why the `member` of its group does.
+/// Turns the reason why `member` cannot migrate into the reason for `pid`, which shares memory with it.
 pub(super) fn blame(pid: u32, member: u32, refusal: impl Into<Refusal>) -> Refusal {
     let mut refusal = refusal.into();
     if member != pid {

@@ -1,12 +1,14 @@
-//! Home instead of failing: a call that can only be made at home brings its process there, which makes it then.
+//! Migrates a guest home when it makes a system call that only works there.
 //!
-//! The node forwards such a call as it does others. Here the guest is [brought home](super): that interrupts the call, which is made again where the program runs from then on. If the
-//! guest has to stay, the call fails as the table says, and so do later ones.
+//! The node forwards such a call like any other. The guest is then [brought home](super), which interrupts
+//! the call and restarts it natively. If the guest cannot migrate, this call and later ones fail with the
+//! errno from the system call table.
 //!
-//! A debugger and the process that it traces come home together. When a debugger starts a program, the child makes the call (`PTRACE_TRACEME`), and the debugger usually waits in `vfork` for the child. So the child comes
-//! first, with a copy of the memory that they share, which ends that wait. It runs when the debugger is at home as well.
+//! A debugger and its tracee migrate together. When a debugger starts a program, the child calls
+//! `PTRACE_TRACEME` while the debugger usually waits in `vfork`. So the child migrates first, with a copy of
+//! the memory that they share, which ends that wait. It resumes once the debugger is at home too.
 //!
-//! A guest that crashes comes home so that its memory is dumped as home's `core_pattern` says.
+//! A guest that crashes also migrates home, so that its core is dumped according to home's `core_pattern`.
 
 use std::sync::{Arc, Weak};
 

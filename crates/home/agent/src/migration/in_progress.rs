@@ -7,10 +7,11 @@ use std::time::Duration;
 use afield_home_sys::thread::lock;
 use afield_link::migration::Refusal;
 
-/// Longest wait for another move to give up a member of a group.
+/// Maximum time to wait for another migration to release a process that shares memory with the one being
+/// moved.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The pids of the processes that are migrating, used to allow only one migration per process at a time.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveMigrations {
     pids: Mutex<HashSet<u32>>,
@@ -32,7 +33,8 @@ impl ActiveMigrations {
         Ok(MigrationGuard { movers: self, pid })
     }
 
-    /// The same for a further member of a group. The wait is bounded, because the other move may need a member that the caller has.
+    /// Marks an additional process as migrating, because it shares memory with the one being moved. The wait
+    /// is bounded, because a competing migration may need a process that the caller has marked.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self

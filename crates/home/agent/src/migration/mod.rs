@@ -62,12 +62,13 @@ pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
 pub(crate) enum Why<'a> {
     /// The migration was explicitly requested.
     Asked,
-    /// Its node is about to shut down.
+    /// The guest's node is about to shut down.
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest's job mostly waits for home. The given supervisor sends CPU-bound programs back to the node;
-    /// it is `None` if the job already has one.
+    /// The guest's job spends most of its time waiting for round trips to home. Holds the measurements, and
+    /// the supervisor process that will send CPU-bound programs back to the node (`None` if the job already
+    /// has one).
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
@@ -96,7 +97,7 @@ impl<'a> Why<'a> {
 
 /// Where a process is to go.
 pub(crate) enum Destination<'a, 'b> {
-    /// A place, its name as the user gave it, and the environment for ssh.
+    /// A node: how to reach it, its name as the user gave it, and the environment for ssh.
     Node(&'a Place, &'a str, &'a [Vec<u8>]),
     Home(Why<'a>, Option<&'a mut BeforeResume<'b>>),
 }
@@ -123,8 +124,8 @@ impl Agent {
         self.migrate(pid, Destination::Home(why, None), false, how)
     }
 
-    /// Moves a process and its group as soon as that is possible; with `force` also to a CPU that lacks features. The error
-    /// tells the user why the process is still where it was.
+    /// Migrates a process, and those that share memory with it, as soon as possible. `force` allows a target
+    /// CPU that lacks features. The error tells the user why the process has not moved.
     pub(crate) fn migrate(
         self: &Arc<Self>,
         pid: u32,

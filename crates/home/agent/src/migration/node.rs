@@ -33,7 +33,9 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Fills in what home's kernel keeps for a native process and a deputy alike. Returns the working directory if no path leads there.
+    /// Adds the state that home's kernel keeps wherever the process runs: user and group ids, working
+    /// directory, clocks and CPU affinity. Returns a descriptor of the working directory if its path no
+    /// longer leads to it.
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, String> {
         let pid = guest.spawn.pid;
         self.session
@@ -134,7 +136,8 @@ impl Target for Node<'_> {
 }
 
 impl Session {
-    /// Has the file service honor the credentials of a process that has arrived, as if it had changed them here.
+    /// Makes home check a newly migrated guest's file accesses with its own credentials if they differ from
+    /// this root daemon's, as if the guest had changed them on the node.
     fn adopt_privileges(&self, pid: u32) {
         let of = |pid: u32| Privileges::of(pid as i32).ok();
         if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {

@@ -43,14 +43,15 @@ pub(super) fn has_name(file: &OwnedFd) -> bool {
     rustix::fs::fstat(file).is_ok_and(|status| status.st_nlink > 0)
 }
 
-/// Whether a path was made by [`Aliases::path_to`].
+/// Returns whether `path` is a temporary name that [`Aliases::path_to`] gave to an unlinked file.
 pub(super) fn is_alias(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_bytes().starts_with(ALIAS_PREFIX.as_bytes()))
 }
 
 impl Session {
-    /// An `O_PATH` descriptor for the fields of a guest's `Inherited::File`. The error is a noun phrase.
+    /// Returns an `O_PATH` descriptor of a guest's file, found by its FUSE node id or, if `node` is 0, by
+    /// path and inode number. The error is a noun phrase to embed in a message.
     pub(super) fn guests_file(&self, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
         let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
         let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
@@ -71,7 +72,8 @@ impl Session {
     }
 }
 
-/// The temporary names of one move in its target's file service. Dropping this removes them.
+/// Temporary names by which the target node opens unlinked files during one migration. Dropping this removes
+/// them.
 pub(super) struct Aliases {
     target: Arc<Session>,
     ids: Mutex<Vec<u64>>,
@@ -85,7 +87,8 @@ impl Aliases {
         }
     }
 
-    /// Makes the removed executable and libraries of a stopped process at home available to the target.
+    /// Makes the executable and libraries of a stopped process at home available to the target node if they
+    /// have been unlinked.
     pub(super) fn carry_removed_code(&self, pid: u32, image: &mut Image) -> Result<(), String> {
         if let Some(file) = image
             .files
@@ -102,8 +105,9 @@ impl Aliases {
             .map_err(|error| error.to_string())
     }
 
-    /// The inode number that the target has to find for a file. It differs from home's on a file system that has no
-    /// mount there. A directory must keep its number, because programs that walk trees compare it.
+    /// Returns the inode number that the target node must see for a file. It differs from home's if the node
+    /// does not mount that file system separately. A directory must keep its number, because programs that
+    /// walk trees compare it.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         let status = rustix::fs::fstat(file)?;
         Ok(match status.st_mode & libc::S_IFMT {
@@ -112,7 +116,8 @@ impl Aliases {
         })
     }
 
-    /// A path by which the target can open a file: its own, or else an alias.
+    /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
+    /// temporary name.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
         let mut path =
             fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();

@@ -37,17 +37,17 @@ impl RetryPolicy {
         }
     }
 
-    /// For one process.
+    /// Returns the retry policy for migrating a single process.
     pub(crate) fn for_one() -> Self {
         Self::new(TIME_MAX)
     }
 
-    /// For one of many.
+    /// Returns the retry policy for each process when migrating several, which has a shorter time limit.
     pub(crate) fn for_each() -> Self {
         Self::new(TIME_EACH)
     }
 
-    /// Tries once.
+    /// Returns a policy that makes one attempt and never retries.
     pub(crate) fn none() -> Self {
         Self::new(Duration::ZERO)
     }

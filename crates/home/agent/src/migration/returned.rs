@@ -7,7 +7,7 @@ use afield_home_sys::proc::start_time;
 use afield_home_sys::thread::lock;
 use afield_proto::reports::{Explained, Moved};
 
-/// Maximum number of returned processes remembered.
+/// Maximum number of processes whose statistics are kept after they have migrated home.
 const PROCESSES_MAX: usize = 256;
 
 /// The processes that have migrated home and run there, by pid.
@@ -87,7 +87,8 @@ impl Returned {
     }
 }
 
-/// Guard for the entries of processes that are about to migrate home.
+/// Guard for the statistics of processes that are about to migrate home. Dropping it removes the entries of
+/// those that have not arrived.
 #[derive(Debug)]
 pub struct Expected<'a> {
     returned: &'a Returned,

@@ -25,15 +25,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest wait for a deputy to change its state.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The thread that runs a stopped deputy. It detaches when the sender is dropped.
+/// The thread that uses ptrace to run a deputy despite a job-control stop. It detaches when the channel's
+/// sender is dropped.
 #[derive(Debug)]
 pub struct Runner(Sender<()>, JoinHandle<()>);
 
-/// Lets a deputy work until this is dropped, even if it is stopped. Its guest stays held.
+/// Guard that keeps a deputy running under ptrace despite a job-control stop. Its guest stays paused.
 pub(super) struct Awake(Arc<DeputyEntry>);
 
 impl Awake {
-    /// `None` if the deputy runs already.
+    /// Resumes a stopped deputy under ptrace so that it can take part in a migration. Returns `None` if it is
+    /// already running.
     pub(super) fn new(session: &Session, deputy: &Arc<DeputyEntry>) -> Result<Option<Self>, Refusal> {
         let pid = deputy.pid;
         if !proc::is_stopped(pid) || std::mem::replace(&mut lock(&deputy.status).runs_while_stopped, true) {
@@ -68,7 +70,8 @@ impl Drop for Awake {
     }
 }
 
-/// Lets a deputy return to its stop, so that another thread can trace it.
+/// Detaches from a stopped deputy that was kept running under ptrace, so that it stops again and another
+/// thread can trace it.
 pub(super) fn detach(deputy: &DeputyEntry) {
     let runner = lock(&deputy.status).runner.take();
     if let Some(Runner(keep, thread)) = runner {
@@ -78,7 +81,7 @@ pub(super) fn detach(deputy: &DeputyEntry) {
     }
 }
 
-/// Refuses for the moment if a deputy has stopped since its move began.
+/// Fails with a retryable error if a deputy has entered a job-control stop since its guest's migration began.
 pub(super) fn check_awake(deputy: &DeputyEntry) -> Result<(), Refusal> {
     let status = lock(&deputy.status);
     match status.stopping || !status.runs_while_stopped && proc::is_stopped(deputy.pid) {
@@ -87,7 +90,8 @@ pub(super) fn check_awake(deputy: &DeputyEntry) -> Result<(), Refusal> {
     }
 }
 
-/// Holds the guest of a stopped process that has just executed its deputy, and lets the deputy assume the program's name.
+/// Finishes moving a job-control-stopped process off home: keeps its guest paused, and runs the new deputy
+/// just long enough to set its `comm` to `name`.
 pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &[u8]) {
     await_settled(deputy.pid);
     if let Ok(_awake) = Awake::new(session, deputy) {

@@ -148,7 +148,8 @@ impl Agent {
         }
     }
 
-    /// Moves a guest to a node if there is one that can take it, else home. Returns where it is.
+    /// Migrates a guest to the node `refuge`, or home if there is none or that fails. Returns the name of its
+    /// new machine.
     fn evacuate(
         self: &Arc<Self>,
         pid: u32,
@@ -171,7 +172,8 @@ impl Agent {
         }
     }
 
-    /// Brings a guest home. Does not wait for the end of a [pause](super), because other guests have to leave too.
+    /// Migrates a guest home. Does not wait while it is [paused](super) for home's clocks to catch up,
+    /// because other guests have to leave the node too.
     fn rescue_home(self: &Arc<Self>, pid: u32, patience: RetryPolicy) -> Result<String, String> {
         let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
         let work = move || {

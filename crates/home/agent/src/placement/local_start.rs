@@ -1,4 +1,5 @@
-//! Starts a job at home, although the user named a node, if its previous run there mostly waited for home.
+//! Starts a job at home, although the user named a node, if its previous run on that node spent most of its
+//! time on round trips to home.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Decides where and when jobs run: the queue, node load, and returning jobs that mostly wait for home.
+//! Decides where and when jobs run: the job queue, node load, and migrating jobs home that spend most of
+//! their time on round trips.
 
 mod load;
 pub(crate) mod local_start;

@@ -1,6 +1,8 @@
-//! Brings a program of a spread job home before it shares memory or IPC objects with other processes.
+//! Migrates a program that `--spread` placed on a node back home before it shares memory or IPC objects with
+//! other processes.
 //!
-//! The node forwards the call. The move interrupts it, and the process makes it again at home.
+//! The node forwards the system call that would start the sharing. The migration interrupts it, and the
+//! process restarts it at home.
 
 use std::sync::{Arc, Weak};
 
@@ -15,7 +17,8 @@ use crate::migration::{RetryPolicy, Why};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 
-/// Whether the node has forwarded a call because it begins to share something.
+/// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
+/// mapping or an IPC call.
 pub(crate) fn is_sharing(header: &CallHeader) -> bool {
     match header.number.get() {
         nr::MMAP => {

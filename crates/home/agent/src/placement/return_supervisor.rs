@@ -33,7 +33,8 @@ use crate::{Agent, listener};
 /// Polling interval while waiting for a new session's first round-trip time.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The agent's connection to the supervisor of a job that migrates home.
+/// A connection to the supervisor of a job that migrates home: the process that sends the job's later
+/// CPU-bound programs back to the node.
 #[derive(Debug)]
 pub(crate) struct ReturnSupervisor {
     /// The supervisor's pid.
@@ -44,8 +45,9 @@ pub(crate) struct ReturnSupervisor {
 }
 
 impl Agent {
-    /// Returns whether a job must start under a supervisor: it may need to migrate home from this node, and
-    /// only an ancestor could trace it then.
+    /// Returns whether a job must start as the child of its supervisor, the process that places its programs
+    /// once it has migrated home. That is so if it may need to leave this node and only ancestors may ptrace
+    /// it.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay
@@ -57,7 +59,8 @@ impl Agent {
             && is_far(session)
     }
 
-    /// Starts a supervisor, with the job's environment, for a job that returns home from `place`.
+    /// Starts the process that sends a job's CPU-bound programs back to the node `place` after the job has
+    /// migrated home. It gets the job's environment.
     pub(crate) fn start_return_supervisor(
         &self,
         (place, name): (&Place, &str),
@@ -135,8 +138,8 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Places a process being restored at home under this supervisor. On failure, the programs it executes
-    /// stay at home.
+    /// Makes this supervisor intercept the `execve` calls of a process being restored at home, so that it can
+    /// send new programs to the node. On failure, those programs stay at home.
     pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {
@@ -163,8 +166,8 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Installs the seccomp filter in the process and returns the listener, or `None` if the process already
-    /// has one.
+    /// Installs the seccomp filter that intercepts the process's `execve` calls, and returns its notification
+    /// descriptor. Returns `None` if the process already has such a filter.
     fn install_filter(&self, pid: u32, restore: &mut Restore) -> io::Result<Option<OwnedFd>> {
         // Under a filter without a listener, every `execve` would fail.
         if listener::has_gone(&self.channel) {

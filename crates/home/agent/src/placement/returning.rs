@@ -44,7 +44,8 @@ const RATE_MIN: f64 = 12.5e6;
 /// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Number of round trips within which most short-lived programs exit after their parent has migrated home.
+/// Time, in network round trips, within which most short-lived programs exit after their parent has migrated
+/// home.
 const SHORT_TRIPS: u32 = 16;
 
 /// Time after which the minimum round-trip time reflects the network, however busy the machines are.
@@ -64,8 +65,8 @@ pub(crate) struct MonitoredJob {
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
     pub(crate) returns: u32,
-    /// The supervisor for processes that migrate home. It is set from the start if it is the parent of the
-    /// job's first process.
+    /// The process that sends CPU-bound programs back to the node once the job has migrated home. It is set
+    /// from the start if it is the parent of the job's first process.
     pub(crate) return_supervisor: Option<ReturnSupervisor>,
 }
 
@@ -100,7 +101,7 @@ impl Agent {
 /// Monotonic round-trip counters of a job since its start.
 #[derive(Debug, Default)]
 struct Trips {
-    /// The previous raw sample.
+    /// The job's round-trip counters as read in the previous sample.
     last: JobCounters,
     home: u64,
     misses: u64,
@@ -262,9 +263,9 @@ impl<'a> JobMonitor<'a> {
         guests
     }
 
-    /// Returns the link's current round-trip time, which includes machine load. The value is capped unless
-    /// the link is known to have high latency, zero if not yet measured, and `None` if the link measures
-    /// none.
+    /// Returns the current round-trip time to the node, including delays from machine load. Unless the
+    /// network is known to be slow, the value is capped below the threshold for migrating home. It is zero
+    /// before the first measurement, and `None` if the link takes no measurements.
     fn sample_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;
         let now = self.began.elapsed();

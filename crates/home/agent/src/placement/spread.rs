@@ -35,16 +35,18 @@ const PAUSE_FIRST: Duration = Duration::from_secs(1);
 /// Maximum delay before retrying an unusable node.
 const PAUSE_LAST: Duration = Duration::from_secs(60);
 
-/// Maximum number of nodes per supervisor.
+/// Maximum number of nodes that one `--spread` job can use.
 const NODES_MAX: usize = 256;
 
-/// Maximum number of ancestors searched for a process's supervisor.
+/// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
 const ANCESTORS_MAX: usize = 256;
 
-/// Maximum number of bytes queued for a supervisor, which may be stopped. Further messages are dropped.
+/// Maximum number of bytes queued for the supervisor process of a `--spread` job, which may be stopped.
+/// Further messages are dropped.
 const PENDING_MAX: usize = 256 << 10;
 
-/// The agent's connection to the supervisor of a `--spread` job.
+/// A connection to the supervisor of a `--spread` job, the process that decides where each of the job's
+/// programs runs.
 #[derive(Debug)]
 pub struct Supervisor {
     socket: UnixStream,
@@ -90,7 +92,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
-    /// Reports the usage that the ancestors of an exiting guest are to see.
+    /// Sends the job's supervisor the resource usage of an exiting guest and its children, to be added to the
+    /// child usage that its ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
@@ -110,7 +113,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Returned(pid));
     }
 
-    /// Returns the CPU time so far of each of the supervisor's programs on a node.
+    /// Returns the pid and CPU time so far of each program that this `--spread` job runs on the session's
+    /// node.
     fn computing(&self, session: &Session) -> Vec<(u32, Duration)> {
         let is_its = |deputy: &Arc<DeputyEntry>| {
             let supervisor = deputy.job_record.supervisor.as_deref();
@@ -149,7 +153,7 @@ impl Supervisor {
     }
 }
 
-/// A supervisor that waits for one of its nodes.
+/// A `--spread` job's pending request to connect to one of its nodes.
 struct NodeRequest {
     supervisor: Arc<Supervisor>,
     index: u32,
@@ -208,12 +212,13 @@ impl Agent {
         }
     }
 
-    /// The supervisor with this pid, if there is one.
+    /// Returns the connection to the `--spread` supervisor process with this pid, if there is one.
     pub(crate) fn supervisor(&self, pid: u32) -> Option<Arc<Supervisor>> {
         lock(&self.state).supervisors.get(&pid).cloned()
     }
 
-    /// The supervisor of the job to which a process at home belongs.
+    /// Returns the supervisor that decides where the programs executed by process `pid` at home run, if there
+    /// is one.
     pub(crate) fn supervisor_above(&self, pid: u32) -> Option<Arc<Supervisor>> {
         let (supervisors, guarded) = {
             let state = lock(&self.state);

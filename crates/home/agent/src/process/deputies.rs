@@ -48,10 +48,12 @@ pub struct DeputyEntry {
     pub verbose: bool,
     channel: OwnedFd,
     outgoing: Mutex<Outgoing>,
-    /// Number of one-way commands sent to the deputy, and how many of them it is known to have executed.
+    /// Number of commands sent to the deputy that get no reply, and how many of them it is known to have
+    /// executed.
     commands_sent: AtomicU64,
     commands_confirmed: AtomicU64,
-    /// Sequence numbers of one-way commands for which a confirmation was requested and has not arrived.
+    /// Sequence numbers of the commands whose execution the deputy was asked to confirm and has not yet
+    /// confirmed.
     pending_confirmations: Mutex<VecDeque<u64>>,
     /// Receive buffer of the deputy's channel, normally read by the session's event loop.
     pub incoming: Mutex<Incoming>,
@@ -90,7 +92,7 @@ pub struct EntryStatus {
     pub dumps: bool,
     /// The deputy has been notified that its node has been silent for too long.
     pub given_up: bool,
-    /// The deputy's exit is expected, so the node needs no `Kill`.
+    /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
     /// The deputy was created for a fork that was cancelled.
     pub hidden: bool,
@@ -98,9 +100,9 @@ pub struct EntryStatus {
     pub stopping: bool,
     /// The deputy was found to have been stopped by another process.
     pub held: bool,
-    /// It is stopped, but works for a move.
+    /// The deputy is in a job-control stop, but runs under ptrace to take part in a migration.
     pub runs_while_stopped: bool,
-    /// The thread that runs it meanwhile.
+    /// The tracer thread that keeps a stopped deputy running during a migration.
     pub runner: Option<crate::migration::stopped::Runner>,
     /// Guard that protects the guest's executable from writes.
     pub executes: Option<Arc<WriteGuard>>,
@@ -110,15 +112,16 @@ pub struct EntryStatus {
     pub nice: i8,
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// During a migration, the `lock_files` entries that belong to the source node.
+    /// During a migration, the deputy's record-locked files under the FUSE inode numbers of the node that the
+    /// guest leaves.
     pub source_lock_files: HashSet<(u64, u32)>,
-    /// The guest's working directory and, initially, its ancestors.
+    /// References that pin the guest's working directory and, at startup, the directories above it.
     pub directory: Vec<WorkingDirectoryPin>,
     /// Signals forwarded to the node before the deputy dequeued them.
     pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
-    /// Handles of the shared objects that have been sent to the deputy.
+    /// Ids of the descriptors passed between guests of which this deputy has been sent a duplicate.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -132,7 +135,8 @@ pub struct EntryStatus {
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// The session whose request for another CPU is being handled.
+    /// While home handles a node's report that the guest needs different CPU features, the number of that
+    /// node's session.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<News>,
@@ -249,15 +253,15 @@ impl DeputyEntry {
         }
     }
 
-    /// Returns the sequence number of the last one-way command, unless the deputy is known to have executed
-    /// it.
+    /// Returns the sequence number of the last command sent without expecting a reply, unless the deputy is
+    /// known to have executed it.
     pub fn last_unconfirmed(&self) -> Option<u64> {
         let last = self.commands_sent.load(Ordering::Acquire);
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Records a confirmation request for the command `order`. Returns `true` if it is new, in which case the
-    /// caller must send it.
+    /// Records that the deputy must confirm having executed command number `order`. Returns `true` if this
+    /// request is new, in which case the caller must send it.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);

@@ -38,9 +38,10 @@ pub struct Exiting {
 struct PendingChanges {
     /// Pidfds of the deputies that were asked to exit, by pid.
     ending: HashMap<u32, OwnedFd>,
-    /// Maps each child that its parent's deputy was asked to reap to that parent.
+    /// The children that deputies have been asked to reap: maps each child's pid to its parent's.
     awaited: HashMap<u32, u32>,
-    /// Maps each child whose pre-forked deputy still lacks inherited state to its parent.
+    /// The new children whose pre-forked deputy has not yet received the state that it inherits: maps each
+    /// child's pid to its parent's.
     settling: HashMap<u32, u32>,
 }
 

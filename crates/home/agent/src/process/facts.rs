@@ -20,7 +20,8 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Maximum number of watched parents, and of watched limits. Checking one takes a fraction of a microsecond.
+/// Maximum number of parent processes, and of resource limits, that home watches for changes because a node
+/// has cached them. Checking one takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
 /// Files that report `POLLPRI` after the host or domain name is set in any namespace.
@@ -35,18 +36,21 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// A guest has queried a value that cannot be watched.
+    /// A guest has queried a parent pid, resource limit or host name whose changes home cannot detect, so the
+    /// node must not cache it.
     unwatchable: bool,
     /// The host and domain name files with their contents, for processes in the agent's UTS namespace.
     names: Vec<(File, String)>,
-    /// Pidfds of the guests' parents, by pid.
+    /// Pidfds of the guests' parent processes, by pid. A parent's exit invalidates the node's cached
+    /// `getppid` results.
     parents: HashMap<u32, OwnedFd>,
-    /// Soft and hard limits, by pid and `RLIMIT_*`.
+    /// The soft and hard resource limits that the node has cached, by pid and `RLIMIT_*`.
     limits: HashMap<(u32, u32), (u64, u64)>,
 }
 
 impl Facts {
-    /// Starts watching the value that a system call queries. Called before the deputy executes the call.
+    /// Starts watching for changes to the result of a `getppid`, `prlimit` or `uname` call, which the node
+    /// will cache. Called before the deputy executes the call.
     pub fn watch_call(&self, pid: u32, number: u32, arguments: [u64; 6]) {
         let watch = match number {
             nr::UNAME => Watched::names,
@@ -61,7 +65,8 @@ impl Facts {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Extends a parent's watched limits to its new child. Called before the node is notified of the fork.
+    /// Starts watching a new child's resource limits for changes, if they are watched in its parent process.
+    /// Called before the node is notified of the fork.
     pub fn forked(&self, parent: u32, child: u32) {
         if !self.any.load(Ordering::Acquire) {
             return;
@@ -75,7 +80,8 @@ impl Facts {
         watched.unwatchable |= watched.limits.len() > WATCHED_MAX;
     }
 
-    /// Appends an invalidation to `changes` if a watched value has changed.
+    /// Appends a cache invalidation to `changes` if a parent pid, resource limit or host name that the node
+    /// has cached has changed.
     pub fn piggyback(&self, changes: &mut Vec<u8>) {
         if !self.any.load(Ordering::Acquire) {
             return;

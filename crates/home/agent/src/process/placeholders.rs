@@ -10,14 +10,16 @@ use afield_link::message::{self, PassedDescriptor};
 use afield_link::migration::Refusal;
 use afield_link::wire::WireError;
 
-/// Tracks whether placeholders for a node's descriptors may be queued in sockets at home.
+/// Tracks whether sockets at home may hold placeholders: empty memfds that stand in for node-local
+/// descriptors passed between guests.
 #[derive(Debug, Default)]
 pub(crate) struct Placeholders {
     were_sent: AtomicBool,
 }
 
 impl Placeholders {
-    /// Checks a guest's outgoing messages for placeholder descriptors.
+    /// Records whether a guest's outgoing socket messages pass a node-local descriptor, for which only a
+    /// dummy travels through home's socket.
     pub(crate) fn note(&self, data: &[u8]) -> Result<(), WireError> {
         let (_, objects) = message::decode_outgoing(data)?;
         if objects
@@ -29,8 +31,8 @@ impl Placeholders {
         Ok(())
     }
 
-    /// Refuses to migrate a stopped guest that may still receive a placeholder descriptor. The kernel shows
-    /// how many descriptors are queued in a socket, but not which.
+    /// Refuses to migrate a stopped guest if a descriptor that is valid only on its node may be in flight to
+    /// it. The kernel shows how many descriptors are queued in a socket, but not which.
     pub(crate) fn check(&self, pid: u32) -> Result<(), Refusal> {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());
@@ -44,7 +46,7 @@ impl Placeholders {
     }
 }
 
-/// Whether descriptors wait in a socket of a process.
+/// Returns whether any socket of a process has `SCM_RIGHTS` descriptors queued.
 pub(crate) fn has_unreceived_descriptors(pid: u32) -> bool {
     let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
     let has_descriptors = |text: String| {

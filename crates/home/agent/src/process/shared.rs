@@ -15,7 +15,8 @@ use super::deputies::DeputyEntry;
 use crate::session::streams::Holder;
 use crate::session::{Outstanding, Session, SessionError};
 
-/// Maximum number of shared descriptors per node.
+/// Maximum number of descriptors that home keeps open because one node's guests have passed them to each
+/// other.
 const OBJECTS_MAX: usize = 16384;
 
 /// The agent's duplicates of descriptors passed between guests, by handle.
@@ -30,7 +31,7 @@ impl SharedObjects {
         lock(&self.objects).is_empty()
     }
 
-    /// Closes the duplicate of a handle that no guest holds any longer.
+    /// Closes this daemon's duplicate of a descriptor passed between guests, once no guest holds it.
     pub fn remove(&self, handle: u64) {
         lock(&self.objects).remove(&handle);
     }
@@ -41,7 +42,8 @@ impl SharedObjects {
 }
 
 impl Session {
-    /// Obtains a duplicate from the deputy for a handle that its guest is about to pass on.
+    /// Asks a deputy for a duplicate of the descriptor `handle`, which its guest is about to pass to another
+    /// guest.
     pub(crate) fn share(&self, deputy: &Arc<DeputyEntry>, id: u64, handle: u64) -> Result<(), SessionError> {
         {
             let objects = lock(&self.shared.objects);
@@ -97,7 +99,8 @@ impl Session {
         }
     }
 
-    /// Sends a deputy the descriptor for `handle`, if the handle is shared and the deputy lacks it.
+    /// Sends a deputy a duplicate of the descriptor `handle`, if it was passed between guests and the deputy
+    /// lacks it.
     pub(crate) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         if lock(&deputy.status).lent.contains(&handle) {
             return Ok(());

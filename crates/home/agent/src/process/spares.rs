@@ -42,7 +42,8 @@ const WINDOW: u32 = 2;
 /// Maximum number of pre-forked deputies per guest.
 const WINDOW_MAX: u32 = 8;
 
-/// Maximum generations of pre-forked deputies below a guest's own. Each has at most one child.
+/// Maximum depth of the tree of pre-forked deputies below a guest's own deputy. Each pre-forked deputy has at
+/// most one child.
 const DEPTH_MAX: usize = 2;
 
 /// Maximum number of pre-forked deputies per session.
@@ -64,7 +65,7 @@ struct Spare {
     deputy: Arc<DeputyEntry>,
     /// Sequence number. The node uses a parent's pre-forked deputies in this order.
     number: u64,
-    /// Time at which the deputy was pre-forked or last recalled.
+    /// Time at which the deputy was pre-forked, or at which home last asked the node to give it up.
     since: Instant,
 }
 
@@ -80,8 +81,8 @@ pub struct Owner {
     window: u32,
     /// Time of the last fork that needed a round trip to home.
     asked_last: Option<Instant>,
-    /// Every pre-forked deputy, not only the first, gets one of its own, because a child or sibling had to
-    /// fork without one.
+    /// Whether all of this process's pre-forked deputies, not only the first, pre-fork a child in turn. Set
+    /// once a child or sibling process had to fork with none available.
     deep: bool,
     /// Pre-forking is disabled for this process.
     never: bool,
@@ -187,7 +188,8 @@ impl Session {
         Ok(())
     }
 
-    /// Registers a deputy that `owner`, which may itself be a spare, has pre-forked.
+    /// Registers a deputy that `owner` has pre-forked for a future child. `owner` may itself be pre-forked
+    /// and still without a guest.
     pub(crate) fn spare_made(
         &self,
         owner: &Arc<DeputyEntry>,
@@ -365,12 +367,12 @@ impl Session {
         Ok(is_one)
     }
 
-    /// Recalls pre-forked deputies that have been unused for `IDLE_MAX`.
+    /// Asks the node to give up the pre-forked deputies that have been unused for `IDLE_MAX`.
     pub(crate) fn recall_idle_spares(&self) -> Result<(), SessionError> {
         self.recall_spares(IDLE_MAX)
     }
 
-    /// Recalls the pre-forked deputies of guests that have used none for `idle`.
+    /// Asks the node to give up the pre-forked deputies of guests that have used none for `idle`.
     fn recall_spares(&self, idle: Duration) -> Result<(), SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         let mut owners: HashMap<u32, bool> = HashMap::new();

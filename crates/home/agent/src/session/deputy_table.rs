@@ -13,7 +13,8 @@ type ByPid = HashMap<u32, Arc<DeputyEntry>>;
 #[derive(Debug, Default)]
 pub struct DeputyTable {
     registered: Mutex<ByPid>,
-    /// Deputies whose guests the node is still restoring. It already sends requests for them.
+    /// Deputies of guests that are migrating to this node. The node already sends requests for them while it
+    /// restores the guests.
     arriving: Mutex<ByPid>,
 }
 
@@ -23,7 +24,7 @@ impl DeputyTable {
         LockedDeputies(lock(&self.registered))
     }
 
-    /// Finds a registered or arriving deputy.
+    /// Returns the deputy with this pid, whether its guest runs on this node or is still migrating to it.
     pub fn get(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let registered = self.lock().get(pid).cloned();
         registered.or_else(|| lock(&self.arriving).get(&pid).cloned())
@@ -49,12 +50,14 @@ impl DeputyTable {
         lock(&self.arriving).insert(entry.pid, Arc::clone(entry));
     }
 
-    /// Removes an arriving deputy. Returns whether there was one.
+    /// Removes `pid` from the deputies whose guests are migrating to this node. Returns whether it was among
+    /// them.
     pub fn remove_arriving(&self, pid: u32) -> bool {
         lock(&self.arriving).remove(&pid).is_some()
     }
 
-    /// Removes, in one step, the arriving deputies whose pids `keep` rejects.
+    /// Atomically removes the deputies whose guests are still migrating to this node and whose pids `keep`
+    /// rejects.
     pub fn retain_arriving(&self, keep: impl Fn(u32) -> bool) {
         lock(&self.arriving).retain(|&pid, _| keep(pid));
     }
@@ -77,7 +80,7 @@ impl LockedDeputies<'_> {
         self.0.values()
     }
 
-    /// Returns the deputy that had this pid before, if it was still registered.
+    /// Registers a deputy, and returns the previous one with the same pid if that was still registered.
     pub(super) fn insert(&mut self, entry: &Arc<DeputyEntry>) -> Option<Arc<DeputyEntry>> {
         self.0.insert(entry.pid, Arc::clone(entry))
     }

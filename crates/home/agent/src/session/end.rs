@@ -9,7 +9,7 @@ use super::deputy_table::LockedDeputies;
 /// Why a session ended.
 #[derive(Debug, Clone)]
 pub struct EndReason {
-    /// The cause, for users.
+    /// The reason why the session ended, worded for the user.
     pub why: String,
     /// The agent is shutting down, so jobs must not try to start again.
     pub stopped: bool,

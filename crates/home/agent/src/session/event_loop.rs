@@ -21,7 +21,7 @@ use crate::process::deputies::DeputyEntry;
 /// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// Retry interval for stream updates that could not be sent.
+/// Retry interval for read-ahead and write-behind updates that could not be sent to the node.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
 /// Interval at which the file service closes unused descriptors.

@@ -8,7 +8,7 @@ use afield_link::wire::Usage;
 
 use crate::process::deputies::DeputyEntry;
 
-/// Maximum number of records.
+/// Maximum number of killed deputies remembered until the node reports their guests' resource usage.
 const KILLED_MAX: usize = 1024;
 
 /// Keeps what is needed to report a killed process's resource usage to its parent. The node sends that usage
@@ -30,7 +30,8 @@ impl KilledDeputies {
         }
     }
 
-    /// Removes a record. Returns the parent's pid and the usage of the children that the process had reaped.
+    /// Removes the record of the killed deputy `pid`. Returns its parent's pid and the resource usage of the
+    /// children that it had reaped.
     pub fn take(&self, pid: u32) -> Option<(u32, Usage)> {
         lock(&self.0).remove(&pid)
     }

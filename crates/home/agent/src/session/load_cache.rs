@@ -7,7 +7,7 @@ use afield_home_sys::thread::lock;
 use afield_link::control::Load;
 use afield_rpc::CallError;
 
-/// How long a report is reused.
+/// How long a node's load report is reused before a new one is requested.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
 /// The node's latest valid load report, and when it arrived.

@@ -142,20 +142,21 @@ impl From<rustix::io::Errno> for SessionError {
     }
 }
 
-/// Home's resources for an embedded node that it has started.
+/// Home's resources for an embedded node: a node process that it has started on the home machine itself.
 #[derive(Debug)]
 pub struct Embedded {
-    /// Pid of the embedded node.
+    /// Pid of the node process that runs on the home machine.
     pub pid: u32,
-    /// Memory shared with the embedded node.
+    /// Memory shared with the node process that runs on the home machine.
     pub area: Option<OwnedFd>,
-    /// Channel that passes connection descriptors to the embedded node.
+    /// Channel that passes the descriptors of connections to the node process that runs on the home machine.
     pub fd_channel: FdChannel,
 }
 
-/// A link to one node, and the state of the jobs that use it.
+/// A connection to one node, and the state of the jobs that use it.
 ///
-/// Each part synchronizes its own state. The methods here coordinate several parts.
+/// Each field synchronizes its own state. The session's methods coordinate operations that span several
+/// fields.
 #[derive(Debug)]
 pub struct Session {
     /// The node's name as the user first gave it.
@@ -164,9 +165,9 @@ pub struct Session {
     pub runtime: RuntimeDir,
     /// The node's handshake message.
     pub welcome: Welcome,
-    /// Pid of the node, if it is embedded.
+    /// Pid of the node process, if it runs on the home machine as a child of this daemon.
     pub embedded_pid: Option<u32>,
-    /// Memory shared with the node, if it is embedded.
+    /// Memory shared with the node process, if it runs on the home machine as a child of this daemon.
     pub area: Option<OwnedFd>,
     /// Writes frames to the node.
     pub writer: Writer,
@@ -187,7 +188,8 @@ pub struct Session {
     pub(crate) memory: ReceivedChunks,
     /// Descriptors held at home that guests pass to each other.
     pub(crate) shared: SharedObjects,
-    /// Read-ahead and write-behind state of the streams that guests use without round trips.
+    /// Read-ahead and write-behind state of the sockets, pipes, terminals and files at home that guests use
+    /// without round trips.
     pub(crate) streams: Arc<Streams>,
     pub(crate) stand_ins: Placeholders,
     /// Watches the parent pids, resource limits and host names that the node has cached.
@@ -216,8 +218,8 @@ pub struct Session {
 /// The next session number to assign.
 static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
 
-/// The next handle to assign to a descriptor held at home. Handles are unique across sessions, so that a
-/// migrating guest keeps its own.
+/// The next handle, the id by which a node refers to a descriptor held at home. Handles are unique across
+/// sessions, so that they stay valid when a guest migrates.
 static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
 
 impl Session {
@@ -321,7 +323,7 @@ impl Session {
         })
     }
 
-    /// Starts a job whose root deputy is at the other end of `channel`.
+    /// Starts a job on the node. `channel` leads to the deputy of the job's first process.
     pub fn start_job(
         self: &Arc<Self>,
         job: Arc<Job>,
@@ -422,7 +424,8 @@ impl Session {
         self.load_cache.get_or_fetch(|| self.node.load())
     }
 
-    /// Allocates `count` consecutive handles and returns the first.
+    /// Allocates `count` consecutive ids by which the node refers to descriptors held at home, and returns
+    /// the first.
     pub fn new_handles(&self, count: u64) -> u64 {
         HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
     }
@@ -636,7 +639,7 @@ impl Session {
         Ok(self.writer.write_frame(Kind::CallReply, id, &[head.as_bytes()])?)
     }
 
-    /// Replies to a handle operation with `errno` on behalf of a deputy.
+    /// Fails a guest's operation on a descriptor held at home with `errno`, replying in place of its deputy.
     pub fn fail_operation(&self, id: u64, errno: i32) -> Result<(), SessionError> {
         let head = HandleReply {
             result: (-i64::from(errno)).into(),
@@ -650,12 +653,13 @@ impl Session {
             .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
     }
 
-    /// Reports success for a handle operation that the agent has executed itself.
+    /// Reports success for a guest's operation on a descriptor held at home, which this daemon has executed
+    /// in place of the deputy.
     pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
         self.fail_operation(id, 0)
     }
 
-    /// Answers a file request with a status.
+    /// Answers a FUSE request from the node with `errno` and no data.
     pub fn answer_file(&self, id: u64, unique: u64, errno: i32) -> Result<(), SessionError> {
         let reply = status_reply(unique, errno);
         Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)

@@ -32,7 +32,7 @@ pub enum Outstanding {
         deputy: Arc<DeputyEntry>,
         /// The new process becomes a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
-        /// The node wants spare deputies for later forks.
+        /// The node asks for pre-forked deputies, so that later forks need no round trip.
         wants_spares: bool,
         /// Receives the child's pid or an errno.
         answer: Answer<Result<u32, i32>>,
@@ -41,7 +41,8 @@ pub enum Outstanding {
     File(PendingLock),
     /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
     Share(Arc<DeputyEntry>, u64),
-    /// A request to a deputy for a duplicate of the descriptor with this handle, to use as a stream.
+    /// A request to a deputy for a duplicate of the descriptor with this handle, on which home's daemon will
+    /// read ahead and write behind.
     Stream(Arc<DeputyEntry>, u64),
     /// A system call that waits while a guest is migrated home.
     Homeward(Arc<DeputyEntry>),

@@ -14,12 +14,12 @@ use crate::process::deputies::DeputyEntry;
 const WAKE_KEY: u64 = u64::MAX;
 const STREAMS_KEY: u64 = u64::MAX - 1;
 
-/// What the event loop has to attend to.
+/// An event that wakes a session's event loop.
 #[derive(Debug)]
 pub enum Ready {
-    /// A stream has changed its state.
+    /// A descriptor on which home reads ahead or writes behind for a guest has changed state.
     Streams,
-    /// A deputy's channel. `readable` includes hang-ups and errors.
+    /// A deputy's channel is ready for I/O. `readable` includes hang-ups and errors.
     Deputy {
         pid: u32,
         readable: bool,
@@ -27,11 +27,12 @@ pub enum Ready {
     },
 }
 
-/// An epoll instance for deputy channels and streams, which other threads can wake.
+/// An epoll instance for deputy channels and for descriptors with read-ahead or write-behind. Other threads
+/// can wake it.
 #[derive(Debug)]
 pub struct Poller {
     epoll: OwnedFd,
-    /// An eventfd. It is edge-triggered, so it need not be read.
+    /// The eventfd by which other threads wake the event loop. It is edge-triggered, so it need not be read.
     wake: OwnedFd,
 }
 

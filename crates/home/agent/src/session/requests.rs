@@ -427,9 +427,9 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards a request that was deferred behind buffered stream writes. Skips the waits for deputies: the
-    /// link's reader has already done those, and the caller may be the thread that would have to complete
-    /// newer ones.
+    /// Forwards a request to its deputy after it was deferred behind the guest's buffered writes. Does not
+    /// wait for pending deputy exits or unlocks: the thread that read the request already did, and the caller
+    /// may be the thread that has to complete newer ones.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -468,7 +468,8 @@ impl Session {
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// Sends a deputy the memory area shared with the embedded node, unless it already has it.
+    /// Sends a deputy the memory shared with a node that runs on the home machine, unless the deputy already
+    /// has it.
     fn give_area(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         let Some(area) = &self.area else {
             return Err(SessionError::Violation(
@@ -615,7 +616,8 @@ impl Session {
         self.notice_once(pid, format!("{text}: {}", wire::presentable(why)))
     }
 
-    /// With `-v`, says why a guest cannot come home for something that is possible only there.
+    /// With `-v`, tells the user why a guest cannot migrate home for the operation `what`, which only works
+    /// there.
     pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
         if self.verbose_root(pid).is_some() {
             // If the deputy's channel has failed, its session hears of that.
@@ -623,7 +625,7 @@ impl Session {
         }
     }
 
-    /// Returns the root deputy of a guest's job if the job runs in verbose mode.
+    /// Returns the deputy of the first process in a guest's job, if the job runs in verbose mode.
     fn verbose_root(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let deputy = self.deputy(pid)?;
         self.deputy(deputy.job).filter(|root| root.verbose)

@@ -260,7 +260,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Forwards the node's message about a delegated mailbox connection to the coordination thread.
+    /// Queues a node's event on a mailbox connection, which home lets that node serve, for the thread that
+    /// runs home's coordination service.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

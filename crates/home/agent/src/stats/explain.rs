@@ -44,7 +44,7 @@ struct ExitedTotals {
     command: String,
     /// Total CPU time of the exited processes.
     cpu: Duration,
-    /// The first process's total number of migrations and the most recent ones.
+    /// How often the job's first process has migrated, and its most recent migrations.
     moves: (u32, Vec<Moved>),
 }
 
@@ -61,7 +61,8 @@ impl Job {
         })
     }
 
-    /// Registers the calling thread as the job's monitor. It is unparked when the first process exits.
+    /// Registers the calling thread as the one that monitors the job's activity on its node. It is unparked
+    /// when the job's first process exits.
     pub(crate) fn set_monitor(&self) {
         let _ = self.monitor.set(std::thread::current());
     }

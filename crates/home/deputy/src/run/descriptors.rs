@@ -25,7 +25,8 @@ pub struct Inventory {
     numbers: Vec<RawFd>,
 }
 
-/// Open files by device and inode: the handle, or the guest's number if it is reopened by path, and this process's descriptor.
+/// The open files seen so far, by device and inode, for detecting duplicates. Each entry pairs the file's
+/// handle (or the guest's descriptor number, if it is reopened by path) with this process's descriptor.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
@@ -178,7 +179,8 @@ impl Inventory {
         (handles, stderr)
     }
 
-    /// The duplicates of regular files, if this process has record locks that closing them could release.
+    /// Returns the duplicate descriptors of regular files if this process holds record locks, which closing a
+    /// duplicate could release.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors

@@ -1,4 +1,4 @@
-//! `afield run`: starts a job and becomes its root deputy.
+//! `afield run`: starts a job on a node and becomes the deputy of the job's first process.
 
 mod copying;
 pub mod descriptors;
@@ -48,7 +48,8 @@ pub struct Job {
     pub place_name: String,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
-    /// Number of node instances that the place's command provides. The job may run on any of them.
+    /// Number of nodes that can be started with the login command configured in `place`. The job may run on
+    /// any of them.
     pub instances: u32,
     /// Report each unsupported system call to the user once.
     pub verbose: bool,
@@ -56,9 +57,10 @@ pub struct Job {
     pub stay: bool,
     /// Allows [`run`] to return `AlternativeStart::Here` if the job would run better at home.
     pub may_start_at_home: bool,
-    /// Allows `run` to return `AlternativeStart::Supervised` if the job needs a parent supervisor in order to migrate home.
+    /// Allows `run` to return `AlternativeStart::Supervised` if only an ancestor may trace the job, so that
+    /// it needs an afield parent process in order to migrate home.
     pub may_have_parent: bool,
-    /// The parent supervisor that lets this process migrate home, if any.
+    /// The afield parent process that may trace this one and so lets it migrate home, if any.
     pub parent: Option<Parent>,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
@@ -68,12 +70,13 @@ pub struct Job {
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
-/// The alternative way to start a job that `run` did not start.
+/// How the caller should start a job that `run` declined to start.
 #[derive(Debug, Clone)]
 pub enum AlternativeStart {
-    /// Start at home. Carries the time that the job's last run lost on its node.
+    /// Start at home. Carries the time that the job's last run on a node spent waiting for round trips.
     AtHome(Duration),
-    /// Start on the given node, under a supervisor.
+    /// Start on the given node, as the child of a supervisor process that may trace the job in order to
+    /// migrate it home.
     Supervised {
         /// The node to run on.
         place: Place,
@@ -491,7 +494,7 @@ impl Attempt<'_> {
     }
 }
 
-/// The state needed to become the root deputy of a job.
+/// The state needed to become the deputy of a job's first process.
 struct RootDeputySetup {
     channel: OwnedFd,
     incoming: Incoming,
@@ -600,7 +603,8 @@ impl Title {
     }
 }
 
-/// The handle that a job's first process holds to its parent supervisor.
+/// A job's connection to its supervisor: the parent process that may trace the job in order to migrate it
+/// home.
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,

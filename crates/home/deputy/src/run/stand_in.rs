@@ -28,7 +28,8 @@ pub const SUBCOMMAND: &str = "stand-in";
 pub struct DeputyHandoff {
     /// The process's open descriptors.
     pub inventory: Inventory,
-    /// The real handle that corresponds to handle 0 in `inventory`.
+    /// The first handle that the agent allocated for this process's open files. The handles in `inventory`
+    /// are relative to it.
     pub handle_first: u64,
     /// The command name for `ps`. `arguments` holds the NUL-terminated arguments.
     pub name: Vec<u8>,

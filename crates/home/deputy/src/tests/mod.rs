@@ -320,7 +320,7 @@ impl FakeAgent {
         }
     }
 
-    /// Asks the deputy to pre-fork a spare.
+    /// Asks the deputy to pre-fork a deputy for a future child of its guest.
     fn prepare(&mut self) -> Self {
         let asked = self.send_message(&ToDeputy::Prepare, None);
         match self.message() {

@@ -1,4 +1,4 @@
-//! Tests of promoting node-local objects to home.
+//! Tests of recreating at home the pipes and other kernel objects that a guest created on its node.
 
 use std::io::Read;
 

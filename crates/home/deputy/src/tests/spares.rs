@@ -106,7 +106,7 @@ fn a_spare_becomes_what_a_fork_would_be() {
     );
 }
 
-/// Spares are invisible to `wait` and produce no `SIGCHLD` for the guest.
+/// Unused pre-forked deputies are invisible to `wait` and produce no `SIGCHLD` for the guest.
 #[test]
 fn spares_are_not_seen() {
     let mut parent = FakeAgent::start(&[]);

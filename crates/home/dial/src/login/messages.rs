@@ -1,4 +1,4 @@
-//! The last lines that a login's command has printed outside the bootstrap protocol.
+//! The most recent diagnostic output of the command, such as ssh, that logs in to a node.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};

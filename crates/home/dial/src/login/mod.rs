@@ -42,14 +42,15 @@ use program::Program;
 /// Prefix of each line that the bootstrap script prints.
 const MARK: &str = "afield-bootstrap ";
 
-/// Timeout for each line of the bootstrap script. A configured command's first line has none while a client
-/// is waiting.
+/// Timeout for each line of output from the script that starts a node. It does not apply to the first line
+/// from a configured login command, such as `srun`, while a client is waiting.
 pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How often a pending login shows new messages and checks that it is still wanted.
+/// How often a login in progress shows its command's new output and checks that a client still waits for it.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// Time that a cancelled command gets to withdraw its request before it is killed.
+/// Time that a cancelled login command, such as `srun`, gets to withdraw its batch request before it is
+/// killed.
 pub const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Timeout for writing each chunk of the executable, and for the confirmation of the upload.
@@ -58,7 +59,8 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(60);
 /// Minimum upload rate for the executable. A slower upload times out.
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
-/// Maximum number of bytes of other output before a line of the bootstrap script.
+/// Maximum number of bytes of unrelated output, such as a login banner, accepted before a line from the
+/// script that starts the node.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Number of bytes uploaded between progress reports.
@@ -132,7 +134,8 @@ impl From<String> for Refusal {
 /// Upload progress callback, called with the bytes sent and the total.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
-/// Inspects the messages of a pending login. An error cancels the login.
+/// A callback that is given a login command's output periodically while the login is in progress. An error
+/// cancels the login.
 type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
 
 /// Builds the error for a failed login from the command's final output.
@@ -150,7 +153,8 @@ pub struct Login {
     failed: Failed,
 }
 
-/// A login connection during the bootstrap, before it becomes a link.
+/// A connection to a remote shell while it is used to upload and start the node daemon, before it carries the
+/// link protocol.
 pub struct Bootstrap {
     stream: TcpStream,
     program: Program,
@@ -285,7 +289,8 @@ fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
 }
 
 impl Bootstrap {
-    /// Waits until the command gives a shell. `poll` is called periodically and can end the wait.
+    /// Waits until the login command has started a shell on the remote machine. `poll` is called periodically
+    /// and can end the wait.
     pub fn await_shell(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<(), Refusal> {
         match self.line(deadline, poll)?.as_str() {
             "shell" => Ok(()),

@@ -20,10 +20,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::messages::Messages;
 use super::{LOGIN_TIME_MAX, POLL_PERIOD, TERMINATE_TIME_MAX};
 
-/// A command's messages are shown once it has taken this long. A quick login stays silent.
+/// Time after which a login command's output is shown to the user, so that a quick login stays silent.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
-/// A command that prints nothing is reported after this time.
+/// Time after which the user is notified that a login command is still running, if it has printed nothing.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A client that needs a node.
@@ -101,8 +101,8 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// Waits until no other thread is logging in to this node. Without a requester, the ordinary login
-    /// timeout also applies to a batch queue.
+    /// Waits until no other thread is logging in to this node. If there is no client (`requester`) that could
+    /// cancel the wait, the ordinary login timeout applies even to time spent in a batch queue.
     ///
     /// # Errors
     /// Returns the reason if the wait was abandoned.
@@ -137,7 +137,8 @@ impl Logins {
         !self.all().is_empty()
     }
 
-    /// Cancels the commands that have not given a shell yet, and waits until they have withdrawn their requests.
+    /// Cancels the login commands that have not started a remote shell yet, and gives them time to withdraw
+    /// their batch requests.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + 2 * POLL_PERIOD + TERMINATE_TIME_MAX;
@@ -174,7 +175,7 @@ struct State {
 struct Waiter {
     requester: Option<Arc<dyn Requester>>,
     since: Instant,
-    /// Number of the current command's messages that this client has seen; `None` until it has been shown
+    /// Number of the login command's output lines that this client has seen; `None` until it has been shown
     /// anything.
     seen: Option<u64>,
 }

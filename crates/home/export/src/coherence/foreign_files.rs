@@ -18,10 +18,12 @@ use rustix::fs::{CWD, Mode, OFlags};
 use super::Writers;
 use crate::files::proc_path;
 
-/// Lower bound on the mtime age threshold, regardless of the kernel's writeback settings.
+/// Minimum time for which another user's file must be unmodified before it is assumed to have no mmap
+/// writers, regardless of the kernel's writeback settings.
 const AGE_MIN: Duration = Duration::from_secs(60);
 
-/// The mtime age threshold used when there is no periodic writeback.
+/// Time for which another user's file must be unmodified before it is assumed to have no mmap writers, if
+/// periodic writeback is disabled.
 const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 
 /// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
@@ -41,8 +43,8 @@ static AGE: LazyLock<Duration> = LazyLock::new(|| {
     )
 });
 
-/// Computes the age threshold, given that the kernel writes back pages dirty for longer than `expire` and
-/// checks every `writeback`.
+/// Computes how old an mtime must be to rule out ongoing mmap stores, given that the kernel writes back pages
+/// dirty for longer than `expire` and checks every `writeback`.
 fn age(expire: Option<Duration>, writeback: Option<Duration>) -> Duration {
     match (expire, writeback) {
         (Some(expire), Some(writeback)) if !writeback.is_zero() => {

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Maximum number of changes retained for in-flight requests. Falling further behind invalidates everything.
+/// Maximum number of file changes retained for in-flight requests. If older ones are needed, the node's whole
+/// cache is invalidated.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,10 +46,11 @@ impl Entry {
     }
 }
 
-/// A session's change log. Everything except [`end`](Self::end) requires the registry lock.
+/// The file changes to report to one session's node. Everything except [`end`](Self::end) requires the lock
+/// on the shared coherence state.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The most recent changes. The first has sequence number `end - kept.len()`.
+    /// The most recent changes. The first has sequence number `end - entries.len()`.
     entries: VecDeque<Entry>,
     /// Number of changes already sent to the node.
     sent: u64,

@@ -104,12 +104,13 @@ const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_F
 /// Maximum number of consecutive reads of the event queue before giving up and invalidating everything.
 const READS_MAX: usize = 1000;
 
-/// Minimum interval between flushes of all marks when the mark limit is reached.
+/// Minimum interval between removals of all fanotify marks, which happen when the limit on their number is
+/// reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long cached data of a file with external writers survives replies that carry data of other such files.
-/// A program may need pages of several files at once, and would livelock if each reply invalidated the
-/// others.
+/// How long a node may keep data of a file that other processes have open for writing, while home sends it
+/// only data of other such files. A program may need pages of several files at once, and would livelock if
+/// each reply invalidated the others.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
@@ -122,10 +123,11 @@ const PAUSE_MAX: Duration = Duration::from_millis(32);
 /// `FS_CASEFOLD_FL`.
 const CASEFOLD: u32 = 0x4000_0000;
 
-/// Interval at which the idle notifier thread checks whether the registry still exists.
+/// Interval at which the idle thread that sends invalidations checks whether `Coherence` has been dropped, so
+/// that it can exit.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Gives the registry access to a session's inodes.
+/// Lets the cache invalidation code use the descriptors and attributes of a session's inodes.
 pub trait InodeAccess: Send + Sync {
     /// Calls `look` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
     /// a file.
@@ -138,7 +140,7 @@ pub trait InodeAccess: Send + Sync {
     fn current_attributes(&self, node: u64) -> Option<Attributes>;
 }
 
-/// A file system that can be watched.
+/// A file system whose changes fanotify can report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileSystem {
     /// The file system ID used in fanotify events.
@@ -173,7 +175,7 @@ fn is_watchable(magic: u32) -> bool {
     )
 }
 
-/// A subscriber to a mark: a session, and its ID for the inode.
+/// A session to notify when a watched inode changes, and that session's ID for the inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Watcher {
     session: u32,
@@ -186,15 +188,17 @@ struct Record {
     watchers: Vec<Watcher>,
 }
 
-/// The registry's per-session state.
+/// The state needed to send cache invalidations to one session's node.
 struct Listener {
     log: Log,
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,
-    /// Hot inodes: files with external writers whose data has been sent since their last invalidation.
+    /// Files whose data was sent to the node while other processes could change it without an event, and
+    /// when. They are yet to be invalidated.
     hot: HashMap<u64, Instant>,
-    /// Sequence number of the first hot-file invalidation that preceded the last frame.
+    /// Change log position at which the invalidations for the files in `hot` began, when the last frame was
+    /// sent.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -232,16 +236,18 @@ pub struct Coherence {
     pid: i32,
     /// Whether the agent runs as root.
     root: bool,
-    /// Sequence number for the next mark.
+    /// Sequence number for the next fanotify mark, used to tell whether an inode was already watched when its
+    /// state was read.
     stamp: AtomicU64,
-    /// Number of marks in the registry.
+    /// Number of inodes that have a fanotify mark.
     marks: AtomicUsize,
     /// Generation counter, incremented on each mount change or full invalidation.
     resets: AtomicU64,
     state: Mutex<State>,
-    /// Read-locked during lease probes; write-locked to exclude them.
+    /// Read-locked while a brief `F_SETLEASE` tests a file for writers; write-locked by operations that such
+    /// a lease could make fail.
     probing: RwLock<()>,
-    /// Serializes lease probes.
+    /// Serializes the brief `F_SETLEASE` calls that test whether a file is open for writing.
     probe_lock: Mutex<()>,
 }
 
@@ -354,7 +360,7 @@ impl Coherence {
         self.probe_opened_files(state, opened);
     }
 
-    /// Removes all marks and invalidates everything on every node.
+    /// Removes all fanotify marks and invalidates every node's entire file cache.
     fn reset(&self, state: &mut State) {
         self.resets.fetch_add(1, Ordering::SeqCst);
         let _ = sys::remove_all_marks(self.group.as_fd());
@@ -573,8 +579,8 @@ fn authors_now(state: &State) -> HashSet<u32> {
     authors(state, false)
 }
 
-/// Logs a change for every watcher of `key`. Skips the `author` session, unless it has several inode IDs for
-/// the file.
+/// Queues an invalidation for every session that watches the inode `key`. Skips `author`, the session that
+/// made the change, unless it has several inode IDs for the file.
 fn notify_watchers<'a>(
     state: &mut State,
     key: &Key,
@@ -603,7 +609,8 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Calls `ask` for each watcher of `key` until one provides a descriptor. Returns whether any did.
+/// Calls `ask` for each session that watches the inode `key`, until one provides a descriptor of it. Returns
+/// whether any did.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

@@ -20,7 +20,7 @@ use super::{
 use crate::files::{PathDescriptor, proc_path};
 
 impl Coherence {
-    /// Registers a session. `ways` provides access to its inodes.
+    /// Registers a session to receive cache invalidations. `ways` provides access to its inodes.
     pub fn join(self: &Arc<Self>, ways: Weak<dyn InodeAccess>) -> Session {
         let (end, author) = <(Arc<NextSequence>, Arc<WriteActivity>)>::default();
         let mut state = self.lock();
@@ -49,7 +49,7 @@ impl Coherence {
     }
 }
 
-/// A session's handle to the coherence registry. Dropping it unregisters the session.
+/// A session's subscription to changes in the files that its node caches. Dropping it unsubscribes.
 #[derive(Debug)]
 pub struct Session {
     pub(super) coherence: Arc<Coherence>,
@@ -64,7 +64,8 @@ pub struct Session {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(u64);
 
-/// Guard that marks the session as possibly modifying files.
+/// Guard held while a session's request may modify files, so that the resulting fanotify events can be
+/// attributed to that session.
 #[derive(Debug)]
 pub struct ChangeGuard<'a>(&'a WriteActivity);
 
@@ -76,7 +77,8 @@ impl Drop for ChangeGuard<'_> {
 }
 
 impl Session {
-    /// Samples the change log position. Call before executing a request.
+    /// Returns the current position in the log of file changes. Call before executing a request, to detect
+    /// changes that race with it.
     pub fn begin(&self) -> LogPosition {
         LogPosition(self.end.get())
     }
@@ -88,7 +90,8 @@ impl Session {
     }
 
     /// Appends the invalidations that must directly follow a reply: all changes since the request started. If
-    /// the reply carries cacheable data of a file with external writers, `hot` is that inode.
+    /// the reply carries cacheable data of a file that other processes may be writing to, `hot` is that
+    /// inode.
     pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -120,7 +123,9 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns a stamp for [`is_active_since`](Mark::is_active_since). Call before reading an inode's state.
+    /// Returns the next fanotify mark's sequence number, with which
+    /// [`is_active_since`](Mark::is_active_since) can tell whether an inode was already watched at this
+    /// point. Call before reading an inode's state.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -193,8 +198,8 @@ impl Session {
         self.coherence.remove_watcher(&mut state, watcher, mark, file);
     }
 
-    /// Lets the node cache that a watched directory is writable, and invalidates that when the directory
-    /// becomes immutable. Returns false if it already is.
+    /// Lets the node cache write permission on a watched directory until it becomes immutable (`chattr +i`).
+    /// Returns false if it is already immutable.
     pub fn track_writable(&self, node: u64, directory: Arc<PathDescriptor>) -> bool {
         let mut state = self.coherence.lock();
         let Some(listener) = state.listeners.get_mut(&self.number) else {
@@ -234,8 +239,8 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Probes a watched file for external writers through the descriptor that the session's guests write to.
-    /// There are none if that is the file's only open descriptor.
+    /// Tests whether other processes may write to a watched file, using the descriptor that the session's
+    /// guests write to. None can if that is the file's only open descriptor.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -281,7 +286,8 @@ impl Session {
         }
     }
 
-    /// Runs `work` with lease probes excluded, for operations that a lease could cause to fail.
+    /// Runs `work` while the agent takes no leases (`F_SETLEASE`) to test files for writers, since a lease
+    /// could make `work` fail.
     pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
         let _alone = self
             .coherence

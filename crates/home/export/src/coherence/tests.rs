@@ -538,7 +538,7 @@ fn an_idle_session_is_told_by_a_thread() {
     assert!(list(&payload).contains(&OwnedChange::Contents(2)));
 }
 
-/// An inode has the same key through every mount.
+/// An inode has the same file system ID and file handle through every mount.
 #[test]
 fn another_mount_of_it_changes_the_same_file() {
     let home = Home::new();

@@ -6,15 +6,16 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// Maximum number of writer probes per `PROBE_WINDOW` window caused by opens from unidentified processes, which may
-/// themselves be probes by another agent.
+/// Maximum number of times per `PROBE_WINDOW` that a file is tested for writers because an unidentified
+/// process opened it. Such an open may itself be another agent's test.
 const PROBES_MAX: u32 = 8;
 
-/// Rate-limit window for writer probes. A file that exceeds the limit is not probed for the rest of the
-/// window.
+/// Rate-limit window for testing whether a file is open for writing. A file that exceeds the limit is not
+/// tested for the rest of the window.
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
-/// A watched inode, with its cached writer and search permission state.
+/// An inode watched by fanotify, with cached answers to whether other processes may write to it and whether
+/// all guests may search it.
 #[derive(Debug)]
 pub struct Mark {
     pub(super) key: Key,
@@ -24,16 +25,19 @@ pub struct Mark {
     pub(super) case_insensitive: bool,
     /// Whether this process may take a lease on the file to probe for writers.
     pub(super) can_lease: bool,
-    /// Rate limiter for probes caused by open events: the count and the start of the window.
+    /// Rate limiter for the tests for writers that open events trigger: their count and the start of the
+    /// window.
     probes: Mutex<(u32, Option<Instant>)>,
-    /// Sequence number of the mark. The mark covers only state read after its creation.
+    /// Sequence number of this fanotify mark, used to tell whether it existed when the inode's state was
+    /// read. Earlier changes raised no event.
     number: AtomicU64,
-    /// Whether the mark is still active.
+    /// Whether fanotify still watches the inode.
     alive: AtomicBool,
-    /// The cached [`Writers`] value; `doubts` is its generation counter.
+    /// Whether other processes may write to the file, as a cached [`Writers`] value. `writers_generation`
+    /// counts its invalidations.
     writers: AtomicU8,
     writers_generation: AtomicU64,
-    /// The directory's cached [`Search`] value.
+    /// Whether all guests may search the directory, as a cached [`Search`] value.
     search: AtomicU8,
     search_generation: AtomicU64,
 }
@@ -77,13 +81,13 @@ impl Mark {
         }
     }
 
-    /// Returns true if the mark is still active.
+    /// Returns true if fanotify still watches the inode.
     pub fn is_alive(&self) -> bool {
         self.alive.load(Ordering::SeqCst)
     }
 
-    /// Returns true if the mark has been active since `stamp`, so that state read since then is invalidated
-    /// when it changes.
+    /// Returns true if fanotify has watched the inode ever since the sequence number `stamp` was sampled, so
+    /// that state read since then is invalidated when it changes.
     pub fn is_active_since(&self, stamp: u64) -> bool {
         self.is_alive() && self.number.load(Ordering::SeqCst) < stamp
     }
@@ -92,7 +96,7 @@ impl Mark {
         self.alive.store(false, Ordering::SeqCst);
     }
 
-    /// Counts a writer probe. Returns false if the rate limit is exceeded.
+    /// Counts one test of whether the file is open for writing. Returns false if the rate limit is exceeded.
     pub(super) fn may_probe(&self) -> bool {
         let mut asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
         if asked.1.is_none_or(|since| since.elapsed() > PROBE_WINDOW) {
@@ -102,13 +106,13 @@ impl Mark {
         asked.0 <= PROBES_MAX
     }
 
-    /// Returns true while writer probes are suspended by the rate limit.
+    /// Returns true while the rate limit suspends tests of whether the file is open for writing.
     pub(super) fn is_throttled(&self) -> bool {
         let asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
     }
 
-    /// Returns the file's cached writer state.
+    /// Returns the cached answer to whether other processes may have the file open for writing.
     pub fn writers(&self) -> Writers {
         match self.writers.load(Ordering::SeqCst) {
             0 => Writers::Unknown,
@@ -117,12 +121,14 @@ impl Mark {
         }
     }
 
-    /// Returns the generation of the writer state. Sample it before probing.
+    /// Returns how often the cached `writers` value has been invalidated. Sample it before testing for
+    /// writers, so that a stale result is discarded.
     pub fn writers_generation(&self) -> u64 {
         self.writers_generation.load(Ordering::SeqCst)
     }
 
-    /// Invalidates the cached writer state. Requires the registry lock.
+    /// Forgets whether other processes have the file open for writing. Requires the lock on the shared
+    /// coherence state.
     pub(super) fn invalidate_writers(&self) {
         self.writers_generation.fetch_add(1, Ordering::SeqCst);
         self.writers.store(0, Ordering::SeqCst);
@@ -143,7 +149,8 @@ impl Mark {
         }
     }
 
-    /// Returns the generation of the search permission state. Sample it before checking permissions.
+    /// Returns how often the cached search permission has been invalidated. Sample it before checking
+    /// permissions, so that a stale result is discarded.
     pub fn search_generation(&self) -> u64 {
         self.search_generation.load(Ordering::SeqCst)
     }

@@ -10,7 +10,8 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 
 use crate::files::PathDescriptor;
 
-/// Maximum number of tracked directories per session. Each is polled before every message.
+/// Maximum number of directories that one node may cache as writable. Each is checked for the immutable flag
+/// before every message.
 const DIRECTORIES_MAX: usize = 4;
 
 /// The directories that a session's node caches as writable, by inode ID.
@@ -18,8 +19,8 @@ const DIRECTORIES_MAX: usize = 4;
 pub struct WritableDirectories(Vec<(u64, Arc<PathDescriptor>)>);
 
 impl WritableDirectories {
-    /// Tracks a directory unless it is immutable. Returns the ID of the directory evicted to stay within the
-    /// limit, if any.
+    /// Records that the node caches a directory as writable, unless it is immutable. Returns the ID of the
+    /// directory evicted to stay within the limit, if any.
     pub fn add(&mut self, node: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(node);
         if is_immutable(&*directory) {
@@ -29,12 +30,12 @@ impl WritableDirectories {
         (self.0.len() > DIRECTORIES_MAX).then(|| self.0.remove(0).0)
     }
 
-    /// Returns true if the directory is tracked.
+    /// Returns true if the node may cache this directory as writable.
     pub fn has(&self, node: u64) -> bool {
         self.0.iter().any(|(known, _)| *known == node)
     }
 
-    /// Stops tracking a directory.
+    /// Stops polling a directory for the immutable flag.
     pub fn forget(&mut self, node: u64) {
         self.0.retain(|(known, _)| *known != node);
     }

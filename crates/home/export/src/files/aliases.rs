@@ -1,6 +1,8 @@
-//! Temporary names for removed files, by which the target of a move opens what a process has mapped.
+//! Aliases: temporary names for unlinked files, so that the node to which a process migrates can open those
+//! that it has mapped.
 //!
-//! An alias is [`ALIAS_PREFIX`] and an inode's id. It is valid in every directory and listed in none.
+//! An alias is [`ALIAS_PREFIX`] followed by an inode's id. It resolves in every directory and is listed in
+//! none.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -11,7 +13,8 @@ use afield_link::sharing::ALIAS_PREFIX;
 use super::FileService;
 use super::inodes::{Identity, Inode, Pin, stat_descriptor};
 
-/// One pin for each alias that has been added and not removed.
+/// The unlinked inodes that a node can look up under a temporary name during a migration. Each entry keeps
+/// its inode's descriptor open.
 #[derive(Debug, Default)]
 pub(super) struct Aliases(Mutex<Vec<Pin>>);
 
@@ -30,10 +33,11 @@ impl Aliases {
 }
 
 impl FileService {
-    /// Adds an alias for an `O_PATH` descriptor and returns the id in its name.
+    /// Gives an unlinked file, passed as an `O_PATH` descriptor, a temporary name that the node can look up.
+    /// Returns the inode id contained in that name.
     ///
     /// # Errors
-    /// If the file's status cannot be read.
+    /// Fails if `statx` on the file fails.
     pub fn add_alias(&self, file: OwnedFd) -> std::io::Result<u64> {
         let node = self.inodes.enter(Identity::of(&stat_descriptor(&file)?), None);
         self.aliases.lock().push(node.pin());
@@ -42,7 +46,7 @@ impl FileService {
         Ok(node.id)
     }
 
-    /// Undoes one [`add_alias`](Self::add_alias).
+    /// Releases the temporary name that one call of [`add_alias`](Self::add_alias) gave to an unlinked file.
     pub fn remove_alias(&self, id: u64) {
         let mut pins = self.aliases.lock();
         if let Some(index) = pins.iter().position(|pin| pin.0.id == id) {
@@ -52,7 +56,8 @@ impl FileService {
         }
     }
 
-    /// An `O_PATH` descriptor of a file that is in use, by home's device number and the inode number that guests see.
+    /// Returns an `O_PATH` descriptor of a regular file that the node is using, given home's device number
+    /// and the inode number that guests see.
     pub fn find_in_use(&self, device: u64, inode_shown: u64) -> Option<OwnedFd> {
         // The translation is its own inverse.
         let inode = self.inode_shown(device, inode_shown);

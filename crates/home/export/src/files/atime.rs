@@ -1,4 +1,5 @@
-//! Per-mount properties of files: whether a read updates the atime, and whether idle files may stay pinned.
+//! Per-mount properties of files: whether a read updates the atime, and whether descriptors of idle files may
+//! stay open although they prevent unmounting.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -31,7 +32,7 @@ enum AtimePolicy {
 struct Options {
     files: AtimePolicy,
     directories: AtimePolicy,
-    /// Whether the mount is assumed to be permanent.
+    /// Whether the mount is assumed never to be unmounted while the system runs.
     permanent: bool,
 }
 
@@ -69,7 +70,8 @@ impl Mounts {
         }
     }
 
-    /// Returns true if a mount is assumed to be permanent. Idle handles must not keep other mounts busy.
+    /// Returns true if a mount is assumed never to be unmounted, such as `/` or `/home`. Idle handles must
+    /// not keep other mounts busy.
     pub fn is_permanent(&self, mount: u64, state: u64) -> bool {
         self.table(state)
             .get(&mount)

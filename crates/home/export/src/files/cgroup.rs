@@ -17,13 +17,15 @@ use super::inodes::{Identity, Inode, stat_descriptor};
 use super::validity::Cacheability;
 use super::{FileService, Result, proc_path};
 
-/// Memory files that stand in for limit files which home's groups lack. Like real ones they have size 0:
-/// `copy_file_range` and `splice` would cut the contents off at any other size.
+/// Empty memfds that stand in for cgroup resource limit files that do not exist at home; the node supplies
+/// the contents. Like real ones they have size 0: `copy_file_range` and `splice` would cut the contents off
+/// at any other size.
 #[derive(Debug, Default)]
 pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 
 impl FileService {
-    /// Returns the limit file that an inode is for the process `pid`.
+    /// Returns which cgroup resource limit file an inode is, if it belongs to a cgroup of process `pid` or to
+    /// an ancestor cgroup.
     pub(super) fn limit_file(&self, node: &Inode, pid: u32) -> Option<LimitFile> {
         let Some(name) = node.name() else {
             // A guest that arrives from another node opens that session's placeholder by an alias.
@@ -39,7 +41,8 @@ impl FileService {
         version_of_own_group(&*directory, pid).map(|_| file)
     }
 
-    /// Handles a lookup that found nothing: supplies a placeholder if the node requires the file.
+    /// Answers the lookup of a cgroup resource limit file that does not exist at home with an empty memfd, if
+    /// the node requires the file to exist.
     pub(super) fn find_placeholder(
         &self,
         header: &RequestHeader,
@@ -72,8 +75,9 @@ impl FileService {
     }
 }
 
-/// Returns the cgroup version of a directory that is a group of the process, or an ancestor of one. Other
-/// groups keep home's values, for programs that monitor or manage them.
+/// Returns the cgroup version of `directory` if it is a cgroup of the process, or an ancestor of one. Only
+/// these show the node's resource limits; other cgroups keep home's values, for programs that monitor or
+/// manage them.
 fn version_of_own_group(directory: impl AsFd, pid: u32) -> Option<u8> {
     let version = match rustix::fs::fstatfs(&directory).ok()?.f_type {
         libc::CGROUP_SUPER_MAGIC => 1,

@@ -52,8 +52,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Passes a file's descriptor to a node on this machine for direct reads, provided that it is read-only
-    /// and changes to it will be reported.
+    /// Passes a file's descriptor to a node on this machine for direct reads, provided that the file is open
+    /// read-only and the node will be notified of changes to it.
     fn hand_over(&self, handle: u64, file: &OpenFile) -> bool {
         let may = file.cached && !file.writes() && self.has_no_external_writers(file);
         let fd_channel = self.fd_channel.as_ref().filter(|_| may);

@@ -6,8 +6,8 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::coherence::FileSystem;
 
-/// Bit position at which a file system's index is mixed into inode numbers, if guests see it as part of the
-/// enclosing file system.
+/// Shift applied to a file system's index before it is XORed into inode numbers. This keeps them unique when
+/// guests see several of home's file systems as one.
 const INDEX_SHIFT: u32 = 48;
 
 /// Whether a file system reports reliable file sizes.
@@ -25,7 +25,7 @@ pub enum Class {
 struct Device {
     index: u64,
     class: Option<Class>,
-    /// Cached result of whether the file system can be watched.
+    /// Cached answer to whether fanotify can report the file system's changes; `None` until checked.
     watchable: Option<Option<FileSystem>>,
 }
 

@@ -35,7 +35,7 @@ pub struct OpenDirectory {
     descriptor: OwnedFd,
     /// Whether a lock has been requested on the directory.
     pub locks: AtomicBool,
-    /// Keeps the inode reachable.
+    /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or removal.
     pub node: Pin,
     /// Whether the node may cache the listing.
     pub cached: bool,
@@ -57,7 +57,8 @@ impl OpenDirectory {
         }
     }
 
-    /// Returns the change log position at which entries were last read from the kernel.
+    /// Returns the position in the log of file changes at which the buffered entries were read. Later changes
+    /// may have made them stale.
     pub fn filled(&self) -> Option<LogPosition> {
         self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
     }
@@ -79,7 +80,8 @@ struct Listing {
     start: usize,
     /// Whether the kernel has reported the end of the directory.
     ended: bool,
-    /// The change log position at which `records` was read.
+    /// The position in the log of file changes at which `records` was read. Later changes may have made them
+    /// stale.
     filled: Option<LogPosition>,
 }
 

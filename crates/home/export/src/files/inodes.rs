@@ -129,7 +129,7 @@ pub struct Inode {
     mark: Mutex<Option<Arc<Mark>>>,
     /// The most recent read-only open of this inode.
     reader: Mutex<Weak<OpenFile>>,
-    /// Whether the inode is known to be unwatchable.
+    /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
     /// The content version whose hashes were last sent to the node; 0 if none.
     pub sent_version: AtomicU64,
@@ -173,7 +173,7 @@ impl Inode {
         *lock(&self.reader) = Arc::downgrade(reader);
     }
 
-    /// Records the mark that now watches this inode.
+    /// Records the fanotify mark that now watches this inode.
     pub fn set_mark(&self, mark: &Arc<Mark>) {
         *lock(&self.mark) = Some(Arc::clone(mark));
     }
@@ -183,7 +183,7 @@ impl Inode {
         self.unwatchable.load(Ordering::Relaxed)
     }
 
-    /// Records that this inode cannot be watched.
+    /// Records that fanotify cannot watch this inode, so that nodes must not cache it.
     pub fn set_unwatchable(&self) {
         self.unwatchable.store(true, Ordering::Relaxed);
     }
@@ -247,7 +247,7 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 pub struct InodeTable {
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
-    /// Inode IDs by last known parent directory. Locked after an inode's `place`.
+    /// Inode IDs by last known parent directory. Locked after an inode's `location`.
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
     /// Number of open `O_PATH` descriptors.
@@ -258,7 +258,7 @@ pub struct InodeTable {
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
     clock: AtomicU64,
-    /// The clock at the last two trims, older first.
+    /// The value of `clock` at the last two calls of `trim`, which closes unused descriptors; older first.
     trimmed: Mutex<[u64; 2]>,
 }
 
@@ -533,7 +533,8 @@ impl InodeTable {
         lock(&node.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
     }
 
-    /// Ensures that an inode, if known, stays reachable after one of its names is removed.
+    /// Keeps an inode's descriptor open before one of its names is removed, since it may be impossible to
+    /// reopen afterwards. Does nothing if the inode is not in the table.
     pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Inode>> {
         let node = self.find(identity)?;
         self.descriptor(&node, credentials).ok()?;
@@ -541,8 +542,8 @@ impl InodeTable {
         Some(node)
     }
 
-    /// Records that a name of the inode was removed. A concurrent lookup may have cleared the flag set before
-    /// the unlink.
+    /// Sets `nameless` after a name of the inode was removed, so that its descriptor stays open. A concurrent
+    /// lookup may have cleared that flag since it was set before the unlink.
     pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }

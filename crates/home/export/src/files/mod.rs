@@ -14,15 +14,15 @@
 //! | module | purpose |
 //! |---|---|
 //! | `decode` | request parsing and reply construction |
-//! | `nodes` | inode table and descriptor cache |
+//! | `inodes` | inode table and descriptor cache |
 //! | `devices` | several home file systems under one mount |
 //! | `credentials` | impersonation of callers |
 //! | `write_behind` | writes acknowledged before they are executed |
 //! | `validity` | what nodes may cache |
 //! | `contents` | hashes and inline data in open replies |
 //! | [`prefetch`] | replies sent before they are requested |
-//! | `reading` | effect of reads on the atime |
-//! | `attributes`, `names`, `open`, `data`, `directory`, `extended`, `locks`, `working` | request handlers |
+//! | `atime` | effect of reads on the atime |
+//! | `attributes`, `names`, `open`, `data`, `directory`, `xattr`, `locks`, `working_directory` | request handlers |
 
 mod aliases;
 mod atime;
@@ -177,16 +177,17 @@ pub struct FileService {
     aliases: aliases::Aliases,
     /// Whether any guest has changed its credentials or started with non-default capabilities.
     rights_differ: AtomicBool,
-    /// This session's handle to the agent's coherence registry.
+    /// The subscription to changes in the files that the node caches; `None` if caching is disabled.
     session: Option<coherence::Session>,
     /// Whether the node has a content cache.
     sends_contents: bool,
-    /// Memory shared with an embedded node.
+    /// Memory shared with a node on the home machine.
     area: Option<Area>,
-    /// Channel for passing file descriptors to an embedded node.
+    /// Channel for passing file descriptors to a node on the home machine.
     fd_channel: Option<Arc<FdChannel>>,
     prefetch: PrefetchState,
-    /// Number of entries created by guests that were removed before the reply could be built.
+    /// Counter that gives dummy inode numbers to entries that a guest created and another process removed
+    /// before the reply could be built.
     placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
@@ -247,8 +248,8 @@ impl FileService {
         }
     }
 
-    /// Sets the prefetch budget. With `siblings`, a query made for some files of a directory is prefetched
-    /// for all of them.
+    /// Sets how many replies may be sent before the node requests them. With `siblings`, a query made for
+    /// some files of a directory is prefetched for all of them.
     pub fn with_prefetch(self, generosity: PrefetchBudget, siblings: bool) -> Self {
         let early = PrefetchState::new(generosity, siblings);
         Self {

@@ -39,7 +39,7 @@ const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME);
 
-/// Flags needed to reopen a suspended read-only handle.
+/// The open flags that are reapplied when a read-only file, closed while idle, is reopened.
 const REOPEN_FLAGS: OFlags = OFlags::NONBLOCK
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME)
@@ -65,7 +65,7 @@ pub struct OpenFile {
     pub locks: AtomicBool,
     /// Whether the open file and its locks have been handed to another owner.
     pub transferred: AtomicBool,
-    /// Keeps the inode reachable.
+    /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
     pub node: Pin,
 }
 
@@ -128,7 +128,7 @@ pub struct Handles {
     next: AtomicU64,
 }
 
-/// A handle table entry, either open or suspended.
+/// A handle table entry: an open file, or one that was closed while idle and is reopened on its next use.
 #[derive(Debug)]
 enum Slot {
     Open(Open),
@@ -153,7 +153,7 @@ impl Handles {
         }
     }
 
-    /// Looks up a handle. The inner result is `Err` if the handle is suspended.
+    /// Looks up a handle. The inner result is `Err` if its file was closed while idle and must be reopened.
     fn find(&self, handle: u64, node: u64) -> Result<std::result::Result<Open, Arc<SuspendedHandle>>> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.get(&handle).filter(|slot| slot.node() == node) {
@@ -163,7 +163,7 @@ impl Handles {
         }
     }
 
-    /// Returns the number of handles, including suspended ones.
+    /// Returns the number of handles, including those whose files are closed while idle.
     pub fn count(&self) -> usize {
         self.table.read().unwrap_or_else(PoisonError::into_inner).len()
     }
@@ -186,8 +186,9 @@ impl Handles {
         table.remove(&handle)
     }
 
-    /// Suspends a handle and returns the old entry for the caller to close. Fails if another thread is using
-    /// the file or if it has been locked, since closing would release the lock.
+    /// Marks an idle handle for reopening on its next use, and returns the old entry for the caller to close.
+    /// Fails if another thread is using the file or if it has been locked, since closing would release the
+    /// lock.
     fn suspend(&self, handle: u64, open: &Open, resting: SuspendedHandle) -> Result<Slot> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
@@ -198,8 +199,8 @@ impl Handles {
         }
     }
 
-    /// Installs the reopened file for a suspended handle, unless another thread did so first. Returns the
-    /// handle's open file.
+    /// Installs the reopened file for a handle that was closed while idle, unless another thread did so
+    /// first. Returns the handle's open file.
     fn resume(&self, handle: u64, resting: &Arc<SuspendedHandle>, open: Open) -> Result<Open> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
@@ -222,7 +223,7 @@ struct SuspendedHandle {
 }
 
 impl FileService {
-    /// Returns the open file or directory for a handle, reopening it if suspended.
+    /// Returns the open file or directory for a handle, reopening it if it was closed while idle.
     pub(super) fn open_any(&self, handle: u64, node: u64) -> Result<Open> {
         let resting = match self.handles.find(handle, node)? {
             Ok(open) => return Ok(open),
@@ -233,7 +234,8 @@ impl FileService {
         self.handles.resume(handle, &resting, open)
     }
 
-    /// Reopens a suspended handle. The cacheability granted by the original open lasts until invalidated.
+    /// Reopens a file or directory that was closed while idle. The node may still cache it until invalidated,
+    /// as granted by the original open.
     fn reopen(&self, resting: &SuspendedHandle, pin: Pin) -> Result<Open> {
         let reached = self.inodes.descriptor(&resting.node.0, &self.credentials)?;
         let (path, flags) = (proc_path(&*reached), resting.flags);
@@ -270,8 +272,8 @@ impl FileService {
         }
     }
 
-    /// Suspends an idle handle: closes the file but keeps its inode pinned. Fails with `EBUSY` if the pin
-    /// could block an unmount, or unless the file is read-only and cacheable.
+    /// Closes an idle handle's file until its next use, keeping only an `O_PATH` descriptor. Fails with
+    /// `EBUSY` if that descriptor could block an unmount, or if the file is not both read-only and cacheable.
     pub(super) fn suspend(&self, handle: u64, node: u64) -> Result<()> {
         let Ok(open) = self.handles.find(handle, node)? else {
             return Ok(());

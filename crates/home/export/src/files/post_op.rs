@@ -103,8 +103,8 @@ impl FileService {
         }
     }
 
-    /// Returns an inode's post-operation attributes, if they are cacheable. The inode is watched before it is
-    /// examined.
+    /// Returns an inode's attributes after a modifying request, if the node may cache them. The fanotify
+    /// watch is set up before they are read, so that no change is missed.
     fn post_op_attributes(&self, node: u64, flags: u32) -> Option<PostOpAttributes> {
         let node = self.inodes.get(node).ok()?;
         if !self.cacheability(&node, None).attributes {

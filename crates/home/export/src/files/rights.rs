@@ -88,7 +88,7 @@ pub fn set_capabilities(sets: [u64; 3]) -> Result<()> {
 /// Guests whose capabilities differ from the default for their uid.
 #[derive(Debug, Default)]
 pub struct CapabilityOverrides {
-    /// Whether any guest has ever been recorded; avoids locking otherwise.
+    /// Whether any guest has ever had non-default capabilities. If not, lookups skip the lock.
     any: AtomicBool,
     /// The guests' effective capabilities, by home pid.
     guests: RwLock<HashMap<u32, u64>>,
@@ -108,7 +108,7 @@ impl CapabilityOverrides {
         }
     }
 
-    /// Copies the parent's entry to the child after a fork.
+    /// Gives a forked child its parent's non-default capabilities, if any.
     pub fn inherit(&self, parent: u32, child: u32) {
         if let Some(effective) = self.of(parent) {
             self.lock().insert(child, effective);

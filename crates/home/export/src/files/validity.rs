@@ -47,18 +47,20 @@ impl Validity {
 }
 
 impl FileService {
-    /// Returns this session's handle to the coherence registry, if caching is enabled.
+    /// Returns the session's subscription to file changes, if caching is enabled.
     pub fn coherence(&self) -> Option<&coherence::Session> {
         self.session.as_ref()
     }
 
-    /// Samples the change log. Call before executing a request, and keep the result until the reply is sent.
+    /// Records the current position in the log of file changes, to detect changes that race with a request.
+    /// Call before executing the request, and keep the result until the reply is sent.
     pub fn begin(&self) -> Option<Validity> {
         let begun = self.session.as_ref()?.begin();
         Some(Validity { begun, hot: None })
     }
 
-    /// Updates `validity` for the data that a request returned. Call after executing the request.
+    /// Records in `validity` whether a read returned data that can change without an event, or directory
+    /// entries buffered earlier. Both need extra invalidations. Call after executing the request.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -97,7 +99,7 @@ impl FileService {
         Some(validity)
     }
 
-    /// Appends the invalidations that must follow a reply.
+    /// Appends invalidations for the changes that raced with a request. They must follow its reply.
     pub fn trailer(&self, validity: Option<Validity>, payload: &mut Vec<u8>) {
         if let (Some(session), Some(validity)) = (&self.session, validity) {
             session.trailer(validity.begun, validity.hot, payload);
@@ -112,8 +114,8 @@ impl FileService {
         }
     }
 
-    /// Returns true if a file that was just read has no external writers. Checking after the read is enough:
-    /// a writer that has closed the file since then caused an invalidation.
+    /// Returns true if no process outside the session can be writing to a file that was just read. Checking
+    /// after the read is enough: a writer that has closed the file since then caused an invalidation.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
@@ -142,12 +144,13 @@ impl FileService {
         node.mark().is_some_and(|mark| mark.is_alive())
     }
 
-    /// Returns a stamp for [`watch_and_stat`](Self::watch_and_stat). Call before reading an inode's state.
+    /// Returns a sequence number from which [`watch_and_stat`](Self::watch_and_stat) can tell whether an
+    /// inode was already watched at this point. Call before reading an inode's state.
     pub(super) fn stamp(&self) -> u64 {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
 
-    /// Watches an inode if possible, and returns its mark.
+    /// Watches an inode for changes if possible, and returns its fanotify mark.
     fn watched(&self, node: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
         let session = self.session.as_ref()?;
         if let Some(mark) = node.mark()
@@ -268,8 +271,8 @@ impl FileService {
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Determines what the node may cache of an inode whose `stat` was taken after `stamp`. Repeats the stat
-    /// if the inode was not yet watched then.
+    /// Watches an inode and determines what the node may cache. `stamp` is the sequence number sampled before
+    /// `stat` was taken; if the watch is newer, the stat is repeated, since a change could have been missed.
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
@@ -363,8 +366,8 @@ impl FileService {
         self.credentials.overrides()
     }
 
-    /// Calls `open`. If a non-blocking open fails with `EAGAIN`, retries with the agent's own lease probes
-    /// excluded.
+    /// Calls `open`. If a non-blocking open fails with `EAGAIN`, retries while the agent holds none of the
+    /// brief leases with which it tests files for writers.
     pub(super) fn open_past_probes<T>(&self, flags: OFlags, open: impl Fn() -> Result<T>) -> Result<T> {
         match (open(), &self.session) {
             (Err(Errno::AGAIN), Some(session)) if flags.contains(OFlags::NONBLOCK) => {

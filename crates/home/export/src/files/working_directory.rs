@@ -46,7 +46,7 @@ struct StartPath {
 #[derive(Debug, Default)]
 pub struct StartPaths {
     paths: Mutex<HashMap<u32, StartPath>>,
-    /// Whether `ways` is non-empty; avoids locking otherwise.
+    /// Whether `paths` is non-empty; avoids locking otherwise.
     any: AtomicBool,
 }
 
@@ -104,7 +104,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Removes a job's lookup overrides once it has started or failed to start.
+    /// Stops resolving the path to a job's working directory specially, once the job has started or failed to
+    /// start.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 
 use super::sys;
 
-/// A write that blocked and took at least this long was more than a copy into the page cache.
+/// Duration from which a write that blocked counts as slow, meaning that it did more than copy into the page
+/// cache.
 const SLOW: Duration = Duration::from_millis(5);
 
 /// A timer that detects slow writes.

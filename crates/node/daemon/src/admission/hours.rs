@@ -1,4 +1,4 @@
-//! Weekly time windows in which a home is admitted.
+//! Weekly time windows in which a home may start sessions and jobs on this node.
 
 use std::fmt;
 use std::str::FromStr;

@@ -17,7 +17,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
 const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 
-/// How long a killed guest's memory is assumed to be about to be freed.
+/// How long a killed guest is left out of the memory total, to give the kernel time to free its memory.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Polling uses at most 1/`SLEEP_TO_POLL_RATIO` of one CPU.

@@ -1,5 +1,5 @@
-//! The target side of a move: creates a process with the guest's pid and descriptors, and restores the guest
-//! into it.
+//! The target side of a migration: creates a process with the guest's pid and descriptors, and restores the
+//! guest into it.
 
 use std::ffi::CString;
 use std::sync::mpsc::{Receiver, channel};
@@ -104,7 +104,8 @@ pub(super) fn arrive(
     }
 }
 
-/// Decodes an image and checks that it has exactly `mapped` files other than shared memory.
+/// Decodes a process checkpoint image, and checks that it lists exactly `mapped` mapped files, not counting
+/// shared memory.
 pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     let image = Image::decode(image).map_err(|error| Refusal::new(format!("its image: {error}")))?;
     match image.files.iter().filter(|file| !file.memory).count() == mapped {
@@ -113,7 +114,8 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     }
 }
 
-/// Has the spawner create the target process, waits for it, and prepares this thread to write its memory.
+/// Asks the spawner thread to create the process into which a guest is restored, waits for it, and prepares
+/// this thread to write its memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let doors = &moves.doors;
     // The copy of an earlier move has been killed, but may still have the pid.
@@ -187,7 +189,7 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         .map_err(Refusal::new)
 }
 
-/// Records that the files behind the guest's descriptors `locked` may be locked.
+/// Records that an arriving guest may hold file locks through the descriptors listed in `locked`.
 pub(super) fn note_locks(doors: &SupervisorState, pid: u32, locked: &[u32]) {
     let Some(leader) = doors.mount.guests.leader_of(pid) else {
         return;
@@ -200,7 +202,8 @@ pub(super) fn note_locks(doors: &SupervisorState, pid: u32, locked: &[u32]) {
     }
 }
 
-/// Restores the session's bookkeeping for an arriving guest.
+/// Records an arriving guest's `SIGCHLD` disposition and whether it has a parent-death signal. Assumes that
+/// it may have timers and duplicated descriptors.
 pub(super) fn note(doors: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
         process.sigchld = SigchldDisposition {
@@ -213,7 +216,8 @@ pub(super) fn note(doors: &SupervisorState, pid: u32, (of_children, death_signal
     }
 }
 
-/// Has the kernel poll a guest's home objects again: a process from home had no deputy to watch them while it was restored.
+/// Makes the kernel poll again those of a guest's descriptors that are held at home. While a process arriving
+/// from home was being restored, it had no deputy to report their readiness.
 fn poll_again(doors: &SupervisorState, pid: u32) {
     for (_, link) in doors
         .mount

@@ -1,5 +1,5 @@
-//! Converts shared descriptors, unlinked files and locked files into home objects before a guest leaves, so
-//! that every holder can keep using them from any machine.
+//! Before a guest migrates, turns its shared descriptors, unlinked files and locked files into descriptors
+//! held at home, so that every process that has them open can keep using them from any machine.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -25,10 +25,12 @@ use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, paus
 /// The beginning of a memfd's name in `/proc/PID/fd`.
 pub(super) const MEMFD: &[u8] = b"/memfd:";
 
-/// Timeout for converting a guest's shared descriptors into home objects.
+/// Timeout for transferring the descriptors that a guest shares with other guests to home, before it
+/// migrates.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Recreates a guest's shared objects at home and replaces the descriptors in all guests that hold them.
+/// Recreates at home the open files (such as pipes) that a guest shares with other guests, and points the
+/// descriptors of all these guests at the new ones.
 pub(super) fn promote_descriptors(
     doors: &Arc<SupervisorState>,
     (pid, leader): (u32, i32),
@@ -101,7 +103,8 @@ fn block_in_notification(doors: &Arc<SupervisorState>, pid: u32) -> Result<Block
     waiting
 }
 
-/// Injects a notifying call into a paused guest. Returns `None` if none of its threads can make one now.
+/// Makes a paused guest execute a system call that blocks in a seccomp notification. Returns the blocked
+/// thread, or `None` if no thread can make such a call now.
 fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
     let (sender, forced) = channel();
     let then = move |waiting: Vec<BlockedThread>| {
@@ -119,7 +122,7 @@ fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Ref
     Ok(waiting.into_iter().next())
 }
 
-/// Finds the descriptors of a guest that are shared with other guests, unlinked or locked.
+/// Finds a guest's descriptors that are shared with other guests, or refer to unlinked or locked files.
 fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors {
     let mut common = SharedDescriptors::default();
     // Home's files by inode ID, and node-local objects by link target.
@@ -187,8 +190,9 @@ fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors
     common
 }
 
-/// Which descriptors a guest does not take along: what is closed when it executes a program, if it goes for that. Also those
-/// of shared memory, which are described with its group.
+/// Returns a test for the descriptors to omit from a migrating guest's table: close-on-exec ones if it
+/// migrates in order to call `execve`, and those of shared memory, which are sent once all guests that share
+/// it are stopped.
 pub(super) fn leaves_behind(doors: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
     let deferred = super::sharing::deferred(doors, (pid, leader));
     let executes = {

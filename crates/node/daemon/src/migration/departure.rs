@@ -1,4 +1,5 @@
-//! The source side of a move: stops and captures a guest, and kills the local copy once it runs elsewhere.
+//! The source side of a migration: stops and checkpoints a guest, and kills the local copy once it runs
+//! elsewhere.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -27,8 +28,8 @@ pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
-/// Runs all steps of an outgoing move. With `precopy`, most memory has already been sent; the tracker is
-/// returned if the guest is temporarily unable to leave.
+/// Runs all steps of migrating a guest off this node. `precopy` is the dirty-page tracker, if most memory has
+/// already been sent; it is returned for a retry if the guest is temporarily unable to leave.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,
@@ -101,8 +102,8 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
     moves.set_priority_boost(pid, false);
 }
 
-/// Kills the local copy of a guest that now runs elsewhere. Home knows that the resulting closes do not apply
-/// to the deputy.
+/// Kills the local copy of a guest that now runs elsewhere. The descriptors that this closes stay open in the
+/// deputy at home.
 fn end(doors: &SupervisorState, pid: u32) {
     sharing::disown_mutexes(&doors.mount.guests, pid);
     if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
@@ -110,7 +111,7 @@ fn end(doors: &SupervisorState, pid: u32) {
     }
 }
 
-/// The registry data of a guest that is being moved.
+/// A migrating guest's IDs, signal settings and device numbers, copied from the session's guest registry.
 #[derive(Debug, Clone)]
 pub(super) struct DepartingGuest {
     pub pid: u32,
@@ -254,7 +255,7 @@ pub(super) fn capture(
     }
 }
 
-/// Fields of `/proc/TID/status` that the image does not contain.
+/// Fields of `/proc/TID/status` that the checkpoint image does not contain.
 struct Status {
     umask: u32,
 }

@@ -1,8 +1,8 @@
 //! Describes a guest's descriptor table so that another node can recreate it.
 //!
-//! Home objects keep their handles, since the deputy that owns them does not move. Home's files are reopened
-//! at the paths that home supplies. Node-local objects are recreated if no other guest holds them; otherwise
-//! the move is refused.
+//! Descriptors held at home keep their handles, since the deputy that owns them does not move. Home's files
+//! are reopened at the paths that home supplies. Objects in the node's kernel, such as pipes, are recreated
+//! if no other guest holds them; otherwise the migration is refused.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -184,7 +184,8 @@ impl Table {
         }
     }
 
-    /// Adds the node-local objects, which the target recreates. Fails if another guest holds any of them.
+    /// Describes the guest's objects in this node's kernel, such as pipes, so that the migration target can
+    /// recreate them. Fails if another guest holds any of them.
     fn add_own(
         &mut self,
         guest: UnsharedObjects<'_>,
@@ -281,7 +282,8 @@ impl Table {
 }
 
 impl LocalDescriptor {
-    /// The binding that restores its signal-driven I/O, if it has any.
+    /// Returns the signal-driven I/O settings (owner, signal, `O_ASYNC`) of a pipe or socket pair, for the
+    /// target to restore. `None` if it has none.
     fn signals(&self, guest: UnsharedObjects<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
         if !matches!(self.kind, Kind::Pipe | Kind::Pair) {
             return Ok(None);

@@ -1,9 +1,11 @@
-//! Guests that are moved to another node, or come from one.
+//! Migrates guests to and from this node.
 //!
-//! Home leads (`afield_agent::migration`): it has the source stop the guest ([`departure`]), passes on what that is and has in memory, and has the target make a
-//! process that is the same ([`arrival`]). Each such guest has a thread here, which does one step after the other as home asks for them.
+//! Home coordinates (`afield_agent::migration`): it has the source stop the guest ([`departure`]), relays the
+//! guest's state and memory, and has the target restore them into a new process ([`arrival`]). Each migrating
+//! guest has a worker thread here, which executes the steps in order as home requests them.
 //!
-//! Before that most of a guest's memory is copied while it runs ([`precopy`]), into a process that becomes it in the end ([`renewal`]).
+//! Beforehand, most of the guest's memory is copied while it runs ([`precopy`]), into the target process that
+//! finally receives the rest of its state ([`renewal`]).
 
 mod arrival;
 mod common;
@@ -35,7 +37,8 @@ pub enum Step {
     Round(Answer<Result<(), String>>),
     /// Source: end the pre-copy, then stop and capture the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),
-    /// Its whole group is stopped.
+    /// Source: all the listed guests, which share memory, are now stopped, so describe this guest's shared
+    /// memory descriptors.
     Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
     /// Source: send the next chunk of guest memory.
     Pages(Answer<Result<u32, String>>),
@@ -70,8 +73,8 @@ impl Step {
     }
 }
 
-/// Capacity of a move worker's queue. Home sends at most [`CHUNKS_IN_FLIGHT_MAX`] unacknowledged chunks, and few other
-/// steps.
+/// Capacity of a migration thread's queue of steps. Home sends at most [`CHUNKS_IN_FLIGHT_MAX`]
+/// unacknowledged memory chunks, and few other steps.
 const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 
 /// The guests of a session that are being moved.
@@ -89,7 +92,7 @@ pub struct Moves {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The thread of each guest's latest move.
+    /// The worker thread of each guest's latest migration, by pid.
     threads: HashMap<u32, Worker>,
     number_next: u64,
     arriving: sharing::Arriving,
@@ -98,14 +101,14 @@ struct State {
 #[derive(Debug)]
 struct Worker {
     number: u64,
-    /// `None` once the move is cancelled.
+    /// Sends migration steps to the worker thread; `None` once the migration is cancelled.
     steps: Option<SyncSender<Step>>,
-    /// Disconnects when the thread ends.
+    /// A channel that disconnects when the migration's worker thread exits.
     end: Receiver<()>,
 }
 
 impl Moves {
-    /// Creates a session's move state.
+    /// Creates the state that tracks a session's migrations.
     pub fn new(
         doors: Arc<SupervisorState>,
         spawner: Sender<Task>,
@@ -125,7 +128,8 @@ impl Moves {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Unregisters an exited move worker, unless a newer one has replaced it.
+    /// Unregisters a guest's finished migration thread, unless the thread of a newer migration has replaced
+    /// it.
     fn leave(&self, pid: u32, number: u64) {
         let mut state = self.lock();
         state.arriving.remove(&pid);
@@ -164,7 +168,8 @@ impl Moves {
         }
     }
 
-    /// Dispatches a move step from home. Called by the link reader.
+    /// Passes a migration step requested by home to the guest's worker thread. Called by the thread that
+    /// reads the link.
     pub fn step(&self, pid: u32, step: Step) {
         let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.queue_step(pid, step) {
             Ok(()) => return,
@@ -257,8 +262,8 @@ impl Moves {
         }
     }
 
-    /// Switches a guest's threads between normal and idle priority. During capture and restore they execute
-    /// injected calls, which hold up the tracer and the move.
+    /// Switches a guest's threads between normal and idle priority. During checkpoint and restore they
+    /// execute injected system calls, which at idle priority would delay the tracer thread and the migration.
     fn set_priority_boost(&self, pid: u32, hurries: bool) {
         let leader = self.doors.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {

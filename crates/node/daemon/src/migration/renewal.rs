@@ -25,12 +25,13 @@ const FIRST_MAX: u64 = 8192;
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The target process of a pre-copy.
+/// The process on the target node that receives a guest's memory while the guest still runs on the source.
 pub(super) struct Precopy {
     /// The guest's attributes when the pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
-    /// First descriptor number reserved for mapped files and the channel.
+    /// First descriptor number reserved in the target process for its mapped files and for the socket on
+    /// which it receives the guest's descriptors.
     first: u32,
     /// The session's end of the socket on which the process receives descriptors. `number` is the process's
     /// end.
@@ -99,8 +100,8 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
 }
 
 impl Precopy {
-    /// Applies the guest's final state, except for the remaining pages. After an error the process is
-    /// unusable.
+    /// Applies the stopped guest's final state, except for the remaining pages, to the process that holds its
+    /// pre-copied memory. After an error that process is unusable.
     pub(super) fn renew(
         self,
         moves: &Moves,

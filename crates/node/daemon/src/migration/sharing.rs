@@ -1,4 +1,4 @@
-//! Shared memory of guests that leave or arrive; see `afield_sharing`.
+//! Migrates memory that several guests share; see `afield_sharing`.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,8 @@ use afield_sharing::{OpenFile, Process, Survey, may_share};
 use super::Moves;
 use super::common::{descriptors_of, inode_of};
 
-/// Whether a guest can be a member of a group. A debugger's `vfork` child leaves with a copy of its memory, only to execute a program.
+/// Whether a guest counts when finding the guests that share memory and must migrate together. A debugger's
+/// `vfork` child does not: it leaves with a copy of its memory, only to execute a program.
 fn takes_part(guests: &Guests, pid: u32) -> bool {
     let register = guests.lock();
     register
@@ -38,7 +39,8 @@ fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
     Survey::take(&all, seeds)
 }
 
-/// The group of these guests.
+/// Returns the guests that must migrate together with `seeds` because they share memory, and their POSIX
+/// shared memory objects.
 pub fn sharers(guests: &Guests, seeds: &[u32]) -> Sharers {
     let survey = survey(guests, seeds);
     let posix = survey.objects().into_iter().filter(|object| object.is_posix());
@@ -57,7 +59,7 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
     afield_sharing::check_address_space(leader, others)
 }
 
-/// Whether a departing guest needs [`describe`].
+/// Whether a departing guest may share memory with other guests, and so needs the extra step [`describe`].
 pub(super) fn is_involved(doors: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
     takes_part(&doors.mount.guests, pid) && may_share(leader)
 }
@@ -72,7 +74,8 @@ fn carried<'a>(doors: &SupervisorState, survey: &'a Survey, pid: u32) -> Vec<&'a
     files
 }
 
-/// The descriptors that a departure leaves to [`describe`].
+/// Returns a departing guest's shared memory descriptors, which [`describe`] handles later, once all guests
+/// that share the memory are stopped.
 pub(super) fn deferred(doors: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
     if !is_involved(doors, (pid, leader)) {
         return Vec::new();
@@ -84,7 +87,9 @@ pub(super) fn deferred(doors: &SupervisorState, (pid, leader): (u32, i32)) -> Ve
         .collect()
 }
 
-/// Completes a departure once the whole group (`order`) is stopped. `given` are the descriptors that are described already.
+/// Describes a departing guest's shared memory descriptors and selects the shared pages that it sends, once
+/// all guests that share memory with it (`order`) are stopped. `given` lists the descriptors already
+/// described.
 pub(super) fn describe(
     doors: &SupervisorState,
     (pid, order): (u32, &[u32]),
@@ -112,7 +117,8 @@ pub(super) fn describe(
     })
 }
 
-/// How the target opens a mapped file: by its path, or by its handle if it was mapped through a descriptor from home.
+/// Describes how the migration target reopens a mapped file: by path, or by handle if it was mapped through a
+/// descriptor held at home.
 pub(super) fn mapped_file(doors: &SupervisorState, file: &MappedFile) -> Inherited {
     let flags = match file.writable {
         true => libc::O_RDWR as u32,
@@ -133,7 +139,8 @@ pub(super) fn mapped_file(doors: &SupervisorState, file: &MappedFile) -> Inherit
     })
 }
 
-/// The files that an arriving guest maps writable: `None` for those in home's tree, and each handle.
+/// Lists the files that an arriving guest maps writable: the handle for a descriptor held at home, or `None`
+/// for files opened by path.
 pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     let writes = |flags: u32| flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
     let files = mapped.iter().filter_map(|file| match *file {
@@ -146,15 +153,17 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     files
 }
 
-/// Starts write-back for the result of [`writable`], once the files are open.
+/// Starts write-back to home for an arriving guest's writable file mappings, as listed by [`writable`]. The
+/// files must already be open.
 pub(super) fn note_writable(doors: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
         mapped::note(&doors.mount, pid, handle);
     }
 }
 
-/// Empties the robust futex lists of a copy that is about to be killed. Otherwise the kernel would mark the mutexes that the
-/// surviving process holds as abandoned, and that store would reach mapped files.
+/// Empties the robust futex lists of a migrating guest's redundant copy before it is killed. Otherwise the
+/// kernel would mark the mutexes that the surviving process holds as abandoned, and that write would reach
+/// mapped files.
 pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     let threads = guests.lock().process(pid).map(|process| process.threads.clone());
     for tid in threads.unwrap_or_default() {
@@ -165,11 +174,12 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     }
 }
 
-/// For each arriving guest, the descriptors under which it has its memfds open.
+/// Maps each arriving guest's pid to its memfds and their descriptor numbers.
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {
-    /// Points a guest's memfds at those that `earlier` members of its group have created, and records them for later members.
+    /// Makes an arriving guest reuse the memfds already recreated by the `earlier` guests that share memory
+    /// with it, and records its own for those that follow.
     pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();

@@ -29,7 +29,8 @@ impl ChildClocks {
         })
     }
 
-    /// Ensures that the clocks read at least `wanted`, and not much more.
+    /// Ensures that future children's clocks read at least `wanted`, and not much more, by creating a new
+    /// time namespace if necessary.
     pub(super) fn align(&mut self, wanted: Clocks) -> io::Result<()> {
         let offsets = wanted.minus(Clocks::now().minus(self.own_offsets));
         if self.child_offsets.lag_behind(offsets).is_zero()

@@ -22,12 +22,13 @@ use zerocopy::FromBytes;
 
 use super::{SandboxError, Step};
 
-/// Pipes through which the stage process observes the session's teardown.
+/// Pipes through which the helper process that forked the sandbox's init detects the end of the session, so
+/// that it can fail the remaining FUSE requests.
 #[derive(Debug)]
 pub struct SessionEnd {
     /// Reaches EOF when the session's descriptors are closed.
     session_alive: OwnedFd,
-    /// Reaches EOF when the invalidation thread has exited.
+    /// A pipe that reaches EOF when the thread that sends FUSE cache invalidations has exited.
     notifier_alive: OwnedFd,
 }
 

@@ -133,9 +133,9 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)
 }
 
-/// Creates the missing mounts below `root`. `roots` holds each connection's root (the hidden directory for
-/// the first). A path that cannot be mounted stays accessible, but with its parent's device number. Use
-/// several threads only while the sandbox has no guests.
+/// Mounts those of home's file systems that are still missing below `root`. `roots` holds each FUSE
+/// connection's root (for the first, the hidden `.afield` directory). A path that cannot be mounted stays
+/// accessible, but with its parent's device number. Use several threads only while the sandbox has no guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,

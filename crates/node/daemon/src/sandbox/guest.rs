@@ -109,7 +109,7 @@ fn first_free(descriptors: &[Descriptor]) -> RawFd {
         .min(1 << 20) as RawFd
 }
 
-/// Moves the session channel above the job's descriptor numbers.
+/// Renumbers the socket to the session so that it lies above all descriptors that the job inherits.
 fn relocate_channel(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
     // The job's numbers may exceed the soft limit here. The guest's own limit is set later.
     let limit = getrlimit(Resource::Nofile);
@@ -176,8 +176,8 @@ fn prepare(
     process::set_blocked(spawn.blocked)
 }
 
-/// Opens all descriptors and installs them at their numbers. `given` is the channel descriptor that the
-/// session sent, if any.
+/// Opens a new guest's descriptors and installs them at their numbers. `given` is the socket on which a
+/// pre-copy target later receives its descriptors, if the session sent one.
 fn open_all(
     descriptors: &[Descriptor],
     hidden: &OwnedFd,
@@ -244,9 +244,9 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Opens a guest's descriptors and sends them to its pre-copy target process, over a channel received from
-/// the session, or reports the failure. Each descriptor's position in the sequence is its number; gaps are
-/// filled with placeholders.
+/// Opens a migrating guest's descriptors and sends them to the process that holds its pre-copied memory, over
+/// a socket received from the session, or reports the failure. Each descriptor's position in the sequence is
+/// its number; unused numbers are filled with a dummy descriptor.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {

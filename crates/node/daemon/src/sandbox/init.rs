@@ -21,14 +21,15 @@ use super::{
     Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, guest, write_failure,
 };
 
-/// The two devices of a FUSE connection: the session's, and the one that is mounted.
+/// The two `/dev/fuse` descriptors of a FUSE connection: the one on which the session serves requests, and
+/// the one passed to `mount`.
 struct Device {
     serving: OwnedFd,
     mounted: OwnedFd,
 }
 
-/// Body of the stage process: creates init in the remaining namespaces, then waits to clean up after the
-/// session.
+/// Body of the helper process that runs in the new user namespace: forks the sandbox's init into the
+/// remaining namespaces, then waits to clean up after the session.
 pub(super) fn stage(
     hello: &Hello,
     session: u32,

@@ -56,13 +56,14 @@ pub enum SandboxError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The stage or init process died without reporting an error.
+    /// The sandbox's init, or the helper process that forks it, died without reporting an error.
     #[error("the sandbox's init died while it was being set up")]
     Died,
 }
 
 impl SandboxError {
-    /// Adds the settings that can explain a step that was denied. Runs in the session, outside the sandbox.
+    /// Adds advice to the error about system settings that may have made the setup step fail. Runs in the
+    /// session, outside the sandbox.
     fn with_advice(self) -> Self {
         use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
         let Self::Step { mut step, source } = self else {
@@ -106,9 +107,10 @@ pub struct Sandbox {
     pub segments: Option<Segments>,
     /// The directory of POSIX message queues.
     pub queues: Option<OwnedFd>,
-    /// A pipe whose closing tells the stage process that the session has ended.
+    /// A pipe whose closing tells the sandbox's cleanup process that the session has ended.
     _life: OwnedFd,
-    /// The revalidation helper's end of its socket, until the helper is started.
+    /// The socket end for the helper that makes the kernel refresh the attributes of changed files; `None`
+    /// once that helper is started.
     revalidator: Option<UnixStream>,
     /// Command socket to init.
     pub commands: UnixStream,
@@ -246,7 +248,8 @@ impl Sandbox {
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }
 
-    /// Asks init to open a guest's descriptors for its pre-copy target process.
+    /// Asks init to open a migrating guest's descriptors and send them to the process that holds its
+    /// pre-copied memory.
     pub fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }
@@ -276,7 +279,7 @@ impl Sandbox {
     }
 }
 
-/// A command to init. Each is sent with its own channel.
+/// A command from the session to the sandbox's init. Each is sent with its own socket for further messages.
 #[derive(Debug, Serialize, Deserialize)]
 enum Command {
     /// Fork a guest that runs the startup handshake on the channel.
@@ -285,7 +288,8 @@ enum Command {
     SendDescriptors(Vec<Descriptor>),
     /// Install descriptors in guests as [`afield_intercept::installer`] requests on the channel.
     StartInstaller,
-    /// Start the revalidation helper ([`afield_mount::fs::revalidator`]), which takes requests on the channel.
+    /// Start the helper that makes the kernel refresh the attributes of changed files
+    /// ([`afield_mount::fs::revalidator`]). It takes requests on the command's socket.
     StartRevalidator,
     /// Apply home's current mount table, and report on the channel.
     Mount(Vec<MountPoint>),
@@ -299,7 +303,7 @@ struct GuestCommand {
     correct_owners: bool,
 }
 
-/// Reads the error that the stage or init process reported.
+/// Reads the setup error reported by the sandbox's init or by the helper process that forks it.
 fn read_failure(commands: &mut UnixStream) -> SandboxError {
     let mut text = Vec::new();
     // The writer exits after the message or has died, so use whatever arrived.

@@ -35,9 +35,9 @@ const MOUNTERS_MAX: usize = 16;
 /// The directories of the sandbox that init keeps open.
 #[derive(Debug)]
 pub struct SandboxDirectories {
-    /// The hidden directory that holds the proxy files of home objects.
+    /// The directory, hidden from guests, whose files stand in for descriptors held at home.
     pub hidden: OwnedFd,
-    /// A directory of each FUSE connection.
+    /// For each FUSE connection, the directory from which its file system is bind-mounted into the sandbox.
     pub roots: Vec<OwnedFd>,
     /// The root of home's file tree.
     root: OwnedFd,
@@ -86,7 +86,7 @@ pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<MountIds> {
     afield_link::wire::decode(&text).map_err(io::Error::other)
 }
 
-/// Returns the staging mount point of a FUSE connection's root.
+/// Returns the temporary mount point of a FUSE connection, used while the sandbox is being built.
 fn directory(connection: usize) -> String {
     match connection {
         0 => ROOT.to_owned(),

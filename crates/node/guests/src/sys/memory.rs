@@ -86,7 +86,7 @@ pub fn write(tid: i32, address: u64, source: &[u8]) -> io::Result<()> {
     write_from(tid, address, source.into())
 }
 
-/// Writes all of `source`, which need not be a slice, to guest memory at `address`.
+/// Writes all of `source`, given as a raw pointer and length, to guest memory at `address`.
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be written.

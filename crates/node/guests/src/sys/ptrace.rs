@@ -92,7 +92,7 @@ pub fn registers(tid: i32) -> io::Result<Registers> {
 
 /// Reads a register set of a stopped thread. `kind` is an ELF note type such as `NT_PRSTATUS`.
 pub fn register_set(tid: i32, kind: u64) -> io::Result<Vec<u8>> {
-    /// Larger than any processor's register set.
+    /// Buffer size that exceeds any processor's register set.
     const BYTES_MAX: usize = 64 << 10;
     let mut registers = vec![0; BYTES_MAX];
     let mut room = libc::iovec {

@@ -107,7 +107,7 @@ pub struct Listener {
     descriptor: OwnedFd,
     /// ID by which the session and init refer to this listener.
     number: u32,
-    /// Blocks all responses while write-locked.
+    /// A lock that, while held for writing, delays all responses to this listener's seccomp notifications.
     gate: RwLock<()>,
 }
 
@@ -289,8 +289,8 @@ pub fn steal_descriptor(pidfd: BorrowedFd<'_>, number: RawFd) -> io::Result<Owne
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Duplicates descriptor `number` of a process. Only processes inside the sandbox may hold files of its root
-/// file system.
+/// Copies descriptor `number` of another process into this one. For a file on the sandbox's root file system,
+/// the caller must be inside the sandbox.
 pub fn descriptor_of(leader: i32, number: RawFd) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(leader).ok_or(io::ErrorKind::InvalidInput)?;
     let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;

@@ -61,7 +61,8 @@ pub(super) struct Channel {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
-    /// Destination circuit endpoint, or 0 to announce that the sending node is ready.
+    /// Number of the mailbox connection that receives the message, or 0 to announce that the sending node is
+    /// ready.
     end: U64,
     mark: U64,
     number: U64,
@@ -72,9 +73,10 @@ struct Head {
 /// A message received from the peer node.
 #[derive(Debug)]
 pub(super) struct PeerMessage {
-    /// Destination circuit endpoint.
+    /// Number of the mailbox connection that receives the message.
     pub end: u64,
-    /// The ordering mark that must arrive through home before the message is delivered.
+    /// Sequence number of an ordering marker that the sender relays through home. The message is held until
+    /// that marker arrives.
     pub mark: u64,
     pub packet: Packet,
 }
@@ -87,8 +89,8 @@ pub(super) struct PeerRoute {
 }
 
 impl PeerRoute {
-    /// Queues a packet for sending. If the packet needs a new ordering mark, returns that mark for home to
-    /// relay.
+    /// Queues a packet for the peer node. If it must not overtake recent traffic with home, returns the
+    /// number of a new ordering marker for home to relay.
     pub fn queue_packet(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
         // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {

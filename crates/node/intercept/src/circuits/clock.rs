@@ -1,5 +1,5 @@
-//! Timer thread for circuits: expires reads on sockets with `SO_RCVTIMEO`, and [sends pending read reports to
-//! home](super::traffic).
+//! Timer thread for mailbox connections that bypass home: expires reads on sockets with `SO_RCVTIMEO`, and
+//! [reports to home which messages were read](super::traffic).
 //!
 //! Home's kernel times out reads that block there, but counts from when the read reaches it. A read that
 //! first waited on the node is therefore cancelled at home when its original deadline passes.

@@ -12,31 +12,36 @@ use afield_coordination::circuits::Full;
 
 use super::channel::PeerMessage;
 
-/// Maximum number of bytes buffered while waiting for an ordering mark. It exceeds what circuit flow control
-/// allows.
+/// Maximum total size of a peer node's messages that are held until earlier traffic has arrived through home.
+/// It exceeds what flow control lets the peer send.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Ordering marks of a node-to-node connection, in both directions.
+/// Keeps direct node-to-node messages from overtaking traffic through home: each waits for a numbered marker
+/// that home relays. Covers both directions of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// The last mark sent, and the link's frame count at that time.
+    /// Number of the last ordering marker sent to the peer node through home, and the count of frames
+    /// exchanged with home at that time.
     sent: u64,
     sent_at: Option<u64>,
-    /// The peer node's latest mark that home has relayed.
+    /// Number of the latest ordering marker that has arrived from the peer node through home.
     relayed: u64,
-    /// Messages from the peer node that are held until their mark arrives.
+    /// Messages received directly from the peer node, held until the ordering marker sent before them arrives
+    /// through home.
     waiting: VecDeque<PeerMessage>,
     waiting_bytes: usize,
 }
 
 impl Marks {
-    /// Returns the last mark sent, which the next outgoing message must name.
+    /// Returns the number of the last ordering marker sent through home. The next direct message carries it,
+    /// so that the peer node waits for that marker.
     pub fn last(&self) -> u64 {
         self.sent
     }
 
-    /// Returns a new mark for home to relay if any frame was exchanged with home since the last mark.
-    /// `traffic` is the link's frame count, or `None` if the count is unreliable.
+    /// Returns the number of a new ordering marker for home to relay to the peer node, if any frame was
+    /// exchanged with home since the last marker. `traffic` is the count of those frames, or `None` if it is
+    /// unreliable.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;
@@ -46,7 +51,8 @@ impl Marks {
         Some(self.sent)
     }
 
-    /// Buffers a message from the peer node until its mark arrives, or returns it if it can be delivered now.
+    /// Buffers a direct message from the peer node until the ordering marker sent before it arrives through
+    /// home, or returns it if it can be delivered now.
     ///
     /// # Errors
     /// The peer has exceeded the buffer limit.
@@ -62,12 +68,13 @@ impl Marks {
         }
     }
 
-    /// Records a mark of the peer node that home has relayed.
+    /// Records that the peer node's ordering marker has arrived through home, so that the messages waiting
+    /// for it can be delivered.
     pub fn record_relayed(&mut self, mark: u64) {
         self.relayed = self.relayed.max(mark);
     }
 
-    /// Dequeues the next message if its mark has arrived.
+    /// Dequeues the peer node's next message, if the ordering marker sent before it has arrived through home.
     pub fn next(&mut self) -> Option<PeerMessage> {
         let is_due = self.waiting.front().is_some_and(|said| said.mark <= self.relayed);
         let said = is_due.then(|| self.waiting.pop_front())??;

@@ -1,8 +1,8 @@
-//! Migration of guests that have mailbox connections.
+//! Migration of guests that are connected to mailboxes (afield's message queues).
 //!
-//! Home takes the connections back before the guest is stopped, and later lends them to the target node. The
-//! source node reports which of the guest's objects are mailbox connections and whether messages are in
-//! flight on them. A connection shared with other processes stays at home.
+//! Home takes back the connections that the node serves before the guest is stopped, and later lets the
+//! target node serve them. The source node reports which of the guest's sockets are mailbox connections and
+//! whether messages are in flight on them. A connection shared with other processes stays at home.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::state::Socket;
 use super::{SOCKETS_MAX, take_back};
 use crate::SupervisorState;
 
-/// Returns the handles of the home objects that a process has open.
+/// Returns the handles of a process's files and sockets that are open at home.
 fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     let numbers = std::fs::read_dir(format!("/proc/{leader}/fd"))?
         .flatten()
@@ -27,8 +27,8 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     Ok(handles.collect())
 }
 
-/// Returns a guest's lent connections to home before it migrates. The error explains why the guest cannot
-/// leave yet.
+/// Before a guest migrates, hands the mailbox connections that this node serves for it back to home. The
+/// error explains why the guest cannot leave yet.
 pub fn depart(doors: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
@@ -39,7 +39,7 @@ pub fn depart(doors: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> 
     }
 }
 
-/// Allows a guest's connections to be lent again after its migration was aborted.
+/// Lets this node serve a guest's mailbox connections again after its migration was aborted.
 pub fn abort_departure(doors: &SupervisorState, pid: u32) {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return;

@@ -54,28 +54,30 @@ use crate::{SupervisorState, calls};
 /// Maximum number of tracked mailbox sockets.
 const SOCKETS_MAX: usize = 4096;
 
-/// Timeout for home to take back a lent connection before it is handed to another process or node.
+/// Timeout for home to take back a mailbox connection that this node serves, before it is handed to another
+/// process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An action deferred until the state lock is released. Requests are identified by frame id; circuit
-/// endpoints and channels by numbers that home assigns.
+/// An action deferred until the state lock is released. Requests are identified by frame id; mailbox
+/// connections and node-to-node channels by numbers that home assigns.
 #[derive(Debug)]
 enum Task {
     /// Answer a guest's request.
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a request.
     Cancel(u64),
-    /// Notify home that this endpoint now carries the messages and has received all earlier ones.
+    /// Notify home that the node now serves this mailbox connection and has received all earlier messages.
     Lent(u64),
-    /// Ask home to take back a lent endpoint.
+    /// Ask home to take back a mailbox connection that the node serves.
     RequestRecall(u64),
-    /// Send home the remaining state of an endpoint that it has recalled.
+    /// Send home the remaining state of a mailbox connection that it is taking back from the node.
     Returned(u64, EndpointState),
     /// Report to home that a message of this size was read, before any later action of its reader.
     ReportRead(u64, u32),
     /// Forward a request to home.
     Send(Kind, u64, Vec<u8>),
-    /// Ask home to relay an ordering mark to a channel's peer node.
+    /// Ask home to relay a numbered marker to a peer node, which holds later direct messages until it
+    /// arrives.
     Mark(u64, u64),
     /// Notify home that a node-to-node channel has closed.
     ChannelClosed(u64),
@@ -90,13 +92,14 @@ enum Task {
 /// A session's state for circuits, the mailbox connections whose messages bypass home.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// Frame counter and pending read reports for the link to home.
+    /// Counts the frames exchanged with home, and buffers the reports to home of which mailbox messages were
+    /// read.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
     /// Set once any guest has a mailbox socket.
     in_use: AtomicBool,
     state: Mutex<State>,
-    /// Signalled when a lent connection has been returned to home.
+    /// Signalled when home has taken back a mailbox connection that this node served.
     returned: Condvar,
     /// Sends wakeup times to the timer thread.
     clock: OnceLock<Sender<Instant>>,
@@ -132,14 +135,14 @@ impl Circuits {
     }
 }
 
-/// The kind of calling thread, which determines what it is allowed to do.
+/// The kind of calling thread, which determines whether it may access guest memory and send to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ThreadKind {
-    /// A thread without restrictions.
+    /// A thread that may both access guest memory and send to home.
     Unrestricted,
     /// A FUSE server thread, which must not access guest memory.
     Files,
-    /// The link reader, which must neither access guest memory nor write to the link.
+    /// The thread that reads frames from home, which must neither access guest memory nor send to home.
     Link,
 }
 
@@ -272,7 +275,7 @@ pub fn lend(doors: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way:
     run_tasks(doors, state, ThreadKind::Link);
 }
 
-/// Handles home's recall of a lent connection.
+/// Stops serving a mailbox connection on this node at home's request, and sends home its remaining state.
 pub fn recall(doors: &Arc<SupervisorState>, number: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
@@ -287,7 +290,8 @@ pub fn recall(doors: &Arc<SupervisorState>, number: u64) {
     run_tasks(doors, state, ThreadKind::Link);
 }
 
-/// Handles an ordering mark that home relayed from a peer node.
+/// Handles an ordering marker that home relayed from a peer node: delivers that node's direct messages that
+/// waited for it.
 pub fn pass_mark(doors: &Arc<SupervisorState>, way: u64, mark: u64) {
     doors.circuits.traffic.discount();
     let mut state = doors.circuits.lock();
@@ -309,7 +313,8 @@ fn close_channel(doors: &Arc<SupervisorState>, way: u64) {
     run_tasks(doors, state, ThreadKind::Unrestricted);
 }
 
-/// Ends a loan once home has the connection and its buffered messages back, and forwards the held requests.
+/// Forwards the requests held on a mailbox connection, once home has taken it and its buffered messages back
+/// from this node.
 pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
     doors.circuits.traffic.discount();
     doors.with_memory(Box::new(move |doors| {
@@ -332,9 +337,9 @@ pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
     }));
 }
 
-/// Returns sockets to home permanently before they are passed to processes at home or on other nodes. Returns
-/// false if that takes longer than [`RETURN_TIME_MAX`]. Must not be called on the memory thread, which takes
-/// part in the return.
+/// Permanently stops serving mailbox sockets on this node, before they are passed to processes at home or on
+/// other nodes. Returns false if home needs longer than [`RETURN_TIME_MAX`] to take them back. Must not be
+/// called on the thread that accesses guest memory, which takes part in the handover.
 pub fn return_permanently(doors: &Arc<SupervisorState>, handles: &[u64]) -> bool {
     if !doors.circuits.in_use.load(Ordering::Acquire) {
         return true;
@@ -342,8 +347,8 @@ pub fn return_permanently(doors: &Arc<SupervisorState>, handles: &[u64]) -> bool
     take_back(doors, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Applies `change`, which prevents further lending, to the sockets and waits for home to take them back.
-/// Returns false on timeout.
+/// Applies `change`, which bars this node from serving them again, to the mailbox sockets and waits for home
+/// to take them back. Returns false on timeout.
 fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = doors.circuits.lock();
@@ -370,8 +375,8 @@ fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut
     true
 }
 
-/// Releases the state lock and runs the deferred tasks in order, on the memory thread if the calling thread
-/// may not run them.
+/// Releases the state lock and runs the deferred tasks in order. If the calling thread may not run them, the
+/// thread dedicated to guest memory access does.
 fn run_tasks(doors: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);
@@ -479,5 +484,6 @@ impl Task {
     }
 }
 
-/// `hear_answer` relies on the result being the first field of a reply.
+/// Asserts that the result is the first field of a reply, where the code that intercepts home's replies reads
+/// it.
 const _: () = assert!(std::mem::offset_of!(HandleReply, result) == 0);

@@ -69,22 +69,23 @@ pub(super) enum RequestKind {
     Read(Read),
     /// Poll for these events (`POLL*`).
     Poll(u32),
-    /// A request that does not affect messages. Home answers it even while the connection is lent.
+    /// A request that does not affect messages. Home answers it even while the node serves the connection.
     Passthrough,
-    /// Set the receive timeout. Home answers even while the connection is lent.
+    /// Set the receive timeout. Home answers even while the node serves the connection.
     SetTimeout(ReceiveTimeout),
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
     SetBlocking(bool),
-    /// A request that home must answer after taking the connection back. The socket can be lent again.
+    /// A request that home must answer after taking the connection back from the node. The node may serve it
+    /// again later.
     NeedsRecall,
-    /// Like `NeedsRecall`, but the socket cannot be lent again: it may become shared, or behave in a way that the
-    /// node does not emulate.
+    /// Like `NeedsRecall`, but the node may never serve the socket again: it may become shared, or behave in
+    /// a way that the node does not emulate.
     EndsLending,
 }
 
 impl RequestKind {
-    /// Classifies an operation on a home object.
+    /// Classifies a file operation (such as a read, write or poll) on a mailbox socket.
     pub fn of(header: &HandleHeader, data: &[u8]) -> Self {
         let argument = header.argument.get();
         match HandleOp::from_wire(header.op.get()) {
@@ -176,7 +177,7 @@ fn limit_of(header: &CallHeader, buffers: &[u8]) -> RequestKind {
     })
 }
 
-/// Returns the poll events of a lent connection, which is always writable.
+/// Returns the poll events of a mailbox connection that the node serves. It is always writable.
 pub(super) fn ready(has_next: bool) -> u32 {
     if has_next { WRITABLE | READABLE } else { WRITABLE }
 }

@@ -30,7 +30,7 @@ pub(super) struct Socket {
     pub is_blocking: bool,
     /// Receive timeout (`SO_RCVTIMEO`).
     pub limit: ReceiveTimeout,
-    /// The socket cannot be lent: it may be shared, or behave in a way that the node does not emulate.
+    /// Only home may serve the socket: it may be shared, or behave in a way that the node does not emulate.
     pub is_unlendable: bool,
     /// The owning process is about to migrate.
     pub is_leaving: bool,
@@ -60,14 +60,14 @@ impl PendingRequest {
     }
 }
 
-/// State of a connection that home has lent to the node.
+/// The stage of a mailbox connection that home has delegated to the node, so that its messages bypass home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Requests issued before the loan are still in flight.
+    /// Requests sent to home before it delegated the connection to the node are still in flight.
     Beginning,
-    /// Messages bypass home.
+    /// The node serves the connection, and its messages bypass home.
     Open,
-    /// Home has recalled the connection. Requests are held until the return is complete.
+    /// Home is taking the connection back from the node. Requests are held until that is complete.
     Recalled,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct Loan {
 pub(super) struct State {
     /// Mailbox sockets by handle.
     pub sockets: HashMap<u64, Socket>,
-    /// Handles of lent sockets, by endpoint number.
+    /// Handles of the mailbox sockets that this node serves, by the endpoint number that home assigned.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
     pub routes: HashMap<u64, PeerRoute>,
@@ -140,7 +140,7 @@ impl State {
             .retain(|_, socket| socket.lent.is_some() || doors.mount.guests.leader_of(socket.pid).is_some());
     }
 
-    /// Asks home to take a connection back if it is currently lent.
+    /// Asks home to take a mailbox connection back, if this node currently serves it.
     pub fn request_recall(&mut self, handle: u64) {
         if let Some(lent) = self
             .sockets
@@ -320,7 +320,8 @@ impl State {
         is_own
     }
 
-    /// Accepts home's loan of the connection described by `wanted`, provided that exactly one socket matches.
+    /// Accepts home's offer to let this node serve the mailbox connection described by `wanted`, provided
+    /// that exactly one socket matches.
     pub fn lend(&mut self, doors: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(doors);
         let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
@@ -360,7 +361,8 @@ impl State {
         self.try_to_begin(doors, handle);
     }
 
-    /// Starts serving a lent connection on the node if no request is in flight any more.
+    /// Starts serving a mailbox connection that home has delegated to the node, if no request to home is in
+    /// flight on it any more.
     fn try_to_begin(&mut self, doors: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -452,7 +454,8 @@ impl State {
         }
     }
 
-    /// Handles a message from a peer node, buffering it until its ordering mark arrives.
+    /// Handles a direct message from a peer node, buffering it until the ordering marker sent before it
+    /// arrives through home.
     pub fn handle_peer_message(&mut self, doors: &SupervisorState, number: u64, said: PeerMessage) {
         let Some(way) = self.routes.get_mut(&number) else {
             return;
@@ -464,7 +467,8 @@ impl State {
         }
     }
 
-    /// Records an ordering mark relayed by home, and delivers the messages that waited for it.
+    /// Records that a peer node's ordering marker has arrived through home, and delivers the direct messages
+    /// that waited for it.
     pub fn pass_mark(&mut self, doors: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);
@@ -538,7 +542,8 @@ impl State {
         }
     }
 
-    /// Marks a connection as returned to home.
+    /// Records that home serves a mailbox connection again, and forgets the socket if the guest has closed
+    /// it.
     pub fn end_loan(&mut self, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;

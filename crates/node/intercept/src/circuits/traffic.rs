@@ -15,14 +15,16 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::DirectMessage;
 use zerocopy::IntoBytes;
 
-/// Maximum delay before a read message is reported to home.
+/// Maximum delay before home is notified that a guest has read a mailbox message.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum size of buffered read reports. Further reports are sent immediately.
+/// Maximum size of the buffered reports to home of which mailbox messages were read. Further reports are sent
+/// immediately.
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// Set while this thread writes circuit control frames, which are not counted.
+    /// Set while this thread sends home control frames about direct mailbox connections, which are left out
+    /// of the frame count.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -33,7 +35,7 @@ pub struct Traffic {
     reports: Mutex<PendingReports>,
 }
 
-/// Read messages that have not been reported to home yet.
+/// Mailbox messages that guests have read, and that have not been reported to home yet.
 #[derive(Debug, Default)]
 struct PendingReports {
     /// Encoded [`DirectMessage`] records.
@@ -52,7 +54,8 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Undoes the count for a circuit control frame, which has no effect visible to guests.
+    /// Removes from the frame count a frame that only manages direct mailbox connections, since it has no
+    /// effect visible to guests.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
@@ -83,7 +86,8 @@ impl Traffic {
         Ok(untold.due)
     }
 
-    /// Sends the buffered read reports to home if they are due. Returns when to call this again.
+    /// Sends home the buffered reports of which mailbox messages were read, if they are due. Returns when to
+    /// call this again.
     pub(super) fn flush_reports(&self, writer: &Writer, now: Instant) -> Option<Instant> {
         let mut untold = self.reports();
         if untold.due.is_some_and(|due| due <= now) {

@@ -368,8 +368,8 @@ struct InstallOptions {
 }
 
 impl ReceiveTarget {
-    /// Writes the reply to guest memory. Returns the work on received descriptors that is left for the
-    /// tracer.
+    /// Writes home's reply to guest memory. Returns the setup that the tracer must still do for received
+    /// descriptors: extracting `O_PATH` ones and intercepting `lseek`.
     fn put(
         &self,
         doors: &Arc<SupervisorState>,
@@ -450,7 +450,8 @@ impl ReceiveTarget {
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// Work on the installed descriptors that is left for the tracer.
+    /// The setup that the tracer must still do for the installed descriptors: extracting `O_PATH` ones and
+    /// intercepting `lseek`.
     received: afield_trace::Received,
 }
 

@@ -39,7 +39,7 @@ struct OutgoingMessages {
     /// The attached objects that are node-local. A receiving guest gets the same open file; for other
     /// receivers they are moved to home.
     private: Vec<LocalObject>,
-    /// Resources held for the receiver of the messages.
+    /// Keeps the passed descriptors open for the receiver, and releases them if the messages are not sent.
     kept: HeldResources,
     /// Address of the `struct mmsghdr` array of `sendmmsg`.
     vector: Option<u64>,
@@ -279,8 +279,8 @@ impl SyscallSupervisor {
         })
     }
 
-    /// Handles a send on a node-local socket. The agent retains any attached home objects for the receiver's
-    /// deputy.
+    /// Handles a send on a socket of the node's kernel. If it passes descriptors for files open at home, home
+    /// keeps duplicates for the receiver's deputy.
     fn send_on_local_socket(
         &mut self,
         notification: &Notification,
@@ -594,8 +594,8 @@ fn send_files_to(
     promotion::begin_files(doors, call, &files, Box::new(then));
 }
 
-/// Moves a message's node-local objects to home and sends it. Runs after files with a shared offset have been
-/// promoted.
+/// Moves the node's pipes, sockets and similar objects attached to a message to home, and sends it. Runs
+/// after attached files with a shared offset have been moved.
 fn promote_and_send(
     doors: &Arc<SupervisorState>,
     call: Call,
@@ -762,8 +762,8 @@ fn handle_send_reply(
     complete_call(doors, call, &reply);
 }
 
-/// Asks the agent to retain each home object passed between guests, then lets the node's kernel execute the
-/// send.
+/// Asks home to keep a duplicate of each of its open files that one guest passes to another, then lets the
+/// node's kernel execute the send.
 fn share(doors: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
     let Some(handle) = objects.pop() else {
         complete_call(

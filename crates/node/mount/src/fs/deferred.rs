@@ -34,8 +34,8 @@ impl InspectionResults {
     }
 }
 
-/// Runs `look` on the memory thread, then serves the request again, or fails it with the errno that `look`
-/// returns.
+/// Runs `look`, which inspects a process, off the FUSE server thread. Then serves the request again, or fails
+/// it with the errno that `look` returns.
 pub fn defer(
     shared: &Shared,
     request: &Request<'_>,

@@ -47,7 +47,7 @@ struct Nodes {
 struct Opened {
     /// Home's inode ID of the special file.
     node: u64,
-    /// The object handle, once the deputy has opened the file.
+    /// The handle that identifies the open file at home, once the deputy has opened it.
     handle: Option<u64>,
     /// The file is the controlling terminal device (`/dev/tty`).
     terminal: bool,
@@ -67,12 +67,13 @@ impl SpecialFiles {
         own
     }
 
-    /// Returns home's inode ID for a proxy inode.
+    /// Returns home's inode ID for the FIFO or device that the regular-file inode `own` stands in for.
     pub fn node(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own).map(|opened| opened.node)
     }
 
-    /// Returns the object handle for a proxy inode, once the deputy has opened the file.
+    /// Returns the handle of the FIFO or device that inode `own` stands in for, once the deputy has opened
+    /// it.
     pub fn handle(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own)?.handle
     }
@@ -106,7 +107,8 @@ impl SpecialFiles {
         }
     }
 
-    /// Removes a proxy inode that the kernel has forgotten. Returns home's inode ID.
+    /// Removes the inode that stands in for a FIFO or device, once the kernel has forgotten it. Returns
+    /// home's inode ID.
     pub fn forget(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.remove(&own).map(|opened| opened.node)
     }

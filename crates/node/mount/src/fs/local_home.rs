@@ -32,13 +32,13 @@ const READS: u32 = 8;
 /// Minimum size of a read that counts as sequential.
 const READ_BYTES_MIN: u64 = 64 << 10;
 
-/// Maximum number of handed-over files that the session keeps open.
+/// Maximum number of file descriptors, passed by a home on the same machine, that the session keeps open.
 const FILES_MAX: usize = 64;
 
 /// Maximum number of files whose read pattern is tracked.
 const FOLLOWED_MAX: usize = 1024;
 
-/// Maximum number of received sockets that have not been claimed yet.
+/// Maximum number of sockets received from home that have not been attached to a guest's stream yet.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// An object handle and the socket that home has handed over for it.
@@ -54,7 +54,7 @@ pub struct LocalHome {
 struct State {
     fd_channel: FdChannel,
     connections: Vec<Connection>,
-    /// The handed-over files, by home's file handle.
+    /// The files whose descriptors home has passed for direct reading, by home's file handle.
     files: HashMap<u64, File>,
     /// The read pattern of each open file, by home's file handle.
     followed: HashMap<u64, ReadPattern>,
@@ -134,8 +134,8 @@ impl LocalHome {
         std::mem::take(&mut state.connections)
     }
 
-    /// Tracks a shared memory read that is about to be sent. If access is sequential, flags it so that home
-    /// also hands over the file.
+    /// Tracks a file read that is about to be sent to home with a shared memory buffer. If access is
+    /// sequential, flags it so that home also passes the file's descriptor.
     pub fn follow(&self, request: &mut Request<'_>) {
         let Some(state) = &self.state else { return };
         let RequestHeader { unique, node, .. } = request.header;

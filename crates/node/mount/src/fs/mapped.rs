@@ -40,11 +40,12 @@ pub struct MappingBarrier {
 
 #[derive(Debug, Default)]
 struct Held {
-    /// The complete held requests, in order of arrival.
+    /// The raw FUSE requests that wait for dirty mapped pages to be sent home, in order of arrival.
     requests: Vec<Vec<u8>>,
-    /// The IDs of held requests, including those about to be served.
+    /// The IDs of the FUSE requests delayed until dirty mapped pages are sent home, including those about to
+    /// be served.
     uniques: HashSet<u64>,
-    /// The thread that serves held requests is running.
+    /// The thread that flushes dirty mapped pages and then serves the delayed requests is running.
     is_served: bool,
 }
 

@@ -85,7 +85,7 @@ pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
 /// Inode ID bit that marks home-side objects, such as sockets and inherited files.
 pub const HANDLE: u64 = 1 << 63;
-/// Inode ID of the hidden directory that contains the home-side objects.
+/// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
 pub const HIDDEN: u64 = 1 << 62;
 /// Inode ID bit that marks special files opened at home.
 pub const SPECIAL: u64 = 1 << 61;
@@ -378,7 +378,7 @@ impl Files {
         }
     }
 
-    /// Returns the handle of the home-side object behind an inode.
+    /// Returns the handle of the socket, pipe or file open at home that an inode represents.
     pub fn object_of(&self, node: u64) -> Option<u64> {
         if node & HANDLE != 0 {
             Some(node & !HANDLE)
@@ -435,7 +435,8 @@ impl Files {
         }
     }
 
-    /// Fails the pending object requests of a process that is being killed with `EINTR`.
+    /// Fails with `EINTR` the pending requests on files and sockets at home of a process that is being
+    /// killed.
     pub fn end_requests_of(&self, pid: u32) {
         let ended: Vec<u64> = {
             let mut pending = lock(&self.pending);
@@ -635,7 +636,8 @@ fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8], data: Option<SharedBuffer
     }
 }
 
-/// Serves a request that was held back. The caller must hold the `reading` lock.
+/// Serves a FUSE request that was set aside earlier, for example until dirty pages were sent home. The caller
+/// must hold the `reading` lock.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(header) = header_of(bytes)
         && let Some(opcode) = Opcode::from_wire(header.opcode)

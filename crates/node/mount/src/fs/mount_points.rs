@@ -1,8 +1,9 @@
-//! Lets init find the directories to mount when home has more than one file system.
+//! Lets the sandbox's init find the directories to mount when home has several file systems, which are served
+//! over separate FUSE connections.
 //!
-//! The root of each FUSE connection but the first is a directory visible only to init; on the first, the
-//! hidden directory has this role. Init resolves a mount point in the tree built so far, and then looks up
-//! the resulting inode ID in such a root. This yields the same home directory entry on another connection.
+//! Each connection has a directory visible only to init: `/.afield` on the first, and the root on the others.
+//! Init resolves a mount point in the tree built so far, and then looks up the resulting inode ID in such a
+//! directory. This yields the same directory entry of home on another connection.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -29,7 +30,8 @@ pub struct MountIds {
     pub devices: Vec<u64>,
 }
 
-/// The sandbox pid of init's helper, which resolves mount points where that may block indefinitely.
+/// The pid, inside the sandbox, of the helper that init forks to resolve mount points whose lookup may block
+/// indefinitely.
 pub const MOUNT_HELPER: u32 = 2;
 
 /// Prefix of the names by which init looks up a mount point. The inode ID follows it.
@@ -46,10 +48,10 @@ type Entry = (u64, Box<[u8]>);
 pub struct MountPoints {
     /// The directory entries that init has looked up, by inode.
     found: Mutex<HashMap<u64, Entry>>,
-    /// Home's mounts, the root's last.
+    /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
-    /// No mount setup is in progress, so `made` is current.
+    /// Whether the latest mount setup has finished, so that the mount IDs in `made` are current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
@@ -72,7 +74,8 @@ impl MountPoints {
         self.was_made.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether there are enough `connections` for each file system reported by home to have its own.
+    /// Returns whether each of home's file systems can have its own FUSE connection, given the number of
+    /// connections.
     pub fn have_own_connections(&self, connections: usize) -> bool {
         lock(&self.points)
             .iter()
@@ -90,7 +93,8 @@ impl MountPoints {
         lock(&self.made).mounts.contains(&number)
     }
 
-    /// Pairs of home's device number and this node's, for the file systems that have their own connection.
+    /// Returns the device numbers at home and on this node of each file system that has its own FUSE
+    /// connection.
     pub fn device_numbers(&self) -> DeviceNumbers {
         let (points, made) = (lock(&self.points), lock(&self.made));
         let pair = |point: &MountPoint| Some((point.device, *made.devices.get(point.file_system as usize)?));
@@ -111,7 +115,8 @@ impl MountPoints {
             .find_map(|(home, here)| (here == device).then_some(home))
     }
 
-    /// The id of the outermost mount of one of home's devices.
+    /// Returns home's mount ID for device number `home`. Of several mounts, the one with the shortest path is
+    /// chosen.
     pub fn mount_of(&self, home: u64) -> Option<u32> {
         let points = lock(&self.points);
         let of_device = points.iter().filter(|point| point.device == home);
@@ -134,8 +139,8 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a request looks up a mount point by inode ID, or addresses the root of an additional
-    /// connection.
+    /// Returns whether a FUSE request belongs to mount setup: it looks up a mount point by inode ID, or
+    /// addresses the root of any FUSE connection but the first.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,

@@ -18,7 +18,7 @@ use super::lock;
 /// The user and group IDs of home that are mapped in the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ids {
-    /// The whole range is mapped, so owners need no translation.
+    /// All of home's user and group IDs are mapped in the sandbox, so file owners need no translation.
     Range,
     /// The home user's IDs and all IDs below this value are mapped; others appear as `nobody`.
     Below(u32),
@@ -38,7 +38,8 @@ pub type Owner = (u32, u32);
 pub struct Owners {
     /// The home user's uid and gid, which are always mapped in the sandbox.
     shown: Owner,
-    /// If set, all IDs below this value are mapped too, and `stat` results are not corrected.
+    /// If set, the sandbox also maps all user and group IDs below this value, and `stat` reports unmapped
+    /// owners as `nobody`.
     below: Option<u32>,
     /// The real owners of files whose owner was replaced, by inode number.
     real_owners: Mutex<HashMap<u64, Owner>>,

@@ -56,8 +56,8 @@ pub struct PageSnapshots {
 }
 
 impl PageSnapshots {
-    /// Starts tracking files that may be mapped. Returns the newly tracked ones, whose pages the kernel must
-    /// read again.
+    /// Starts keeping page snapshots for files that may be memory-mapped. Returns the newly added inodes,
+    /// whose pages the kernel must read again.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);
@@ -79,7 +79,8 @@ impl PageSnapshots {
         lock(&self.state).files.contains_key(&node)
     }
 
-    /// Describes a request if it is a read that fills the page cache of a tracked file.
+    /// Returns the inode and byte range of a request if it is a read that fills the page cache of a file with
+    /// page snapshots.
     pub fn filling(&self, request: &Request<'_>) -> Option<PageFill> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;

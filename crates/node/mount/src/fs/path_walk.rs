@@ -43,7 +43,7 @@ impl GuestPath {
     }
 }
 
-/// Returns the home inode that the link `/proc/{tid}/{what}` refers to.
+/// Returns the FUSE inode ID of the file at home that the link `/proc/{tid}/{what}` refers to.
 pub fn node_of(shared: &Shared, tid: i32, what: &str) -> Option<u64> {
     let link = CString::new(format!("/proc/{tid}/{what}")).ok()?;
     let (mount, node) = inodes::fuse_inode(&link)?;

@@ -29,12 +29,12 @@ use crate::session::Shared;
 /// Maximum length of a symbolic link's target on Linux.
 const LINK_BYTES_MAX: usize = 4096;
 
-/// File data to prefetch: the inode, home's file handle and the pieces.
+/// File data to prefetch: the inode, home's file handle and the chunks to read.
 type ContentPrefetch = (u64, u64, Vec<Fetch>);
 
-/// Caches a frame of prefetched replies. Must be called in link order. If the frame was queued (`late`), its
-/// replies are released instead: other replies have overtaken them, so guests may have created names that
-/// they report as missing.
+/// Caches a frame of prefetched replies. Must be called in the order in which home sent its frames. If the
+/// frame was delayed in a queue (`late`), its replies are discarded instead: other replies have overtaken
+/// them, so guests may have created names that they report as missing.
 ///
 /// # Errors
 /// Fails if the payload is malformed.
@@ -93,7 +93,8 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates a prefetched reply, and returns it with the home resource that it holds.
+/// Validates a prefetched reply, and returns it with the inode reference or file handle, if any, that it
+/// holds at home.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -171,8 +172,8 @@ fn checked(
     }
 }
 
-/// Registers the content description of a prefetched open immediately, and appends it to `body` without
-/// hashes or data.
+/// Passes the file hashes or data attached to a prefetched `OPEN` reply (`told`) to the content cache
+/// immediately, and appends only the remaining metadata to `body`.
 fn register_contents(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
     let Some(contents) = &shared.files.contents else {
         return Err(WireError::Malformed("prefetched reply").into());
@@ -218,15 +219,15 @@ pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     home::send_forgets(shared, &forgets);
 }
 
-/// Releases the resources of unused prefetched replies on the memory thread. Safe to call while delivering
-/// frames from home.
+/// Has a worker thread release the inode references and file handles of unused prefetched replies. Safe to
+/// call while delivering frames from home.
 pub fn release_later(shared: &Shared, back: Vec<HomeResource>) {
     if back.iter().any(|brought| *brought != HomeResource::Nothing) {
         shared.with_memory(Box::new(|shared| release(shared, back)));
     }
 }
 
-/// Fetches the pieces that are not in the disk cache from home.
+/// Requests from home those file chunks in `wanted` that are not in the disk cache.
 fn fetch(shared: &Shared, wanted: Vec<ContentPrefetch>) {
     let Some(contents) = &shared.files.contents else {
         return;

@@ -33,7 +33,7 @@ struct RevalidateRequest {
     connections: u64,
 }
 
-/// The session's client for the revalidation helper.
+/// A client for the helper process that makes the kernel refresh a file's cached size by looking the file up.
 #[derive(Debug)]
 pub struct Revalidator {
     channel: UnixStream,

@@ -27,7 +27,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::{Request, lock};
 use crate::leases::SharedBuffer;
 
-/// Duration of a write-behind lease, during which home expects writes to succeed.
+/// Duration of a write-behind lease: home's permission to report writes as successful before it has executed
+/// them.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
 
 /// A write-behind lease is renewed when less than this time remains.
@@ -369,8 +370,8 @@ impl WriteBehind {
         ))))
     }
 
-    /// Marks a `SETATTR` that is certain to succeed as asynchronous, if the file has a valid lease. Returns
-    /// true if the caller can be answered immediately.
+    /// Marks a `SETATTR` that is certain to succeed as asynchronous, if home currently permits write-behind
+    /// for the file. Returns true if the caller can be answered immediately.
     pub fn set(&self, request: &mut Request<'_>, now: Instant) -> bool {
         let node = request.header.node;
         let mut state = lock(&self.state);
@@ -428,8 +429,8 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether home has granted a lease for a file, even an expired one. This implies that its file
-    /// system does nothing on close.
+    /// Returns whether home has granted a write-behind lease for a file, even an expired one. This implies
+    /// that the file system at home does nothing on close.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);

@@ -309,7 +309,7 @@ pub mod set_flag {
     pub const CHANGE_TIME: u32 = 1 << 10;
     /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 11;
-    /// afield extension, set by the session: the request is asynchronous, and home replies only on failure.
+    /// afield extension, set by the node: the request is asynchronous, and home replies only on failure.
     pub const BEHIND: u32 = 1 << 31;
 }
 
@@ -322,8 +322,8 @@ pub mod release_flag {
     pub const FLUSH: u32 = 1 << 0;
     /// Drop the open file's `flock` lock.
     pub const FLOCK_UNLOCK: u32 = 1 << 1;
-    /// afield extension, set by the session: the file is idle. Home closes it and reopens it on the next use
-    /// of the handle. An error reply means that the file stays open.
+    /// afield extension, set by the node: the file is idle. Home closes it and reopens it on the next use of
+    /// the handle. An error reply means that the file stays open.
     pub const SUSPEND: u32 = 1 << 31;
 }
 
@@ -334,7 +334,7 @@ pub const LOCK_FLOCK: u32 = 1 << 0;
 /// related commands), which the kernel's request does not indicate.
 pub const LOCK_OFD: u32 = 1 << 31;
 
-/// [`FlushRequest`] flag set by the session: `close` has already returned to the caller. The reply only
+/// [`FlushRequest`] flag set by the node: `close` has already returned to the caller. Home's reply only
 /// acknowledges earlier writes.
 pub const FLUSH_ASYNC: u32 = 1;
 
@@ -352,7 +352,8 @@ pub const ACCESS_JOB_START: u32 = 1 << 30;
 
 /// Bits of [`WriteRequest::write_flags`].
 pub mod write_flag {
-    /// A delayed write from the page cache; the handle is a guess.
+    /// A delayed write from the page cache. The kernel picks any writable handle of the file, not necessarily
+    /// the writer's.
     pub const CACHE: u32 = 1 << 0;
     /// `lock_owner` is valid.
     pub const LOCK_OWNER: u32 = 1 << 1;
@@ -362,9 +363,10 @@ pub mod write_flag {
     /// performs it before handling any later message from the node, and replies only if it fails, is slow, or
     /// [requests a reply](WANTS_REPLY).
     pub const BEHIND: u32 = 1 << 31;
-    /// Set by the session: requests a reply that states whether later writes may use [write-behind](BEHIND).
+    /// Set by the node: asks home for a reply that states whether later writes may use
+    /// [write-behind](BEHIND).
     pub const WANTS_REPLY: u32 = 1 << 30;
-    /// Set by the session: the data is in shared memory instead of following the request.
+    /// Set by the node: the data is in memory shared with home instead of following the request.
     pub const SHARED: u32 = 1 << 29;
 }
 
@@ -380,12 +382,12 @@ pub const READ_LOCK_OWNER: u32 = 1 << 1;
 pub const READ_SHARED: u32 = 1 << 31;
 
 /// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]: asks home to pass the file's descriptor to
-/// the session, if allowed.
+/// a node on the same machine, if allowed.
 pub const READ_HAND_OVER: u32 = 1 << 30;
 
 /// Bits of [`SharedReadReply::flags`].
 pub mod shared_read_flag {
-    /// Home passed the file's descriptor to the session.
+    /// Home passed the file's descriptor to the node, which is on the same machine.
     pub const HANDED_OVER: u32 = 1 << 0;
 }
 
@@ -401,7 +403,8 @@ pub struct FileIoctl {
 }
 
 impl FileIoctl {
-    /// All supported commands. Each is either harmless or subject to the owner's permissions.
+    /// All file `ioctl` commands that home supports. Each is either harmless or subject to the file owner's
+    /// permissions.
     pub const ALL: [Self; 5] = [
         // FS_IOC_GETFLAGS and FS_IOC_SETFLAGS encode the size of a `long` but take an `int`.
         Self::new(0x8008_6601, 4, false),
@@ -481,7 +484,7 @@ pub const OPEN_ASYNC: u32 = 1 << 31;
 /// takes an exclusive `flock` on it.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
-/// [`Attributes`] flag set by home for the session: reads will not update the atime for the next hour.
+/// [`Attributes`] flag set by home for the node: reads will not update the atime for the next hour.
 pub const ATTRIBUTES_ATIME_STABLE: u32 = 1 << 31;
 
 /// A device number in the 32-bit encoding of [`Attributes::device`] and [`MakeNodeRequest::device`].

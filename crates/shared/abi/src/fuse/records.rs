@@ -275,7 +275,8 @@ records! {
     FlushRequest, 24 {
         /// File handle.
         handle: u64,
-        /// Zero, or [`FLUSH_ASYNC`](super::FLUSH_ASYNC) if set by the session.
+        /// Zero from the kernel; the node may set [`FLUSH_ASYNC`](super::FLUSH_ASYNC) before forwarding the
+        /// request to home.
         flags: u32,
         /// Padding; zero.
         padding: u32,
@@ -338,11 +339,11 @@ records! {
 
     /// File system statistics (`statfs`).
     FileSystemReply, 80 {
-        /// Size in fragments.
+        /// Total size of the file system, in units of `fragment_size`.
         blocks: u64,
-        /// Free fragments.
+        /// Free space, in units of `fragment_size`.
         blocks_free: u64,
-        /// Fragments available to unprivileged users.
+        /// Space available to unprivileged users, in units of `fragment_size`.
         blocks_available: u64,
         /// Total number of inodes.
         files: u64,
@@ -352,7 +353,7 @@ records! {
         block_size: u32,
         /// Maximum file name length in bytes.
         name_length: u32,
-        /// Size of a fragment, in bytes.
+        /// The unit of the block counts in bytes (`f_frsize`).
         fragment_size: u32,
         /// Padding; zero.
         padding: u32,

@@ -1,4 +1,4 @@
-//! State of descriptors and open files.
+//! Lists which state of descriptors and open files survives migration, and which prevents it.
 
 use super::Outcome::{Carried, Impossible, Refused};
 use super::{CARRIED, HOME_ONLY, REFUSED};

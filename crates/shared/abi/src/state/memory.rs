@@ -1,4 +1,4 @@
-//! State of address spaces and private mappings.
+//! Lists which state of address spaces and private mappings survives migration, and which prevents it.
 
 use super::Outcome::{Carried, Refused};
 use super::{CARRIED, HOME_ONLY, REFUSED};

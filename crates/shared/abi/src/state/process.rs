@@ -1,4 +1,4 @@
-//! State of processes and threads.
+//! Lists which state of processes and threads survives migration, and which prevents it.
 
 use super::Outcome::{Carried, Impossible, Refused};
 use super::{CARRIED, HOME_ONLY, REFUSED};

@@ -1,4 +1,4 @@
-//! State of shared memory.
+//! Lists which kinds of shared memory survive migration, and which prevent it.
 
 use super::{CARRIED, REFUSED};
 

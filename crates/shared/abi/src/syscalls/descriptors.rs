@@ -1,4 +1,4 @@
-//! Table rows for descriptors, node-local objects (pipes, eventfds, private sockets) and I/O.
+//! System-call table rows for descriptors, node-local objects (pipes, eventfds, socket pairs) and I/O.
 
 use super::Arg::{Fd, In, InOut, Out, String, Value};
 use super::Class::{Event, File, Home, Never, Node};
@@ -39,7 +39,8 @@ const ADDRESS_BUFFER: Len = Pointee { index: 2, max: 128 };
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
 const PRIVATE: &str = "on the node for private sockets";
-/// Note for `bind` and `connect`, which fail on private sockets because home would not know the address.
+/// Documentation note for `bind` and `connect`, which fail on node-local socket pairs because home would not
+/// know the address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
 const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";

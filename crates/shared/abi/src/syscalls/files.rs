@@ -14,7 +14,7 @@ const XATTR_NOTE: &str =
 
 /// Mode bit that is set for character and block devices, and for no other file type that `mknod` can create.
 const DEVICE: u32 = libc::S_IFCHR;
-/// Description of the rule that matches device modes.
+/// Documentation text for the condition that the mode passed to `mknod` specifies a device.
 const IS_DEVICE: &str = "mode specifies a device";
 /// Note explaining why `mknod` of a device is intercepted.
 const DEVICES: &str = "FIFOs, sockets and regular files; devices by the deputy";

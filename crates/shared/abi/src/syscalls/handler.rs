@@ -1,15 +1,16 @@
 //! Selects the node-side handler of a system call.
 
-/// The syscall supervisor's handler that runs before a call is dispatched by class. It may complete the call,
-/// modify what is forwarded to home, or do nothing.
+/// The call-specific code that the node runs first when it intercepts a system call. It may complete the
+/// call, modify what is forwarded to home, or do nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handler {
-    /// No handler; the call is dispatched by its class.
+    /// No special handling; the call is executed where the system-call table says.
     Class,
     /// The call works only at home, so the process is migrated there.
     MigrateHome,
 
-    /// The `sched_*` calls that name a thread, which may be a guest's or one at home.
+    /// Handles the `sched_*` calls that take a thread ID, which may belong to a guest or to a process at
+    /// home.
     Scheduling,
     /// Handles `capget` and `capset`.
     Capabilities,
@@ -80,7 +81,7 @@ pub enum Handler {
     Mapping,
     /// Handles `mq_notify`.
     MessageQueue,
-    /// `mq_open` and `mq_unlink`.
+    /// Handles `mq_open` and `mq_unlink`.
     QueueAccess,
     /// Handles `lseek`.
     Offset,
@@ -90,7 +91,7 @@ pub enum Handler {
     Segment,
     /// Handles `splice` and `sendfile`.
     Splice,
-    /// `tee`, `vmsplice`.
+    /// Handles `tee` and `vmsplice`.
     Pipe,
 
     /// Handles `accept` and `accept4`.

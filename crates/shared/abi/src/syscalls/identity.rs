@@ -6,7 +6,7 @@ use super::Len::{Argument, Fixed};
 use super::Restart::Restart;
 use super::{Handler, Row, call, nr};
 
-/// `NGROUPS_MAX`.
+/// Maximum number of supplementary groups (`NGROUPS_MAX`).
 const GROUPS_MAX: u32 = 65536;
 
 /// Size of `struct __user_cap_header_struct`.

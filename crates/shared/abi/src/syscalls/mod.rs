@@ -83,7 +83,7 @@ pub enum Test {
 }
 
 impl Test {
-    /// Whether the condition holds for a register.
+    /// Returns whether a system call argument with the value `register` meets the condition.
     pub fn holds(self, register: u64) -> bool {
         let value = register as u32;
         match self {
@@ -95,16 +95,16 @@ impl Test {
     }
 }
 
-/// An argument-dependent override of a row's class. The first matching rule applies.
+/// Overrides where a system call is executed, depending on one argument. The first matching rule applies.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule {
     /// Index of the argument, 0 to 5.
     pub argument: u8,
     /// The condition on the argument.
     pub test: Test,
-    /// The call's class if the rule matches.
+    /// Where the call is executed if the rule matches.
     pub class: Class,
-    /// Argument types if the rule matches; `None` uses the row's.
+    /// Argument types if the rule matches; `None` keeps the system call's default types.
     pub shape: Option<[Arg; 6]>,
     /// Restart behavior of an interrupted call if the rule matches.
     pub restart: Restart,
@@ -243,7 +243,7 @@ pub struct Row {
     pub number: u32,
     /// System call name.
     pub name: &'static str,
-    /// The call's class if no rule matches.
+    /// Where the call is executed, unless one of the argument-dependent `rules` matches.
     pub class: Class,
     /// Argument-dependent overrides, checked in order.
     pub rules: &'static [Rule],
@@ -267,7 +267,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns the call's class for the given arguments.
+    /// Returns where the call is executed, given its arguments.
     pub fn class(&self, arguments: &[u64; 6]) -> Class {
         self.rule(arguments).map_or(self.class, |rule| rule.class)
     }
@@ -378,7 +378,8 @@ const fn call(number: u32, class: Class) -> Row {
     }
 }
 
-/// Creates a rule; `when` describes the condition for the documentation.
+/// Creates a rule that overrides where a call is executed if `argument` passes `test`. `when` describes the
+/// condition for the documentation.
 const fn rule(argument: u8, test: Test, class: Class, when: &'static str) -> Rule {
     Rule {
         argument,
@@ -485,7 +486,7 @@ pub fn migrates_home(number: u32) -> bool {
     })
 }
 
-/// The class of a call with these arguments.
+/// Returns where a system call with these arguments is executed.
 pub fn class_of(number: u32, arguments: &[u64; 6]) -> Class {
     row(number).map_or(Class::Never(libc::ENOSYS), |row| row.class(arguments))
 }
@@ -519,7 +520,8 @@ impl std::fmt::Display for Restart {
 }
 
 impl Row {
-    /// Describes the class and its overrides, for example `node; home if who is RUSAGE_CHILDREN`.
+    /// Describes where the call is executed, including exceptions, for example `node; home if who is
+    /// RUSAGE_CHILDREN`.
     pub fn class_text(&self) -> String {
         let mut text = self.class.to_string();
         for rule in self.rules {

@@ -25,7 +25,7 @@ const fn sized_by(index: u8) -> Len {
     }
 }
 
-/// A scheduling call whose first argument names a thread.
+/// Creates the table row for a scheduling call whose first argument is a thread ID.
 const fn scheduling(number: u32) -> Row {
     call(number, Home)
         .handler(Handler::Scheduling)

@@ -1,4 +1,4 @@
-//! The hub's replies and notifications to clients.
+//! The coordination server's replies and notifications to clients.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

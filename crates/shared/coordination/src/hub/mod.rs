@@ -67,7 +67,7 @@ pub struct Now {
 #[derive(Debug)]
 struct Peer {
     pid: u32,
-    /// The key of the client's home, if the client is remote.
+    /// The key that identifies the client's home machine, if the client is remote.
     home: Option<String>,
     /// The mailbox that the client is bound to, if it connected through that mailbox's own socket.
     mailbox: Option<Arc<str>>,
@@ -109,7 +109,8 @@ enum RequestKind {
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     pending: HashMap<Ticket, PendingRequest>,
-    /// The requests waiting for a service. `reading_log` holds those waiting for an event.
+    /// The `find` requests waiting for a service to be published. `reading_log` holds the `log` requests
+    /// waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
     locks: LockTable,
@@ -122,8 +123,8 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Creates a hub without clients. `seed` determines the service ids, and logical time continues from
-    /// `clock`.
+    /// Creates a coordination server without clients. `seed` determines the service ids, and its Lamport
+    /// clock continues from `clock`.
     pub fn new(seed: u64, clock: u64) -> Self {
         Self {
             peers: HashMap::new(),
@@ -140,8 +141,8 @@ impl Hub {
         }
     }
 
-    /// Returns whether the hub should be given more [fencing tokens](Self::add_tokens) before the next
-    /// message.
+    /// Returns whether the server has run out of [fencing tokens](Self::add_tokens) and should be given more
+    /// before the next message.
     pub fn wants_tokens(&self) -> bool {
         self.locks.tokens_left() == 0
     }
@@ -217,22 +218,23 @@ impl Hub {
         self.flush_outcomes(now);
     }
 
-    /// Logs an event that occurred outside the hub and returns its logical time.
+    /// Logs an event that occurred outside the coordination server and returns its Lamport timestamp.
     pub fn record(&mut self, now: Now, kind: Kind, pid: u32, text: String) -> u64 {
         let time = self.log.record(now.wall_ms, kind, pid, text);
         self.flush_outcomes(now);
         time
     }
 
-    /// Returns whether two clients of `mailbox` can bypass the hub ([`circuits`](crate::circuits)). The
-    /// receiver `back` must be waiting for a message, and the sender `front` must have no outstanding
-    /// request.
+    /// Returns whether two clients of `mailbox` can exchange messages directly, bypassing this server
+    /// ([`circuits`](crate::circuits)). The receiver `back` must be waiting for a message, and the sender
+    /// `front` must have no outstanding request.
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)
     }
 
-    /// Logs a message that bypassed the hub, given the pids of its sender and receiver and its length.
+    /// Logs a message that two clients exchanged directly, given the pids of its sender and receiver and its
+    /// length.
     pub fn record_direct_message(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
         self.last_ticket += 1;
         let number = self.last_ticket;
@@ -266,7 +268,7 @@ impl Hub {
         self.outputs.pop_front()
     }
 
-    /// Returns whether the hub has clients or unacknowledged messages.
+    /// Returns whether the coordination server has clients or unacknowledged messages.
     pub fn is_in_use(&self) -> bool {
         !self.peers.is_empty() || self.mailboxes.message_count() > 0
     }
@@ -276,13 +278,13 @@ impl Hub {
         self.locks.held() + self.names.count() + self.mailboxes.message_count()
     }
 
-    /// Returns the ticket number of the most recent request.
+    /// Returns the ID that the server assigned to the most recent request.
     #[cfg(test)]
     pub(crate) fn last_ticket(&self) -> u64 {
         self.last_ticket
     }
 
-    /// Registers an outstanding request and returns its ticket.
+    /// Registers an outstanding request and returns the unique ID assigned to it.
     fn add_request(&mut self, connection: Connection, id: Option<String>, what: RequestKind) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);

@@ -1,4 +1,4 @@
-//! Parsing and dispatch of client requests to the hub.
+//! Parsing and dispatch of client requests to the coordination server.
 
 use std::sync::Arc;
 use std::time::Duration;

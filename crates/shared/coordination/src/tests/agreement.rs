@@ -40,15 +40,15 @@ struct Node {
 }
 
 impl Node {
-    /// Supplies the hub with new fencing tokens, all higher than `least`.
+    /// Reserves a new range of fencing tokens for the node's lock server, all higher than `least`.
     fn reserve_above(&mut self, now: Now, least: u64) {
         let first = self.tokens.max(least + 1);
         self.tokens = first + RESERVED;
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// Passes a request to the hub. Like the real agent, first reserves more fencing tokens if a `raise`
-    /// exceeds the hub's range.
+    /// Passes a request to the node's lock server. As in production, first reserves more fencing tokens if a
+    /// `raise` request asks for one beyond the reserved range.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"

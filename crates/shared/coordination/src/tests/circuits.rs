@@ -1,5 +1,5 @@
-//! Simulates two mailbox clients that switch at random between the hub and a direct circuit, as when a third
-//! client arrives or one of them exits.
+//! Simulates two mailbox clients that switch at random between relaying through the hub (the mailbox server)
+//! and a circuit (a direct channel), as when a third client arrives or one of them exits.
 //!
 //! Each message must arrive exactly once and in order on either path, and each call must get its own reply.
 //! Some reads first poll the connection and sleep until woken.
@@ -21,20 +21,22 @@ struct Simulation {
     hub: Hub,
     now: u64,
     is_call: bool,
-    /// The two endpoints while the circuit is active. `ways` holds the packets in flight to each.
+    /// The two clients' endpoints while they exchange messages directly. `in_flight` holds the packets on
+    /// their way to each.
     ends: Option<[Endpoint; 2]>,
     in_flight: [VecDeque<Packet>; 2],
-    /// Simulated socket buffers: messages that the hub has not read yet and, in `inbox`, its messages to each
-    /// client.
+    /// Simulated socket buffers: messages that the mailbox server has not read yet and, in `inbox`, its
+    /// messages to each client.
     outbox: VecDeque<Vec<u8>>,
     inbox: [VecDeque<Vec<u8>>; 2],
-    /// Whether each client is asleep in `poll` and, in `is_watched`, whether its hub socket has a one-shot
-    /// wakeup armed.
+    /// Whether each client is asleep in `poll` and, in `is_watched`, whether its socket to the mailbox server
+    /// has a one-shot wakeup armed.
     sleeps: [bool; 2],
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// Whether the server already read the hub's next message through the circuit.
+    /// Whether the answering client has already read, over the direct channel, the call that the mailbox
+    /// server will deliver next.
     has_next: bool,
     /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
@@ -106,7 +108,7 @@ impl Simulation {
         }
     }
 
-    /// Delivers a message to a client's hub socket.
+    /// Delivers a message from the mailbox server to a client's socket.
     fn arrive(&mut self, end: usize, body: Vec<u8>) {
         self.inbox[end].push_back(body);
         if std::mem::take(&mut self.is_watched[end]) {
@@ -131,7 +133,7 @@ impl Simulation {
         }
     }
 
-    /// Feeds the contents of the clients' sockets to the hub.
+    /// Feeds the messages that the clients have written to the mailbox server.
     fn hear(&mut self) {
         while !self.is_sending
             && let Some(body) = self.outbox.pop_front()
@@ -159,7 +161,8 @@ impl Simulation {
         }
     }
 
-    /// Returns both endpoints to the hub, dropping all packets in flight.
+    /// Closes the clients' direct channel, dropping all packets in flight, and hands the unfinished messages
+    /// to the mailbox server.
     fn settle(&mut self) {
         let Some(mut ends) = self.ends.take() else {
             return;
@@ -255,8 +258,8 @@ impl Simulation {
     }
 }
 
-/// Runs one simulation and returns how many circuits were opened and how many closed with outstanding
-/// messages.
+/// Runs one simulation. Returns how many direct channels between the clients were opened, and how many closed
+/// with outstanding messages.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut world = Simulation::new(seed);
     (0..steps).for_each(|_| world.step());
@@ -275,7 +278,7 @@ fn messages_arrive_once_whichever_way_they_take() {
     run_all(100, 2000, run);
 }
 
-/// Runs the circuit simulation for a million steps.
+/// Simulates a million steps of mailbox clients that switch between relayed and direct messaging.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_once_whichever_way_they_take_for_long() {
@@ -286,7 +289,8 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// Outstanding messages are recovered from the surviving endpoint when the other is lost.
+/// When one endpoint of a direct mailbox channel fails, the outstanding messages are recovered from the
+/// other.
 #[test]
 fn what_a_lost_end_had_is_not_lost() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
@@ -324,7 +328,7 @@ fn what_a_lost_end_had_is_not_lost() {
     );
 }
 
-/// The reply to a lost caller must not be delivered to the next caller.
+/// If a caller's endpoint fails, the reply to its call must not be delivered to the next caller.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

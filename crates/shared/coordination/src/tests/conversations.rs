@@ -1,9 +1,9 @@
-//! Tests of the hub's replies to scripted requests.
+//! Tests the replies of the hub (the lock, mailbox and name server) to scripted requests.
 
 use crate::hub::{Hub, Now};
 use crate::{Connection, Time};
 
-/// A test fixture: a hub with several clients and a manually advanced clock.
+/// A test fixture: a coordination server with several clients and a manually advanced clock.
 struct Fixture {
     hub: Hub,
     time: Time,
@@ -31,7 +31,7 @@ impl Fixture {
         }
     }
 
-    /// Drains and formats the hub's output to all clients, omitting logical timestamps.
+    /// Drains and formats the coordination server's output to all clients, omitting logical timestamps.
     fn replies(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.hub.poll())
             .map(|output| {

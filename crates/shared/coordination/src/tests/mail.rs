@@ -50,7 +50,7 @@ struct Client {
     last: BTreeMap<u64, u64>,
     /// Whether the client is waiting for a reply.
     waits: bool,
-    /// Service ids: those known to a watcher, or a service's own.
+    /// For a client that watches the registry, the service ids that it knows of; for a service, its own id.
     services: BTreeSet<String>,
 }
 

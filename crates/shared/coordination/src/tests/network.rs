@@ -25,8 +25,8 @@ pub type End = usize;
 enum State {
     #[default]
     Open,
-    /// The end has timed out but does not announce it yet, because a process may still be working under a
-    /// lock.
+    /// The client end has timed out but does not notify the server yet, because that would release a lock
+    /// under which a process may still be working.
     Quiet,
     /// The end is closed, and keeps announcing that until its peer has closed too.
     Closed,

@@ -66,7 +66,7 @@ impl Specification for Counter {
     }
 }
 
-/// The resource that the lock protects. It is independent of the hub.
+/// The shared counter that the lock protects. Clients access it directly, without the lock server.
 #[derive(Default)]
 pub struct Register {
     pub value: u64,
@@ -91,7 +91,7 @@ struct Client {
     state: State,
     shares: bool,
     is_cut_off: bool,
-    /// Messages from the hub that the client has not read yet.
+    /// Messages from the coordination server that the client has not read yet.
     inbox: VecDeque<String>,
     /// Index in the history of the client's current register operation.
     call: Option<usize>,
@@ -166,7 +166,8 @@ impl Simulation {
         self.hub.message(now, connection, line, body.to_vec());
     }
 
-    /// Moves the hub's output into the clients' inboxes, which they read on their next action.
+    /// Moves the coordination server's output into the clients' inboxes, which they read on their next
+    /// action.
     fn deliver(&mut self) {
         while let Some(output) = self.hub.poll() {
             let line = Line::new(&output.line);
@@ -362,7 +363,7 @@ fn what_a_lock_protects_is_linearizable() {
     run_all(100, 400, run);
 }
 
-/// Runs the single-hub simulation for a million steps.
+/// Simulates one coordination server and its failing clients for a million steps.
 #[test]
 #[ignore = "long run"]
 fn what_a_lock_protects_is_linearizable_for_long() {

@@ -11,11 +11,12 @@ use crate::error::Error;
 use crate::image::Image;
 use crate::injector::Caller;
 
-/// One such piece of state.
+/// Descriptor state that the restored process must set up itself, because the kernel ties it to the calling
+/// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binding {
-    /// A file of the process's own directory in `/proc`. Descriptor `number` is the root of `/proc` until the thread with this
-    /// index opens `path` there.
+    /// An open file in the process's own `/proc/PID` directory. Descriptor `number` initially refers to
+    /// `/proc`; the thread with index `thread` replaces it by opening `path` relative to it.
     ProcFile {
         number: u32,
         thread: usize,
@@ -23,7 +24,7 @@ pub enum Binding {
         flags: u32,
         offset: u64,
     },
-    /// A further descriptor of an earlier [`Binding::ProcFile`].
+    /// A duplicate of descriptor `of`, which an earlier [`Binding::ProcFile`] has reopened.
     Duplicate { number: u32, of: u32, flags: u32 },
     /// The epoll registration of a signalfd, which reports the signals of the process that has added it.
     SignalWatch {
@@ -71,7 +72,8 @@ impl Image {
 }
 
 impl Restore {
-    /// Applies the image's bindings. `callers` are the process's threads, in the image's order.
+    /// Makes the restored process set up its own `/proc` descriptors, signalfd epoll registrations and
+    /// signal-driven I/O. `callers` are its threads, in the image's order.
     pub(super) fn bind_descriptors(&mut self, callers: &[Caller]) -> Result<(), Error> {
         const F_SETSIG: u64 = 10;
         const F_SETOWN_EX: u64 = 15;

@@ -35,7 +35,8 @@ impl Restore {
         call(Call::new(libc::SYS_close, [namespace])).map(drop)
     }
 
-    /// Lets the process enter a new time namespace if it needs one. A guest cannot make these calls.
+    /// Allows the restore to advance the process's clocks by moving it into a new time namespace. Not for
+    /// guests, which cannot make the required system calls.
     pub fn allow_time_namespace(&mut self) {
         self.may_unshare_time = true;
     }

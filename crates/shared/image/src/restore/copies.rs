@@ -1,4 +1,4 @@
-//! Backs the copies of [removed files](crate::removed) with memory files.
+//! Restores mappings of [deleted files](crate::removed) as mappings of memfds with the same contents.
 //!
 //! Anonymous memory would not do: after `MADV_DONTNEED` a program expects the file's contents, not zeros.
 
@@ -12,7 +12,8 @@ use crate::sys::memory::Span;
 const STEP: &str = "restoring a removed file";
 
 impl Restore {
-    /// Replaces each copied mapping, whose pages have arrived, with a private mapping of a memory file.
+    /// Replaces the anonymous memory that has received a deleted file's pages with a private mapping of a
+    /// memfd, for each such mapping.
     pub(super) fn back_copies(&mut self) -> Result<(), Error> {
         let copied = self
             .image
@@ -43,7 +44,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Writes memory into a new memory file, and returns its descriptor.
+    /// Copies a range of the restored process's memory into a new memfd, and returns its descriptor.
     fn store(&mut self, path: &str, mut span: Span) -> Result<u64, Error> {
         let place = self.scratch();
         self.write(place, &[copy_name(path), vec![0]].concat(), STEP)?;

@@ -15,7 +15,8 @@ const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 /// The mappings of the process being restored that do not come from the image.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
-    /// Scratch memory for the batch stub, its records and the buffers of injected calls.
+    /// Scratch memory for injected system calls: the code that runs a batch, its list of calls, and their
+    /// buffers.
     pub(super) scratch: Span,
     /// Location of this kernel's vDSO.
     pub(super) vdso: Span,

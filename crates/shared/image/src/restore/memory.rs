@@ -153,7 +153,8 @@ impl Restore {
             .all(|&result| result == 0))
     }
 
-    /// Restores the advice within `mask`. A kernel may be built without some of it.
+    /// Reapplies the `madvise` settings for the mapping flags in `mask`. Failures are ignored, since a kernel
+    /// may be built without some of them.
     fn give_advice(&mut self, mask: u32) -> Result<(), Error> {
         for &(flag, advice) in ADVICE.iter().filter(|(flag, _)| flag & mask != 0) {
             self.call_where((flag, flag), libc::SYS_madvise, advice as u64)?;
@@ -161,7 +162,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Restores what has to precede the pages. The program may still revoke its other advice during pre-copy.
+    /// Restores huge page advice, guard regions and mapping names before the pages are filled. Other
+    /// `madvise` settings come later, since the program may still revoke them during pre-copy.
     pub(super) fn advise(&mut self) -> Result<(), Error> {
         self.give_advice(flags::HUGE_PAGES | flags::NO_HUGE_PAGES)?;
         let guards = self.image.mappings.iter().flat_map(|mapping| &mapping.guards);
@@ -206,7 +208,8 @@ impl Restore {
         self.injector.run(&self.caller, &calls).map(drop)
     }
 
-    /// Allocates the protection keys and assigns them. A CPU without keys will do if no mapping uses one.
+    /// Allocates the image's memory protection keys and assigns them to mappings. The CPU need not support
+    /// keys if no mapping uses one.
     fn protect_by_keys(&mut self) -> Result<(), Error> {
         // The key of execute-only memory is the kernel's own, and is not among these.
         let keys = self.image.keys | 1;

@@ -109,7 +109,7 @@ impl Restore {
         self.layout.data()
     }
 
-    /// The image, of which [`Restore::finish`] restores everything but the mappings.
+    /// Returns the image for modification. [`Restore::finish`] applies any changes except those to mappings.
     pub fn image_mut(&mut self) -> &mut Image {
         &mut self.image
     }

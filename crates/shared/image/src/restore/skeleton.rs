@@ -1,4 +1,5 @@
-//! The placeholder program that a process executes before an image is restored into it.
+//! The minimal program that a process executes to get an empty address space, into which an image is then
+//! restored.
 
 /// A one-page static x86-64 ELF program that exits immediately. It never runs; executing it only gives a
 /// process a minimal address space.

@@ -169,7 +169,8 @@ impl Restore {
         Caller::prepare(child)
     }
 
-    /// Comes after every step that may need a privilege which the process has dropped.
+    /// Restores each thread's settings and credentials. Must follow every step that may need a privilege
+    /// which the captured process had dropped.
     fn set_settings_and_credentials(&mut self, threads: &[Thread], callers: &[Caller]) -> Result<(), Error> {
         let (injector, place) = (&mut self.injector, self.layout.data());
         for (index, (thread, caller)) in threads.iter().zip(callers).enumerate() {
@@ -282,8 +283,9 @@ impl Restore {
         })
     }
 
-    /// Begins a `poll` with all its entries disabled. Home's objects cannot be polled before the thread runs, and would report
-    /// `POLLERR`. The kernel reads the entries again when it restarts the call.
+    /// Injects and interrupts a `poll` with all its entries disabled, to recreate the kernel's restart state.
+    /// Descriptors served by home would report `POLLERR` before the thread runs. The kernel reads the entries
+    /// again when it restarts the call.
     fn begin_poll(&mut self, caller: &Caller, mut call: Call) -> Result<i64, Error> {
         const STEP: &str = "restarting poll";
         /// The default of `fs.nr_open`.

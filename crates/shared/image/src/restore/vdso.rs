@@ -74,8 +74,8 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Writes the copy of the source's vDSO and the origin page. Neither depends on the process's memory,
-    /// which a trial restore does not have.
+    /// Writes the copy of the source's vDSO and the page of trampolines that redirect the program's vDSO
+    /// calls to this kernel. Neither depends on the process's memory contents, which a trial restore omits.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::maps;
 
-    /// The vDSO in an image comes from a peer.
+    /// A corrupt vDSO must not cause a panic, since images come from other machines.
     #[test]
     fn a_damaged_vdso_is_refused_or_redirected() {
         let own = std::process::id() as i32;

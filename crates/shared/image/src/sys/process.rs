@@ -1,4 +1,4 @@
-//! Calls about processes.
+//! System call wrappers for signalling and inspecting processes.
 
 /// Sends a signal to a process, if it exists.
 pub fn signal(pid: i32, signal: i32) {

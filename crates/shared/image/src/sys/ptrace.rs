@@ -39,7 +39,7 @@ pub enum Resume {
     Step,
     /// Run until the next system call entry or exit (`PTRACE_SYSCALL`).
     ToCall,
-    /// Not at all: the thread stays in its group-stop until `SIGCONT`.
+    /// Stay in the group-stop until `SIGCONT` (`PTRACE_LISTEN`).
     Listen,
 }
 

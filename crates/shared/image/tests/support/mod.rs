@@ -182,7 +182,7 @@ impl Running {
         moved
     }
 
-    /// Starts the placeholder program in new namespaces, with the image's pid.
+    /// Starts the process into which the image will be restored, in new namespaces and with the image's pid.
     fn enter_world(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
         let program = directory.0.join("skeleton");
         if !program.exists() {

@@ -1,9 +1,9 @@
-//! The I/O layer around a [`Core`]: runs one session over successive connections.
+//! The I/O layer around the protocol state machine [`Core`]: runs one session over successive connections.
 //!
 //! Any thread may write: it queues its frame in the core and passes the core's output to the connection
-//! without blocking. Any thread may read, one at a time. A maintenance thread (`keeper`) does the rest: it
-//! resumes writing when the socket becomes writable, reads acknowledgements while the frame readers are busy,
-//! sends pings, drops lost connections and, at home, reconnects.
+//! without blocking. Any thread may read, one at a time. A maintenance thread does the rest: it resumes
+//! writing when the socket becomes writable, reads acknowledgements while the frame readers are busy, sends
+//! pings, drops lost connections and, at home, reconnects.
 //!
 //! A writer blocks only for space in the core's send queues, and gets an error if the session ends.
 //!
@@ -123,13 +123,15 @@ impl fmt::Debug for Carrier {
 
 struct Shared {
     inner: Mutex<Inner>,
-    /// The read buffer. Its lock is held while reading from the connection and feeding the data to the core.
+    /// The read buffer. Its lock is held while reading from the connection and feeding the data to the
+    /// protocol state machine.
     read_buffer: Mutex<Box<[u8]>>,
     /// Signalled when the send queues may have free space.
     space_available: Condvar,
     /// Signalled when the maintenance thread finishes.
     finished: Condvar,
-    /// Epoll instance watching the connection and `arrived`; readable when a frame may be available.
+    /// Epoll instance watching the connection and the `arrived` eventfd; readable when a frame may be
+    /// available.
     ready: OwnedFd,
     /// Eventfd that is readable when a thread has received frames without consuming them, or the session has
     /// ended.
@@ -139,7 +141,7 @@ struct Shared {
     /// Eventfd that wakes the blocked writer that is polling the connection in place of the maintenance
     /// thread.
     wake_writer: OwnedFd,
-    /// Origin of the timestamps passed to the core.
+    /// The instant from which the protocol state machine's timestamps are measured.
     began: Instant,
     session: SessionId,
     secret: Secret,
@@ -169,7 +171,7 @@ struct Inner {
     closing_until: Option<Instant>,
     /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
-    /// Whether the maintenance thread has started (`kept`) and exited (`finished`).
+    /// Whether the maintenance thread has started and, in `finished`, whether it has exited.
     maintenance_started: bool,
     finished: bool,
     /// The reason the last connection or reconnection attempt failed.
@@ -200,8 +202,8 @@ impl Carrier {
         )?)
     }
 
-    /// Starts a session on a node, with the id under which the daemon knows it. The grace period is the one
-    /// home requests, capped by `limits`.
+    /// Starts a session on a node, with the id under which the daemon knows it. The time allowed for
+    /// reconnecting is what home requests, capped by `limits`.
     pub fn begin_on_node(
         stream: Arc<dyn ByteStream>,
         mut limits: Limits,
@@ -338,8 +340,8 @@ impl Carrier {
         self.write_with_hooks(class, kind, id, parts, around)
     }
 
-    /// Like `write_frame`, but also sends the piggybacked frames from `around`, which are exempt from the
-    /// queue limit.
+    /// Like `write_frame`, but also sends the extra frames, such as cache invalidations, that the `around`
+    /// hooks put before and after it. These are exempt from the queue limit.
     pub(crate) fn write_with_hooks(
         &self,
         class: Class,
@@ -378,7 +380,8 @@ impl Carrier {
         Ok(())
     }
 
-    /// Sends pending piggybacked frames on their own. Returns false if the send queue is too full.
+    /// Sends the pending updates, such as cache invalidations, that would otherwise accompany the next frame.
+    /// Returns false if the send queue is too full.
     pub(crate) fn try_flush_piggyback(&self, around: &FrameHooks<'_>) -> Result<bool, CarrierError> {
         let mut inner = self.shared.lock();
         if let Some(over) = &inner.close_reason {
@@ -529,8 +532,8 @@ pub enum CarrierError {
     Timeout,
 }
 
-/// Returns the ordering class of a piggybacked frame. Invalidations must not overtake the file data they
-/// invalidate; stream updates never refer to data-class frames.
+/// Returns how a frame that accompanies another may be reordered. Invalidations must not overtake the file
+/// data they invalidate; stream updates may, since they never refer to bulk data frames.
 fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
@@ -579,7 +582,7 @@ impl Shared {
         self.space_available.notify_all();
     }
 
-    /// Writes the core's pending output to the connection, without blocking.
+    /// Writes the protocol state machine's pending output to the connection, without blocking.
     fn pump(&self, inner: &mut Inner) {
         if inner.blocked {
             return;
@@ -685,8 +688,8 @@ impl Shared {
         }
     }
 
-    /// Reads from the connection once and feeds the data to the core. Returns false if none was available.
-    /// The caller must hold the `turn` lock.
+    /// Reads from the connection once and feeds the data to the protocol state machine. Returns false if none
+    /// was available. The caller must hold the `read_buffer` lock.
     fn pull(&self, buffer: &mut [u8]) -> bool {
         let (stream, generation) = {
             let inner = self.lock();

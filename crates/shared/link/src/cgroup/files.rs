@@ -6,7 +6,7 @@
 
 use super::{Memory, UNLIMITED_V1};
 
-/// Period in which quotas are expressed.
+/// The period in which CPU quotas are shown to guests, in microseconds.
 const PERIOD_US: u64 = 100_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -19,7 +19,7 @@ enum Value {
     LimitV2,
     Usage,
     Statistics,
-    /// The kernel's default, which hides home's setting.
+    /// The file always shows this text, the kernel's default, instead of home's setting.
     Default(&'static str),
 }
 
@@ -42,13 +42,13 @@ const FILES: [(&str, Value); 16] = [
     ("memory.stat", Value::Statistics),
 ];
 
-/// One of the files.
+/// A cgroup file, such as `cpu.max`, in which a guest sees the node's resource limits instead of home's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LimitFile(usize);
 
 impl LimitFile {
-    /// In the padding of a lookup's header: the node has this limit, so the file has to exist even if
-    /// home's group does not have the controller enabled.
+    /// Flag in the padding field of a FUSE lookup's header: the node enforces the limit in this cgroup file,
+    /// so the file must appear to exist even if home's cgroup does not have the controller enabled.
     pub const LOOKUP_REQUIRED: u16 = 1;
 
     pub fn named(name: &[u8]) -> Option<Self> {
@@ -58,7 +58,8 @@ impl LimitFile {
             .map(Self)
     }
 
-    /// Returns the non-zero number that stands for the file in `OpenReply::backing`.
+    /// Returns the non-zero number that identifies this cgroup file to the node in home's open reply
+    /// (`OpenReply::backing`).
     pub fn code(self) -> i32 {
         self.0 as i32 + 1
     }
@@ -67,7 +68,7 @@ impl LimitFile {
         (0..FILES.len()).map(Self).find(|file| file.code() == code)
     }
 
-    /// Returns whether a version 2 group needs the file in order to show these limits.
+    /// Returns whether this file must exist in a version 2 cgroup to show the given CPU and memory limits.
     pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
         match FILES[self.0].0 {
             "cpu.max" => cpus.is_some(),
@@ -76,7 +77,8 @@ impl LimitFile {
         }
     }
 
-    /// Renders the file for a group of this machine with these limits.
+    /// Returns the text that this cgroup file would have on this machine under the given CPU and memory
+    /// limits.
     pub fn contents(self, cpus: Option<f64>, memory: Option<Memory>) -> String {
         let quota = cpus.map(|cpus| (cpus * PERIOD_US as f64).round() as u64);
         let limit = memory.map(|memory| memory.limit_bytes);

@@ -14,7 +14,7 @@ const UNLIMITED_V1: u64 = 0x7fff_ffff_ffff_f000;
 #[derive(Debug)]
 pub struct Groups(Vec<PathBuf>);
 
-/// A memory limit and its use.
+/// A memory limit and the current usage counted against it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     pub limit_bytes: u64,
@@ -27,7 +27,8 @@ impl Memory {
         self.limit_bytes.saturating_sub(self.used_bytes)
     }
 
-    /// Combines two limits that both apply.
+    /// Combines two memory limits that both apply, taking the lower limit and the smaller amount of free
+    /// memory.
     pub fn within(self, other: Self) -> Self {
         let limit_bytes = self.limit_bytes.min(other.limit_bytes);
         Self {
@@ -38,7 +39,7 @@ impl Memory {
 }
 
 impl Groups {
-    /// Finds the groups of an entry of `/proc` among the caller's mounts.
+    /// Finds the cgroup directories of `process` (a pid or `self`) in the caller's mounts.
     pub fn of(process: impl std::fmt::Display) -> Self {
         let read = |path: &str| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Self::parse(
@@ -99,7 +100,8 @@ impl Groups {
         self.0.iter().filter_map(quota).reduce(f64::min)
     }
 
-    /// Returns the combination of all memory limits.
+    /// Returns the lowest memory limit and the least free memory among the process's cgroups and their
+    /// ancestors.
     pub fn memory(&self) -> Option<Memory> {
         let memory = |group: &PathBuf| {
             let least = |files: &[&str]| files.iter().filter_map(|file| field(group, file, 0)).min();
@@ -129,7 +131,7 @@ impl Groups {
     }
 }
 
-/// Reads a number from a file of a group. `max` and `-1`, which mean no limit, give `None`.
+/// Reads a number from a cgroup file. `max` and `-1`, which mean no limit, give `None`.
 fn field(group: &Path, file: &str, index: usize) -> Option<u64> {
     fs::read_to_string(group.join(file))
         .ok()?
@@ -171,7 +173,7 @@ mod tests {
         }
     }
 
-    /// Covers both versions on either side: what one node presents, another could read as its own.
+    /// The cgroup files generated for guests must parse back to the same limits, in both cgroup versions.
     #[test]
     fn presented_limits_read_back() {
         let limited = (

@@ -51,7 +51,7 @@ pub struct Outcome {
     pub agreed: ConnectionParameters,
     /// The id and secret of a new session. Set only at home.
     pub new_session: Option<(SessionId, Secret)>,
-    /// The grace period that home requested for a new session. Set only on the node.
+    /// How long home asks the node to keep a new session alive while disconnected. Set only on the node.
     pub grace: Option<Duration>,
 }
 

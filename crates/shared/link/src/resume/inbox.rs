@@ -29,11 +29,13 @@ pub struct Inbox {
     received: u64,
     /// Number of fragments acknowledged to the peer.
     acknowledged: u64,
-    /// Frames being reassembled, by slot. Slot 0 is for ordered frames.
+    /// Frames being reassembled, keyed by the slot number in their fragments' headers. Slot 0 is for frames
+    /// that are delivered in order.
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
-    /// Cumulative sizes of the frames started, consumed, and credited back to the peer.
+    /// Flow-control totals in bytes: frames that have begun to arrive, frames consumed, and credit returned
+    /// to the peer.
     begun_bytes: u64,
     taken_bytes: u64,
     credited_bytes: u64,

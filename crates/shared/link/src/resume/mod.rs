@@ -162,7 +162,7 @@ pub enum Timeout {
     Nothing,
     /// The connection timed out. The caller must drop it and call [`Core::down`].
     Lost,
-    /// The grace period has expired.
+    /// The session has ended because it stayed disconnected for longer than the grace period.
     Dead,
 }
 

@@ -34,7 +34,8 @@ struct QueuedFrame {
     /// For a data frame: the number of ordered frames, counted from session start, that must finish before it
     /// starts.
     after: u64,
-    /// The frame is counted in `ordered_in` and `ordered_out`.
+    /// Whether the frame counts towards `ordered_in` and `ordered_out`, the counters that keep bulk data from
+    /// overtaking earlier ordered frames.
     ordered: bool,
 }
 
@@ -79,18 +80,19 @@ pub struct Outbox {
     slot_last: u32,
     /// Fragment records: first those sent but unacknowledged, then the unsent ones.
     send_buffer: SendBuffer,
-    /// The length of each record in `kept`.
+    /// The length of each record in `send_buffer`.
     lengths: VecDeque<u32>,
-    /// The sequence number of the first record in `kept`.
+    /// The sequence number of the first record in `send_buffer`.
     base: u64,
-    /// Count and total size of the records in `kept` that were fully sent on this connection.
+    /// Count and total size of the records in `send_buffer` that were fully sent on this connection.
     sent: usize,
     sent_bytes: usize,
     /// Bytes already sent of the current, partially sent record.
     sent_part: usize,
     /// One past the highest sequence number fully sent on any connection.
     sent_end: u64,
-    /// Cumulative sizes of the frames started, and of those the peer reports as consumed.
+    /// Flow-control totals in bytes: frames whose transmission has begun, and frames that the peer reports as
+    /// consumed.
     begun_bytes: u64,
     taken_bytes: u64,
     /// The peer's receive window in bytes.
@@ -201,7 +203,7 @@ impl Outbox {
         }
     }
 
-    /// Moves all data frames to the ordered queue.
+    /// Moves all queued bulk data frames to the ordered queue, so that later frames cannot overtake them.
     fn promote_data_frames(&mut self) {
         self.ordered_bytes += self.data_bytes;
         self.data_bytes = 0;
@@ -312,8 +314,8 @@ impl Outbox {
         }
     }
 
-    /// Rotates an eligible stream to the front and returns whether there is one. Unstarted frames are
-    /// eligible only if `may_begin`.
+    /// Rotates a stream that can send a fragment now to the front of the round-robin queue, and returns
+    /// whether there is one. A stream may start a new frame only if `may_begin`.
     fn find_stream(&mut self, may_begin: bool) -> bool {
         for _ in 0..self.streams.len() {
             let ready = self
@@ -379,7 +381,7 @@ impl Outbox {
         }
     }
 
-    /// Frees spare buffers. Intended for quiet periods.
+    /// Frees surplus empty chunks of the retransmission buffer. Intended for when the link is idle.
     pub fn trim(&mut self) {
         self.send_buffer.trim();
     }

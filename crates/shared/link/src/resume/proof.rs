@@ -44,7 +44,7 @@ pub struct ConnectionParameters {
 }
 
 impl ConnectionParameters {
-    /// The epoch of a session's first connection.
+    /// The epoch (connection attempt number) of a session's first connection.
     pub const EPOCH_FIRST: u64 = 1;
 }
 

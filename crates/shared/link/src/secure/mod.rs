@@ -1,13 +1,14 @@
-//! Authenticated and encrypted links: TLS 1.3, with the raw public key (RFC 7250) of either side in place of a certificate.
+//! Authenticated and encrypted links: TLS 1.3, with the raw public key (RFC 7250) of either side in place of
+//! a certificate.
 //!
 //! * [`files`]: files that only their owner may change, or even read.
-//! * [`identity`]: this machine's key, and the fingerprints by which keys are known.
-//! * [`handshake`]: from a connected socket to a [`Secured`] one, by rustls.
+//! * [`identity`]: this machine's key, and the fingerprints that identify keys.
+//! * [`handshake`]: turns a connected socket into a [`Secured`] one, using rustls.
 //! * [`stream`]: the encrypted stream that a link runs over.
 //!
-//! A home pins the key of its node, so that a wrong node learns nothing but the home's public key. A node lets every key
-//! finish the handshake, which proves that the home has it, and then looks whether the key is admitted: so it can say why
-//! not. Nothing else that such a home sends is looked at.
+//! A home pins the key of its node, so that a wrong node learns nothing but the home's public key. A node
+//! completes the handshake with any key, which proves that the home owns it, and checks authorization
+//! afterwards, so that it can report the reason for a refusal. It ignores all other data from a refused home.
 
 pub mod files;
 pub mod handshake;

@@ -16,7 +16,8 @@ const SEND_BYTES_MAX: usize = 256 << 10;
 
 /// Size of the receive buffer. Without one, rustls makes a system call for every 4 KiB.
 ///
-/// One read by the carrier must be able to empty it, because the carrier then polls only the socket.
+/// The link's reader must be able to empty it in one read, because it then polls the socket and would miss
+/// buffered data.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.

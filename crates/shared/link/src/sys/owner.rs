@@ -3,24 +3,24 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// `F_OWNER_TID`
+/// `F_OWNER_TID`: a file's I/O signals go to one thread.
 pub const THREAD: i32 = 0;
-/// `F_OWNER_PGRP`
+/// `F_OWNER_PGRP`: a file's I/O signals go to a process group.
 pub const GROUP: i32 = 2;
 
 /// The results of `F_GETOWN_EX` and `F_GETSIG`.
 #[derive(Debug, Clone, Copy)]
 pub struct Owner {
-    /// `F_OWNER_*`
+    /// Whether I/O signals go to a thread, a process or a process group (`F_OWNER_*`).
     pub kind: i32,
-    /// The id in the caller's pid namespace; 0 if there is no owner.
+    /// The id of the I/O signals' receiver in the caller's pid namespace; 0 if there is none.
     pub id: i32,
     /// The signal; 0 for a plain `SIGIO`.
     pub signal: i32,
 }
 
 impl Owner {
-    /// Queries an open file.
+    /// Returns the receiver and signal number of an open file's I/O signals.
     pub fn of(file: BorrowedFd<'_>) -> io::Result<Self> {
         const F_GETSIG: i32 = 11;
         const F_GETOWN_EX: i32 = 16;

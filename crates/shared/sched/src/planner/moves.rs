@@ -24,7 +24,7 @@ pub struct Relocation {
 /// Minimum time that a CPU-bound program stays on a machine before migrating. Doubles with each migration.
 const COOLDOWN: Duration = Duration::from_secs(3);
 
-/// Minimum time before the first migration of a program that has a profile.
+/// Minimum time before the first migration of a program whose CPU usage is known from earlier runs.
 const COOLDOWN_PROFILED: Duration = Duration::from_millis(500);
 
 /// How long a machine must be free before it becomes a migration target. A build tool starts its next program
@@ -202,8 +202,8 @@ impl Planner {
         }
     }
 
-    /// Estimates a program's remaining CPU time at home's speed. A program that has outrun its profile is
-    /// expected to run as long again.
+    /// Estimates a program's remaining CPU time at home's speed. A program that has already used more than
+    /// its earlier runs predict is expected to run as long again.
     fn remaining_cpu(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let used = self.computed(followed, now);
         let whole = self.profiles.estimate(&followed.program).cpu;

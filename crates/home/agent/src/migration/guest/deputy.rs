@@ -1,5 +1,6 @@
-//! The deputy of a guest that leaves its node. At most one session listens to it at a time; its messages for the guest are
-//! queued, and go to whichever machine has the guest in the end.
+//! Hands over the deputy of a guest that migrates off its node. At most one node's session reads the deputy's
+//! channel at a time. Its messages for the guest are queued, and go to whichever machine has the guest in the
+//! end.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ impl News {
         }
     }
 
-    /// The signals in it.
+    /// Returns the `siginfo` of each signal among the buffered messages.
     pub(crate) fn signals(self) -> impl Iterator<Item = Vec<u8>> {
         self.0.into_iter().filter_map(|message| match message {
             FromDeputy::Signal(info) => Some(info),
@@ -39,7 +40,7 @@ impl News {
     }
 }
 
-/// A deputy and the session that its guest leaves.
+/// The deputy of a migrating guest, and the session with the node that the guest leaves.
 pub(super) struct Migration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
@@ -64,8 +65,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Waits for the guest's buffered stream writes to drain, since the target's writes go through the deputy
-    /// and must not overtake them.
+    /// Waits until home has written out the guest's buffered output. Writes from the target machine go
+    /// through the deputy and must not overtake it.
     pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
         let until = Instant::now() + DRAIN_TIMEOUT;
         while !self.source.streams.are_drained(self.deputy.pid) {
@@ -78,7 +79,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// The target's session listens to the deputy from now on: it answers what the guest's process asks while it is being made. Without one, the mover does.
+    /// Transfers the deputy's channel to the target node's session, so that the deputy can serve requests
+    /// while the guest is restored there. If `target` is `None`, the migration thread reads the channel.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> std::io::Result<()> {
         let _heard = lock(&self.deputy.incoming);
         self.source.poller.remove(&self.deputy);
@@ -93,7 +95,7 @@ impl Migration<'_> {
         Ok(target.poller.add(&self.deputy)?)
     }
 
-    /// From here on the guest is at the target.
+    /// Commits the migration: moves the deputy from the source node's session to the target's.
     pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), String> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = lock(&deputy.incoming);
@@ -132,7 +134,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Removes a deputy that has become its program again from the session.
+    /// Removes a guest from its former node and session, after it has been restored into its deputy's process
+    /// at home.
     pub(super) fn retire(&self) {
         // The locks now belong to the program. Closing the leftover files on the node must not release them,
         // and no deputy would reply.

@@ -23,14 +23,15 @@ use crate::session::Session;
 
 pub(super) struct Guests<'a> {
     source: &'a Arc<Session>,
-    /// The session that will serve the deputies; `None` if they become the programs again.
+    /// The session with the target node; `None` if the guests migrate home.
     target: Option<&'a Arc<Session>>,
     aliases: Option<Aliases>,
     tracked: Option<u32>,
     stopped: HashMap<u32, Migration<'a>>,
-    /// What the node has said about the stopped guests, until they are described.
+    /// The state that the node sent for each stopped guest, by pid, until `describe` consumes it.
     departed: HashMap<u32, MovedGuest>,
-    /// Deputies of stopped processes, which have to work during the move.
+    /// Guards that keep the deputies of job-control-stopped processes running, because the migration needs
+    /// them.
     awake: Vec<Awake>,
 }
 
@@ -51,7 +52,8 @@ impl<'a> Guests<'a> {
         })
     }
 
-    /// Adds to a node's description what only its session knows.
+    /// Completes the guest state sent by a node with what only home knows, such as its record locks and how
+    /// the target can reach its files.
     fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, String> {
         if guest.spawn.pid != deputy.pid {
             return Err(format!("node {} replied about a different process", self.name()));
@@ -74,7 +76,8 @@ impl<'a> Guests<'a> {
         Ok(Snapshot { guest, image })
     }
 
-    /// Makes an object reachable without the source's session.
+    /// Makes a guest's open or mapped file usable after it leaves its node: sends the deputy the descriptor,
+    /// or finds a path that the target can open.
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
         match (object, &self.aliases) {
             // The guest may have received it from another guest, and not used it yet.

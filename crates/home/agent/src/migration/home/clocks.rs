@@ -16,7 +16,8 @@ const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
 /// Interval at which a paused process is checked for having been killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A process that must not run before its clocks have reached a reading.
+/// A delay before a process resumes at home, until home's monotonic clocks reach the values that it had on
+/// its node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pause {
     pid: u32,
@@ -24,7 +25,8 @@ pub(super) struct Pause {
 }
 
 impl Pause {
-    /// Returns the longest pause that is better than leaving the process on its node.
+    /// Returns how long a process migrating home for the reason `why` may be paused for home's clocks to
+    /// catch up. If it needs longer, it stays on its node.
     pub(super) fn limit(why: Why<'_>) -> Duration {
         match why {
             Why::Waits(..) => Clocks::TOLERANCE,
@@ -33,7 +35,8 @@ impl Pause {
         }
     }
 
-    /// Decides whether the process needs a pause, and if so postpones the timers of its image.
+    /// Decides whether the process must be paused until home's monotonic clocks catch up with its own. If so,
+    /// postpones the timers in `image` by that time.
     pub(super) fn plan(pid: u32, image: &mut Image, limit: Duration) -> Result<Option<Self>, String> {
         let pause = Self {
             pid,
@@ -80,7 +83,7 @@ impl Pause {
         Clocks::of(self.pid).lag_behind(self.until)
     }
 
-    /// Explains a noticeable pause to the user.
+    /// Returns a message for the user if the wait for home's clocks to catch up is long enough to notice.
     pub(super) fn notice(self) -> Option<String> {
         let left = Some(self.left()).filter(|left| *left > Clocks::TOLERANCE)?;
         Some(format!(
@@ -89,7 +92,8 @@ impl Pause {
         ))
     }
 
-    /// Returns when the process may run, or has been killed. The calling thread must be its tracer.
+    /// Blocks until home's clocks have caught up with the process's, or the process is killed. The calling
+    /// thread must be its tracer.
     pub(super) fn wait(self) {
         while !self.left().is_zero() && afield_image::sys::ptrace::registers(self.pid as i32).is_ok() {
             std::thread::sleep(self.left().min(POLL_INTERVAL));

@@ -1,4 +1,5 @@
-//! The agent's dialog with a deputy that is about to become its program again.
+//! The message exchange with a deputy whose guest migrates home and is about to be restored into the deputy's
+//! process.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -34,13 +35,14 @@ const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
 /// `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`, either of which lets a process choose its thread ids.
 const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
 
-/// A deputy whose channel the mover reads, and its session.
+/// The deputy of a guest that migrates home, and the session with the node that it leaves. The migration
+/// thread reads the deputy's channel.
 pub(super) struct InboundMigration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
 }
 
-/// All of a guest, at home.
+/// A guest's complete state and memory, collected at home before it is restored.
 pub(super) struct Guest {
     /// Memory copied before the guest was stopped.
     precopy: VecDeque<Vec<u8>>,
@@ -156,7 +158,8 @@ impl InboundMigration<'_> {
         })
     }
 
-    /// Has the deputy open everything, and a child of it try the restore.
+    /// Makes the deputy reopen the guest's files, and performs a dry run of the restore in a child of the
+    /// deputy.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         let keeps_ids = self.check_ids(guest)?;
         let trial = self.ask(ToDeputy::PrepareRestore(Box::new(guest.luggage.clone())))?;
@@ -170,7 +173,8 @@ impl InboundMigration<'_> {
         Ok(())
     }
 
-    /// Whether all threads can keep their ids. An error if they cannot, and the ids cannot be corrected either.
+    /// Returns whether all the guest's threads can keep their ids at home. Fails if they cannot and the ids
+    /// stored in its memory cannot be patched either.
     fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
         let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;
@@ -253,8 +257,8 @@ impl InboundMigration<'_> {
         })
     }
 
-    /// Turns the deputy into the guest's program and returns its stopped threads. An error here loses the
-    /// process, hence the earlier dry run.
+    /// Restores the guest into its deputy's process and returns its stopped threads. An error here destroys
+    /// the process, which is why a dry run comes first.
     pub(super) fn restore(
         &self,
         mut guest: Guest,

@@ -1,7 +1,8 @@
-//! Home as the target of a move: each deputy becomes its program again, in place.
+//! Home as the target of a migration: each guest is restored into its deputy's process.
 //!
-//! There is no way back from that, so all memory is first collected in the agent, and a child of the deputy tries the rest
-//! ([`restore`]). Then the deputy executes the program, and the agent replaces its memory and threads before the first instruction.
+//! That is irreversible, so home's daemon first collects all memory, and a child of the deputy does a dry run
+//! ([`restore`]). Then the deputy executes the program, and the daemon replaces its memory and threads before
+//! the first instruction.
 
 mod clocks;
 mod deputy;
@@ -32,7 +33,8 @@ use crate::migration::returned::Expected;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Called with the threads of a guest's group when they are at home and do not run yet.
+/// A callback that receives the threads of the migrated processes after they are restored at home and before
+/// they resume.
 pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
 /// A system call that must fail even though the guest has migrated home.
@@ -44,7 +46,7 @@ pub(crate) struct FailedCall {
 
 pub(super) struct Home<'a, 'b> {
     agent: &'a Agent,
-    /// The session that serves the deputies.
+    /// The session with the node that the guests are leaving.
     session: &'a Arc<Session>,
     /// The deputy of the process whose move was requested.
     named: &'a DeputyEntry,
@@ -53,13 +55,15 @@ pub(super) struct Home<'a, 'b> {
     group: Group<'a>,
 }
 
-/// What has been collected so far. A member passes from `created` to `completed` to `threads`.
+/// The state collected for processes that migrate home together. As its restore advances, each passes from
+/// `created` to `completed` to `threads`.
 #[derive(Default)]
 struct Group<'a> {
     precopy: VecDeque<Vec<u8>>,
     created: HashMap<u32, (InboundMigration<'a>, Snapshot, VecDeque<Vec<u8>>)>,
     completed: HashMap<u32, (InboundMigration<'a>, Guest)>,
-    /// Those of the named process come first. `outer` is a thread's id at home, `inner` that on the node.
+    /// The restored threads, starting with those of the process whose migration was requested. `outer` is a
+    /// thread's id at home, `inner` its id on the node.
     threads: Vec<ThreadId>,
     shared: SharedFiles,
     pauses: Vec<Pause>,
@@ -93,7 +97,8 @@ impl Target for Home<'_, '_> {
         afield_image::local_cpu()
     }
 
-    /// A guest that has made a call waits anyway, and one that mostly waits writes little memory.
+    /// Pre-copies only for a user's request or a node's shutdown. A guest that migrates for a system call is
+    /// blocked anyway, and one that mostly waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
         matches!(self.why, Why::Asked | Why::Drained)
     }
@@ -203,7 +208,8 @@ impl Target for Home<'_, '_> {
         }
     }
 
-    /// The guest repeats its interrupted call, which then fails, and may exit at once.
+    /// If a system call triggered the failed migration, reports why and marks the guest as staying on its
+    /// node. This precedes resuming the guest, whose restarted call fails and may make it exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
         if let Why::Call(call) = self.why {
             self.session.explain_stay(self.named.pid, call, &refusal.why);

@@ -79,11 +79,12 @@ pub(super) fn restore_image(
 /// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
 pub(super) struct DryRun {
-    /// Zero until it has reported.
+    /// Pid of the dry-run child; zero until the child has sent it.
     pid: i32,
-    /// The deputy's, which the program is to have.
+    /// The deputy's credentials, which the restored program must get.
     pub(super) credentials: Credentials,
-    /// It writes its pid when it is ready, waits for a byte, and writes an errno if the program cannot be executed.
+    /// Channel to the dry-run child. The child writes its pid when ready, waits for a byte, and writes an
+    /// errno if it cannot execute the program.
     channel: OwnedFd,
 }
 

@@ -1,4 +1,5 @@
-//! Open files that the agent creates for a group that comes home, because several deputies need the same one.
+//! Open file descriptions shared by processes that migrate home together. Home's daemon creates them, because
+//! several deputies need the same one.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -12,20 +13,21 @@ use rustix::fs::{CWD, Mode, OFlags, SeekFrom};
 
 use crate::session::Session;
 
-/// A member's pid and a descriptor number.
+/// The pid of a migrating process and one of its descriptor numbers.
 type Slot = (u32, u32);
 
 #[derive(Default)]
 pub(super) struct SharedFiles {
     memory: MemoryFiles,
-    /// The descriptors that later members borrow.
+    /// The descriptors whose open file description is shared with a process that is restored later.
     wanted: HashSet<Slot>,
     opened: HashMap<Slot, OwnedFd>,
     attributes: HashMap<u32, Vec<(u32, Attributes)>>,
 }
 
 impl SharedFiles {
-    /// Takes note of a member, before any file is opened.
+    /// Records a migrating process's memfd attributes and which open files it shares with other processes.
+    /// Called before any file is opened.
     pub(super) fn announce(&mut self, MovedGuest { spawn, .. }: &MovedGuest) {
         self.attributes
             .insert(spawn.pid, afield_sharing::pending_attributes(&spawn.descriptors));
@@ -36,7 +38,7 @@ impl SharedFiles {
         }
     }
 
-    /// Sizes and seals the memfds of the members that have been restored.
+    /// Sets the size and seals of the memfds of the `restored` processes.
     pub(super) fn seal(self, restored: &[u32]) {
         for (pid, attributes) in self.attributes.iter().filter(|(pid, _)| restored.contains(pid)) {
             if let Err(error) = afield_sharing::set_attributes(*pid as i32, attributes) {
@@ -45,7 +47,8 @@ impl SharedFiles {
         }
     }
 
-    /// The open file for a descriptor; `None` if the deputy provides it.
+    /// Opens or duplicates the shared file behind a migrating process's descriptor. Returns `None` if the
+    /// deputy provides the file itself.
     pub(super) fn open(
         &mut self,
         source: &Session,

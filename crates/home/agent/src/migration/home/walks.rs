@@ -7,7 +7,9 @@ use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_image::Image;
 use afield_link::wire::{Inherited, Spawn};
 
-/// Refuses a guest whose memory holds a node's device number followed by the inode number of one of its open directories.
+/// Refuses to migrate a guest home if it seems to be walking a directory tree, since `st_dev` would change
+/// under it. The sign is a node's device number in its memory, followed by the inode number of one of its
+/// open directories.
 pub(super) fn refuse_walk<'a>(
     spawn: &Spawn,
     image: &Image,

@@ -20,7 +20,8 @@ use crate::migration::removed::{as_path, is_alias};
 /// by stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
-/// Placeholder for an arbitrary file held at home.
+/// A dummy entry that reserves a descriptor number for a file that the process may open at home during the
+/// pre-copy.
 const FILE: Inherited = Inherited::Handle {
     handle: 0,
     flags: 0,
@@ -41,7 +42,9 @@ pub(super) struct Captured {
 }
 
 impl Captured {
-    /// Leaves what home's kernel keeps to the target. The deputy's handles are numbered from `handle_first`.
+    /// Builds the description from which a node recreates the process. State that stays in home's kernel,
+    /// such as user ids and the working directory, is filled in later. Descriptors that stay with the deputy
+    /// get ids from `handle_first` up.
     pub(super) fn describe(&self, handle_first: u64) -> Result<MovedGuest, String> {
         let Self {
             pid,
@@ -127,7 +130,8 @@ impl Captured {
         Ok(guest)
     }
 
-    /// As [`describe`](Self::describe), but lists only the descriptors whose offset home keeps. The node builds them into the filter.
+    /// Like [`describe`](Self::describe), but lists only the descriptors whose file offset is kept at home.
+    /// The node needs their numbers for the guest's seccomp filter.
     pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
         let mut guest = self.describe(0)?;
         if guest

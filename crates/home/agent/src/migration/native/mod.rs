@@ -1,7 +1,8 @@
-//! Home as the source of a move.
+//! Home as the source of a migration.
 //!
-//! Only when the node has all of a process does it execute afield in place of its program, by which it becomes its own
-//! deputy: same pid, parent, terminal, descriptors and children. Until then a failure simply lets it continue.
+//! Once the node has a complete copy of a process, the original executes afield and so becomes the deputy,
+//! with the same pid, parent, terminal, descriptors and children. Until then, a failure just resumes the
+//! process.
 
 mod describe;
 mod open_files;
@@ -46,9 +47,9 @@ use crate::stats::explain::Job;
 pub(super) struct Natives<'a> {
     agent: &'a Arc<Agent>,
     target: &'a Arc<Session>,
-    /// The target's place, its name, and the environment for ssh.
+    /// How to reach the target node, its name, and the environment for ssh.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The most recent survey, until it becomes part of `shared`.
+    /// The latest scan of which processes share which memory objects, until it is moved into `shared`.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
@@ -58,7 +59,7 @@ pub(super) struct Natives<'a> {
     pages: HashMap<u32, Pages>,
 }
 
-/// What a described process needs in order to become a deputy.
+/// The state needed to turn a captured native process into a deputy.
 struct Member {
     deputy: Arc<DeputyEntry>,
     image: Image,
@@ -121,7 +122,8 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// The job of a process: its parent's if that is a guest or about to be one, unless either has a supervisor.
+    /// Returns the job for a process that leaves home. It joins its parent's job if the parent is or is
+    /// becoming a guest, and neither runs under a `--spread` supervisor. Otherwise it starts a new job.
     fn job_of(&self, pid: u32) -> Arc<Job> {
         let supervisor = self.agent.supervisor_above(pid);
         let job = |parent| match self.described.get(&parent) {
@@ -134,7 +136,8 @@ impl<'a> Natives<'a> {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Restores the record of a process's earlier moves, and watches one that was spread for a reason to return.
+    /// Restores the migration history of a process that has left home. If it belongs to a `--spread` job,
+    /// starts monitoring whether it would run faster back at home.
     fn follow(&self, deputy: &DeputyEntry) {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);
@@ -341,8 +344,9 @@ fn read_error(error: std::io::Error) -> String {
 }
 
 impl Session {
-    /// Answers an operation on a home object while the process that has it is still the program itself, at home: its deputy is to come. The node's kernel asks when an `epoll` instance is to
-    /// watch one, and again when the guest waits for that; until then it may take it for ready.
+    /// Answers a node's operation on a descriptor at home while the migrating process has no deputy yet: a
+    /// poll reports ready, and anything else fails with `EIO`. The node's kernel polls when the descriptor is
+    /// added to an `epoll` instance and again when the guest waits, so false readiness is harmless.
     pub(crate) fn answer_for_home(
         &self,
         id: u64,

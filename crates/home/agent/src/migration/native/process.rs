@@ -15,8 +15,8 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use super::open_files;
 use crate::process::deputies::DeputyEntry;
 
-/// Fails unless the process has the agent's namespaces and root and no seccomp filter. A `--spread` process
-/// may have its supervisor's filter.
+/// Fails unless the process has the same namespaces and root directory as this daemon, and no seccomp filter.
+/// A `--spread` process may have the filter that afield installed.
 pub(crate) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     let threads =
@@ -38,7 +38,7 @@ pub(crate) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     check_confinement(pid as i32, is_spread.into()).map_err(|refusal| refusal.to_string().into())
 }
 
-/// The path by which a process executes afield.
+/// Returns the path of the afield binary that a migrating process executes to become a deputy.
 fn deputy_program() -> Result<Vec<u8>, String> {
     let own = fs::read_link("/proc/self/exe").map_err(|error| error.to_string())?;
     Ok(match own.exists() {
@@ -98,7 +98,8 @@ impl Process {
         injected.map_err(|error| error.to_string())
     }
 
-    /// Checks that the process may execute afield. Once the first member of a group has done so, there is no way back for the others.
+    /// Checks in advance that the process can execute afield to become a deputy. Once one of several
+    /// processes that migrate together has done so, the others cannot roll back.
     pub(super) fn check_deputy(&self) -> Result<(), String> {
         let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
         let length = path.as_bytes_with_nul().len() as u64;

@@ -26,12 +26,13 @@ pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
     open_path(entries.find(|entry| entry.ino() == inode)?.path())
 }
 
-/// The shared objects of a stopped group.
+/// The shared memory objects of the stopped processes that migrate together.
 pub(super) struct SharedObjects {
     survey: Survey,
-    /// The members, in the order in which the target creates them.
+    /// Pids of the processes that migrate together, in the order in which the target creates them.
     order: Vec<u32>,
-    /// Where the target finds each file. `None`: only the group's mappings reach it, so it moves as memory.
+    /// The path by which the target opens each shared file. `None` if it is reachable only through the
+    /// migrating processes' mappings, so its contents are copied as memory.
     paths: HashMap<ObjectId, Option<Vec<u8>>>,
 }
 
@@ -71,7 +72,8 @@ impl SharedObjects {
         Ok(Self { survey, order, paths })
     }
 
-    /// Replaces the paths of shared files in a member's image.
+    /// Updates each shared file in a process image with a path that the target can open, or marks it to be
+    /// copied as memory.
     pub(super) fn locate(&self, image: &mut Image) {
         for file in &mut image.files {
             match self.paths.get(&(file.device, file.inode)) {
@@ -82,7 +84,7 @@ impl SharedObjects {
         }
     }
 
-    /// A member's descriptors of shared objects.
+    /// Describes the descriptors of process `pid` that refer to shared memory objects.
     pub(super) fn descriptors(&self, pid: u32) -> Result<SharedDescriptors, Refusal> {
         let is_copied = |object: &&Object| {
             object.path.starts_with(b"/memfd:") || self.paths.get(&object.id) == Some(&None)

@@ -78,17 +78,18 @@ use crate::process::facts::Facts;
 /// a cost.
 const TRANSFERS_MIN: u32 = 3;
 
-/// Limits on streams with read-ahead or write-behind per node: an absolute maximum, and a divisor of the
-/// agent's open file limit.
+/// Maximum number of streams with read-ahead or write-behind per node. They may also use at most
+/// 1/`DESCRIPTORS_PART` of the agent's open file limit.
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Maximum read-ahead bytes sent before one frame, to a remote and to an embedded node. Further data is only
-/// announced.
+/// Maximum read-ahead bytes sent to a remote node before one frame; `AHEAD_BYTES_NEAR` applies to a node on
+/// the home machine. For further data, the node only learns that it is available.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// Maximum number of consecutive update rounds for data that does not fit in one.
+/// Maximum number of batches of stream updates that a thread sends in a row before it leaves the rest to the
+/// event loop.
 const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
@@ -100,7 +101,7 @@ pub(crate) enum Holder {
     Guest(u32),
     /// The future child of the pending fork request with this id.
     Fork(u64),
-    /// The agent, while the stream is shared for passing between guests.
+    /// The agent, while it holds a duplicate of the stream's descriptor that one guest is passing to another.
     Agent,
 }
 
@@ -148,14 +149,16 @@ struct StreamTable {
     deputies: HashMap<u32, Weak<DeputyEntry>>,
     /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
     dirty: HashMap<u64, bool>,
-    /// Closed streams that a migrating guest may bring back, each with its last request id. They count toward
-    /// `flows` until the node has been sent an invalidation.
+    /// Closed streams on which the node may still have write credit, each with its last request id. A guest
+    /// that migrates there must not use that credit, so they count toward `flows` until the node has been
+    /// sent an invalidation.
     withdrawn: Vec<(u64, u64)>,
-    /// Streams whose deferred requests can now proceed.
+    /// Streams whose buffered writes have drained, so that the requests queued behind them can proceed.
     free: VecDeque<u64>,
     /// Guest exits deferred until their output has been written.
     exits: Vec<Exit>,
-    /// Id of the deferred request being forwarded, and whether its guest has cancelled it.
+    /// Id of the request that waited for buffered writes and is now being forwarded to a deputy, and whether
+    /// its guest has cancelled it.
     passing: Option<(u64, bool)>,
     scratch: Vec<u8>,
 }
@@ -174,13 +177,13 @@ pub(crate) struct Streams {
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
-    /// Channel that passes sockets to an embedded node.
+    /// Channel that passes sockets to a node on the home machine.
     fd_channel: Option<Arc<FdChannel>>,
 }
 
 impl Streams {
-    /// Creates the stream table. `fd_channel` is given for an embedded node, which receives the sockets
-    /// themselves.
+    /// Creates the stream table. `fd_channel` is given for a node on the home machine, which receives the
+    /// sockets themselves.
     pub fn new(fd_channel: Option<Arc<FdChannel>>) -> std::io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
@@ -260,7 +263,8 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// Rechecks the write credit of a guest's outputs, because its file size limit may have changed.
+    /// Schedules a recalculation of how much a guest may write to its inherited files without waiting for
+    /// home, because its file size limit may have changed.
     pub fn recheck_outputs(&self, pid: u32) {
         if self.is_empty() {
             return;
@@ -274,7 +278,7 @@ impl Streams {
         }
     }
 
-    /// Adds a holder to a stream.
+    /// Keeps a stream open on behalf of `holder`: a guest, a child being forked, or the agent.
     pub fn hold(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -296,13 +300,14 @@ impl Streams {
         self.clear(&mut known, handle);
     }
 
-    /// Registers a guest's deputy.
+    /// Registers a guest's deputy, so that it can be checked for pending signals before stream data is sent
+    /// to the node.
     pub fn joined(&self, deputy: &Arc<DeputyEntry>) {
         let deputies = &mut lock(&self.table).deputies;
         deputies.insert(deputy.pid, Arc::downgrade(deputy));
     }
 
-    /// Removes a guest that has exited or migrated away from all its streams.
+    /// Drops all stream references of a guest that has exited or migrated away.
     pub fn left(&self, pid: u32) {
         lock(&self.table).deputies.remove(&pid);
         if self.is_empty() {
@@ -312,12 +317,14 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Stops delaying output for a deputy that has exited or been stopped.
+    /// Releases output that was held back until deputy `pid` finished its earlier commands. Called when that
+    /// deputy has exited or been stopped.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Retains only the (deputy, command) pairs that match `is_left` among those that delay output.
+    /// Filters the (deputy pid, command number) pairs whose completion buffered output waits for, keeping
+    /// those that match `is_left`.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -433,8 +440,8 @@ impl Streams {
         }
     }
 
-    /// Starts pushing the state of a stream that a deputy has handed over. `course` is its state when the
-    /// deputy stopped watching it.
+    /// Starts sending the node the data and write credit of a connection whose descriptor a deputy has handed
+    /// over. `course` is the connection's state when the deputy stopped watching it.
     fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -478,7 +485,7 @@ impl Streams {
         self.flows.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Starts pushing the state of an inherited pipe, terminal or file.
+    /// Starts read-ahead or write-behind on a pipe, terminal or file that the job inherited.
     fn begin_inherited(
         &self,
         known: &mut StreamTable,
@@ -523,7 +530,8 @@ impl Streams {
         }
     }
 
-    /// Records the other holders of a pipe that guests read, which enables read-ahead.
+    /// Records which other processes at home could read a pipe that guests read. Read-ahead cannot start
+    /// until this is known.
     fn set_other_readers(&self, handle: u64, others: OtherReaders) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -752,8 +760,9 @@ impl Streams {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Calls `tell` until no updates remain, `ROUNDS_MAX` is reached, or it returns `false` because it cannot
-    /// send now. Returns whether updates remain for the event loop to send.
+    /// Calls `tell`, which sends the node one batch of stream updates, until none remain, `ROUNDS_MAX` is
+    /// reached, or it returns `false` because it cannot send now. Returns whether updates remain for the
+    /// event loop to send.
     pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);

@@ -22,7 +22,7 @@ use crate::session::{Session, SessionError};
 /// The state of a stream request when its guest cancelled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cancelled {
-    /// The request was still deferred and has been removed.
+    /// The request was still queued behind buffered writes, and has been removed from the queue.
     Deferred(Kind),
     /// The request is being forwarded to the deputy right now.
     Passing,
@@ -45,7 +45,8 @@ impl StreamTable {
 }
 
 impl Streams {
-    /// Orders a system call against its stream's backlog before it is forwarded to a deputy.
+    /// Decides whether a system call on a stream goes to the deputy now or must wait until the stream's
+    /// buffered writes have drained.
     pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Disposition {
         if self.is_empty() {
             return Disposition::Forward;
@@ -87,7 +88,8 @@ impl Streams {
         })
     }
 
-    /// Orders a handle operation that expects a reply against its stream's backlog before it is forwarded.
+    /// Decides whether a read, write or other operation that expects a reply goes to the deputy now or must
+    /// wait until the stream's buffered writes have drained.
     pub fn pass_operation(
         &self,
         op: HandleOp,
@@ -162,7 +164,8 @@ impl Streams {
         Disposition::Forward
     }
 
-    /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close is deferred.
+    /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close must wait
+    /// for buffered writes.
     pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -186,8 +189,8 @@ impl Streams {
         false
     }
 
-    /// Defers a message that passes a connection's descriptor until that connection's backlog has drained.
-    /// Returns `None` if the message may proceed.
+    /// Defers a message that passes a connection's descriptor until that connection's buffered writes have
+    /// drained. Returns `None` if the message may proceed.
     pub fn pass_descriptors(
         &self,
         id: u64,
@@ -213,7 +216,7 @@ impl Streams {
         Ok(None)
     }
 
-    /// Cancels a request if it is deferred or just being forwarded.
+    /// Cancels a request that is queued behind buffered writes, or is just being forwarded from that queue.
     pub fn cancel(&self, id: u64) -> Option<Cancelled> {
         if self.is_empty() {
             return None;
@@ -250,8 +253,8 @@ impl Streams {
         }
     }
 
-    /// Defers a job's exit until its guests' output has been written. Returns `false` if the exit may
-    /// proceed. If the parent is a guest, the parent's exit is deferred instead.
+    /// Defers a guest's exit until its buffered output has been written. Returns `false` if the exit may
+    /// proceed. If its parent is also a guest, the parent's exit waits for that output instead.
     pub fn defer_exit(&self, exit: Exit) -> bool {
         if self.is_empty() {
             return false;
@@ -307,7 +310,8 @@ impl Streams {
         free
     }
 
-    /// Returns the next deferred frame that may proceed. The previous one must have been forwarded.
+    /// Returns the next request that waited for buffered writes and may now go to its deputy. The previous
+    /// one must have been forwarded.
     pub(super) fn next_free(&self) -> Option<Waiting> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);
@@ -356,7 +360,8 @@ impl Session {
         Ok(())
     }
 
-    /// Completes a guest's `shutdown` of a connection that still has a backlog, failing the deferred writes.
+    /// Completes a guest's `shutdown` of a connection that still has buffered data, failing the writes queued
+    /// behind that data.
     pub(crate) fn end_stream(&self, id: u64, writers: Vec<Waiting>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;

@@ -90,7 +90,7 @@ const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .bits()
     | OPEN_FOR_EXECUTION;
 
-/// Request traces, shared by all sessions.
+/// The file requests recorded from each program's earlier runs, shared by all sessions.
 static TRACES: LazyLock<Mutex<Traces>> = LazyLock::new(Mutex::default);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -107,8 +107,8 @@ pub fn load_traces(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Saves the request traces for later agents, unless the addition count still equals `known`. Returns the
-/// current count.
+/// Saves each program's recorded file requests for later agents, and returns how many have ever been
+/// recorded. Skips the write if that count still equals `known`.
 ///
 /// # Errors
 ///
@@ -192,7 +192,7 @@ impl PrefetchState {
     }
 }
 
-/// Counts the session's own modifying requests.
+/// Counts the file-modifying requests from this session's node, to detect those that race with a prefetch.
 #[derive(Debug, Default)]
 struct Changes {
     begun: AtomicU64,
@@ -256,8 +256,8 @@ impl FileService {
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.node))?
     }
 
-    /// Adds a request to the program's trace if it can be replayed for other nodes. Read-ahead has no
-    /// `program`, and is attributed to the program that opened the file.
+    /// Records a request for prefetching in the program's later runs, if it can be replayed for other nodes.
+    /// The kernel's read-ahead has no `program`, and is attributed to the program that opened the file.
     pub fn record_request(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
         if self.prefetch.is_off() {
             return;
@@ -298,7 +298,8 @@ impl FileService {
         }
     }
 
-    /// Converts a request to a path-based trace entry.
+    /// Converts a FUSE request to a form that names the file by path, so that it can be replayed in another
+    /// session.
     fn trace_entry(&self, request: &[u8], reply: &[u8]) -> Option<TraceEntry> {
         let mut request = Request::new(request).ok()?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
@@ -516,7 +517,8 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Appends the invalidations that must directly follow a prefetch batch.
+    /// Appends invalidations for the changes that raced with building a batch of prefetched replies. They
+    /// must directly follow the batch.
     pub fn prefetch_trailer(&self, answers: &PrefetchBatch, payload: &mut Vec<u8>) {
         if let (Some(session), Some(begun)) = (&self.session, answers.begun) {
             session.trailer(begun, None, payload);

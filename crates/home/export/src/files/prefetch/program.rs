@@ -1,5 +1,5 @@
-//! Predicts the startup requests of a program without a trace from its ELF file: the interpreter, the
-//! libraries, and the paths that the loader will search.
+//! Predicts the startup requests of a program that has no recorded earlier run, using its ELF file: the
+//! interpreter, the libraries, and the paths that the loader will search.
 //!
 //! The result is only a guess. Whatever the files contain, the worst outcome is useless prefetching.
 

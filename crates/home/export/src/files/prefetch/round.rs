@@ -25,8 +25,8 @@ const ATTRIBUTES_MAX: usize = 192;
 /// Maximum number of entries in a listing sent with attributes during a tree walk.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Size of each directory read. `ENTRY_BYTES_MAX` is the byte budget per entry, which excludes very large
-/// listings.
+/// Size of each directory read. A listing is not prefetched if it exceeds `ENTRY_BYTES_MAX` times the allowed
+/// number of entries.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
@@ -43,13 +43,14 @@ pub(super) struct Round<'a> {
     resolved: HashMap<Box<[u8]>, Option<u64>>,
     /// Inode ID of the program being executed, if any.
     pub(super) program: Option<u64>,
-    /// Obsolete trace entries, to be removed.
+    /// Recorded requests that could not be replayed, for example because the file is gone. They are removed
+    /// from the program's history.
     pub(super) obsolete: HashSet<Arc<TraceEntry>>,
     reply: Vec<u8>,
 }
 
 impl<'a> Round<'a> {
-    /// Starts a round. Returns `None` if caching is disabled or a modifying request is in progress.
+    /// Starts a prefetch pass. Returns `None` if caching is disabled or a modifying request is in progress.
     pub(super) fn new(files: &'a FileService) -> Option<Self> {
         files.session.as_ref()?;
         Some(Self {
@@ -295,8 +296,8 @@ impl<'a> Round<'a> {
         self.list_with(node, 0..=ATTRIBUTES_MAX, false);
     }
 
-    /// Prefetches a listing with attributes for a program that will read all of it, which would also update
-    /// the directory's atime natively.
+    /// Prefetches a listing with attributes for a program that is expected to read all of it. Updating the
+    /// directory's atime is acceptable, since the program's own read would too.
     pub(super) fn list_whole(&mut self, node: u64) {
         self.list_with(node, 0..=WALK_ENTRIES_MAX, true);
     }

@@ -40,11 +40,11 @@ const FILES_MAX: usize = 256;
 /// Maximum number of entries in a directory that is prefetched completely.
 const SMALL_DIRECTORY_MAX: usize = 32;
 
-/// Maximum distance between two files that still counts as sequential, since a program may read only files of
-/// one type.
+/// Maximum distance, in directory entries, between two opened files that still counts as sequential access,
+/// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// Window size from which opening a directory prefetches its files.
+/// Minimum prefetch window, in files, at which merely opening a directory prefetches its first files.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -83,8 +83,8 @@ pub(super) struct SequentialState {
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, PrefetchedFile>,
-    /// Files in the window that were not prefetched, such as empty or large ones. Opening them does not
-    /// affect the window.
+    /// Files that prefetch passed over, such as empty or large ones. Opening them does not change how many
+    /// files are prefetched.
     skipped: HashSet<u64>,
 }
 
@@ -98,8 +98,8 @@ struct PrefetchedFile {
 }
 
 impl SequentialState {
-    /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or `file`
-    /// was skipped.
+    /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or prefetch
+    /// deliberately passed over `file`.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
@@ -153,7 +153,7 @@ impl SequentialState {
         self.window >= CONFIDENT_WINDOW
     }
 
-    /// Records a prefetched file.
+    /// Remembers a prefetched file until the node reports that a guest has opened it.
     fn expect(&mut self, node: u64, sent: PrefetchedFile) {
         if self.unused.len() >= UNUSED_MAX {
             self.unused.clear();
@@ -161,7 +161,7 @@ impl SequentialState {
         self.unused.insert(node, sent);
     }
 
-    /// Records a file in the window that was not prefetched.
+    /// Records that prefetch passed over a file, so that opening it does not count as a misprediction.
     fn skip(&mut self, node: u64) {
         if self.skipped.len() >= UNUSED_MAX {
             self.skipped.clear();
@@ -364,8 +364,8 @@ impl FileService {
             .collect()
     }
 
-    /// Handles the node's report of files opened from its cache. Prefetched ones are added to their programs'
-    /// traces as opened and read.
+    /// Handles the node's report of files opened from its cache. Those that were prefetched are recorded as
+    /// opened and read by their program, so that its next run gets them at startup.
     pub fn record_prefetch_hits(&self, nodes: &[u64]) {
         let mut reading = lock(&self.prefetch.sequential);
         let mut traces = lock(&TRACES);

@@ -31,7 +31,8 @@ const FILES_MAX: usize = 4096;
 /// Byte limit per prefetch round; the last reply may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Minimum number of new files for a directory scan to count as worthwhile.
+/// Minimum number of not yet prefetched files that a directory scan must find. If it finds fewer, further
+/// scans back off.
 const USEFUL_SCAN_MIN: usize = 8;
 
 /// Name of the xattr that stores a file's ACL. `DEFAULT_ACL` names a directory's default ACL.
@@ -65,7 +66,8 @@ pub(super) struct Series {
     since: Option<Instant>,
     /// Inodes for which the reply has already been prefetched.
     sent: HashSet<u64>,
-    /// Backoff after an unproductive scan: the number of further queries to answer without prefetching.
+    /// Number of further queries to answer without prefetching, because the last directory scan found too few
+    /// new files.
     skips_left: u32,
     backoff: u32,
 }
@@ -92,8 +94,8 @@ impl Series {
         is_due
     }
 
-    /// Adjusts the backoff after a scan that found `count` new files. Nodes discover files gradually, either
-    /// in bulk or one at a time.
+    /// Doubles the number of queries between directory scans if this scan found too few new files (`count`),
+    /// and resets it otherwise. Nodes discover files gradually, either in bulk or one at a time.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of traces. The least recently executed program is evicted.
+/// Maximum number of programs whose file requests are remembered. The least recently executed one is evicted.
 const PROGRAMS_MAX: usize = 256;
 
 /// Maximum number of requests per trace. Further requests are not recorded.
@@ -38,14 +38,14 @@ pub enum Operation {
     Access(u32),
     /// Query an extended attribute that was absent.
     Extended(Box<[u8]>),
-    /// Read the half-open range of chunks `first..end`.
+    /// Read the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
     /// Send the directory's entries. Not a guest's request: it records a listing that was prefetched after a
     /// lookup.
     Names,
 }
 
-/// A traced request.
+/// A file request recorded from a program's run, to be prefetched in later runs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TraceEntry {
     /// Absolute path in which only the last component may be a symlink.
@@ -73,7 +73,7 @@ struct Trace {
     used: u64,
 }
 
-/// The traces of all programs.
+/// The file requests recorded from each program's earlier runs.
 #[derive(Debug, Default)]
 pub struct Traces {
     of: HashMap<Program, Trace>,

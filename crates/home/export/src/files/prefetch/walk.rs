@@ -44,7 +44,7 @@ pub(super) struct Walk {
     last: Option<(u64, Instant)>,
     /// Current prefetch window, in directories.
     window: usize,
-    /// Whether two related directories have been opened in a row.
+    /// Whether two directories have been opened in an order that suggests a tree walk.
     has_begun: bool,
     /// Directories whose listings have been sent with attributes.
     fully_listed: HashSet<u64>,

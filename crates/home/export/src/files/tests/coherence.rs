@@ -137,7 +137,7 @@ fn what_is_watched_is_valid_until_further_notice() {
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
 }
 
-/// Suspends a handle.
+/// Asks the service to close an idle handle's file until its next use.
 fn suspend(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
     let record = ReleaseRequest {
         handle,

@@ -19,7 +19,8 @@ use crate::installer::{NewDescriptor, Target};
 pub(super) type Notifications = HashMap<u32, (Arc<Listener>, u64)>;
 
 impl DescriptorRef {
-    /// Returns the replacement target for this descriptor, if its guest has a pending notification.
+    /// Returns the parameters for replacing this descriptor through seccomp, if its guest is blocked on a
+    /// seccomp notification.
     pub(super) fn target(&self, ways: &Notifications) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
@@ -33,8 +34,8 @@ impl DescriptorRef {
 }
 
 impl Promotion {
-    /// Injects a blocking call into every holder other than the sender, so that descriptors can be installed
-    /// in it.
+    /// Injects a blocking system call into every guest, other than the sender, that has the objects being
+    /// moved open, so that seccomp can install descriptors in it.
     pub(super) fn inject_waits(mut self, doors: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
@@ -153,7 +154,7 @@ impl Promotion {
         }
     }
 
-    /// Completes a promotion after all descriptors have been replaced.
+    /// Completes the move of objects to home, after all guests' descriptors for them have been replaced.
     fn finish(mut self, doors: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
             let packets = end.flags & libc::O_DIRECT as u32 != 0;
@@ -196,9 +197,9 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Points epoll registrations and mappings at the new objects. This injects calls into each guest,
-    /// including the sender, so the sender's own call is restarted afterwards and finds nothing left to
-    /// promote.
+    /// Points epoll registrations and mappings at the objects recreated at home. This injects calls into each
+    /// guest, including the sender, so the sender's own call is restarted afterwards and finds nothing left
+    /// to move.
     fn rebind_watches_and_mappings(mut self, doors: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(doors, call.pid);
         self.turn.release_waiters();

@@ -38,7 +38,8 @@ pub fn locked_file(doors: &SupervisorState, pid: u32, number: u32) -> Option<u64
         .home_of_locked(files.take_probed(question)?)
 }
 
-/// Starts converting open files of home's tree into home objects.
+/// Starts moving the open file descriptions of passed files to home, so that guests and the receiver share
+/// one offset.
 pub(in crate::sockets) fn begin_files(
     doors: &Arc<SupervisorState>,
     call: Call,
@@ -55,8 +56,8 @@ pub(in crate::sockets) fn begin_files(
     enter(doors, call, what, (moved, Vec::new()), then);
 }
 
-/// Calls `then` once the tracer has processed all earlier orders, so that the thread's `lseek` calls are
-/// intercepted from the end of this call.
+/// Asks the tracer to intercept the thread's `lseek` calls from the end of this call. Calls `then` once the
+/// tracer has processed this and all earlier commands.
 pub(super) fn when_watched(
     doors: &Arc<SupervisorState>,
     call: Call,
@@ -108,8 +109,8 @@ impl Promotion {
         ask(doors, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Intercepts `lseek` on every descriptor of the file's holders, since the offset now lives at home. For
-    /// the sender, the order names the thread blocked in `call`.
+    /// Intercepts all `lseek` calls of the guests that have the file open, since its offset now lives at
+    /// home. For the sender, the tracer command names the thread blocked in `call`.
     pub(super) fn watch_seeks(&self, doors: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

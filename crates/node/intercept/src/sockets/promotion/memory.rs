@@ -28,7 +28,7 @@ struct Copying {
     then: OnCopied,
 }
 
-/// The copy of an object that home has created.
+/// The handle, size and offset of the copy that home has made of a guest's memfd or similar object.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Copied {
     pub(super) handle: u64,

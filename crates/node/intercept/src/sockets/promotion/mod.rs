@@ -81,8 +81,8 @@ use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
-/// A node-local object attached to a message: its index among the message's objects, the sender's descriptor
-/// number and its in-flight placeholder id.
+/// A pipe, socket or other object of the node's kernel that is attached to a message: its index among the
+/// message's objects, the sender's descriptor number and the id under which it is held in transit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalObject {
     pub(super) index: usize,
@@ -90,11 +90,13 @@ pub(super) struct LocalObject {
     pub(super) placeholder: u64,
 }
 
-/// The home objects that replace a message's node-local objects.
+/// The objects created at home to replace the node's pipes, sockets and similar objects attached to a
+/// message.
 pub(super) struct Promoted {
     /// Pairs of an object's index in the message and its new handle.
     pub(super) handles: Vec<(usize, u64)>,
-    /// Handles of the copies that only this message references.
+    /// Handles of objects that were copied to home rather than moved, so that only this message references
+    /// them.
     pub(super) copies: Vec<u64>,
 }
 
@@ -158,8 +160,9 @@ pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalO
     );
 }
 
-/// Queues the promotion of `things` and of the pairs that `sockets` belong to. `passed` holds message indices
-/// with the sender's descriptor numbers, and `promises` the in-flight placeholder ids.
+/// Queues the move to home of `things` and of the socket pairs that `sockets` belong to. `passed` holds
+/// message indices with the sender's descriptor numbers, and `promises` the ids under which they are held in
+/// transit.
 fn enter(
     doors: &Arc<SupervisorState>,
     call: Call,
@@ -280,7 +283,7 @@ fn ask(
 /// Time limit for quiescing all holders of an object, including retries for new holders and busy guests.
 const TIME_MAX: Duration = Duration::from_secs(2);
 
-/// One end of a promoted object, as created at home.
+/// An open file created at home for an object moved there, such as one end of a pipe or socket pair.
 #[derive(Debug, Clone, Copy)]
 struct End {
     thing: usize,
@@ -291,7 +294,7 @@ struct End {
     offset: Option<i64>,
 }
 
-/// State of a promotion in progress, which moves node-local objects to home.
+/// State of an ongoing move of pipes, socket pairs and similar objects from the node's kernel to home's.
 struct Promotion {
     objects: Vec<Object>,
     /// Each passed object's index in the message and the sender's descriptor number.
@@ -316,7 +319,7 @@ impl Promotion {
         (self.then)(doors, call, Err(refusal));
     }
 
-    /// Adds the socket pairs that `sockets` belong to to the promotion.
+    /// Adds the socket pair of each socket in `sockets` to the objects being moved to home.
     fn find_pairs(&mut self, doors: &SupervisorState, sockets: &[u64]) -> Result<(), Refusal> {
         if sockets.is_empty() {
             return Ok(());
@@ -394,7 +397,8 @@ impl Promotion {
         self.await_quiescence(doors, call, Vec::new(), true);
     }
 
-    /// Returns the first descriptor found for an end of an object.
+    /// Returns the first guest descriptor found for one end of a pipe, socket pair or other object being
+    /// moved to home.
     fn first(&self, thing: usize, end: usize) -> Option<&DescriptorRef> {
         let of = |holding: &&DescriptorRef| (holding.object, holding.end) == (thing, end);
         self.holdings.iter().find(of)
@@ -583,7 +587,8 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Gives the agent a duplicate of each shared end, starting at `index`, for the other guests' deputies.
+    /// Gives home's agent process a duplicate of each new open file that other guests share, starting at
+    /// `index`, so that their deputies can get it.
     fn share(mut self, doors: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(doors, call);

@@ -1,4 +1,5 @@
-//! Transfers `O_ASYNC` and the signal owner of a promoted file to home, whose kernel then sends the signals.
+//! Transfers `O_ASYNC` and the signal owner of a file that is moved from the node to home, whose kernel then
+//! sends the signals.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -12,15 +13,16 @@ use crate::forwarded::{Call, Reply};
 
 const F_SETSIG: u64 = 10;
 
-/// An operation that sets up the signals of an end: its kind, the handle, and the arguments.
+/// An `fcntl` operation that sets up signal-driven I/O on a file moved to home: its kind, the file's handle
+/// and the arguments.
 pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 
 /// Callback that runs once `O_ASYNC` has been set up at home.
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
 impl Promotion {
-    /// Returns the ends of object `thing` that have `O_ASYNC` set, with their future handles and signal
-    /// owners.
+    /// Returns the operations that recreate at home the `O_ASYNC` flag, signal owner and signal number of
+    /// each open file of object `thing`.
     pub(super) fn async_ends(&self, doors: &SupervisorState, thing: usize) -> Result<Vec<AsyncEnd>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
@@ -52,7 +54,7 @@ impl Promotion {
         Ok(found)
     }
 
-    /// Sets the signal owner and `O_ASYNC` at home for each end in `raising`.
+    /// Sends home the operations in `raising`, which set the signal owner and `O_ASYNC` on files moved there.
     pub(super) fn enable_async(
         self,
         doors: &Arc<SupervisorState>,

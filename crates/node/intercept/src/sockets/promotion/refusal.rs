@@ -15,9 +15,10 @@ pub(in crate::sockets) enum Refusal {
     Watched,
     /// Descriptors that have been sent but not received may refer to the object.
     InFlight,
-    /// One end has several open file descriptions.
+    /// The object, or one end of it if it is a pipe, has several open file descriptions.
     Reopened,
-    /// A holder has per-thread descriptor tables, or shares its table with another process.
+    /// A guest that has the object open has per-thread descriptor tables, or shares its table with another
+    /// process.
     SharedTable,
     /// The object uses `O_ASYNC` in a way that cannot be transferred.
     Signals,
@@ -43,9 +44,10 @@ pub(in crate::sockets) enum Refusal {
     Urgent,
     /// A socket has queued messages that cannot be peeked.
     HiddenMessages,
-    /// A holder has no thread through which the new descriptor can be installed.
+    /// A guest that has the object open has no thread through which the replacement descriptor can be
+    /// installed.
     Busy,
-    /// The file with this file service inode id is a directory, whose offset cannot be shared.
+    /// The file is a directory, whose offset cannot be shared. Holds home's inode id for it.
     Directory(u64),
     /// A system call failed with this errno.
     Failed(i32),

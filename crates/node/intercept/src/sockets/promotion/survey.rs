@@ -68,7 +68,8 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// Index of the object, and of the end within that object.
+    /// Index of the object among those being replaced; the next field selects the end of a pipe or socket
+    /// pair.
     pub(super) object: usize,
     pub(super) end: usize,
 }
@@ -104,7 +105,7 @@ pub(super) struct References {
     pub(super) holdings: Vec<DescriptorRef>,
     pub(super) watches: Vec<Watch>,
     pub(super) mappings: Vec<Mapping>,
-    /// Guests that could observe the replacement and must be quiesced.
+    /// Guests that must be paused because they could observe their descriptors being replaced.
     pub(super) pids: BTreeSet<u32>,
 }
 
@@ -293,7 +294,8 @@ fn scan_table(
     Ok(())
 }
 
-/// Checks that all descriptors for each end share one open file description.
+/// Checks that all descriptors for the same object, or the same end of a pipe or socket pair, share one open
+/// file description.
 fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
     for (index, holding) in found.iter().enumerate() {
         let same_end = |other: &&DescriptorRef| (other.object, other.end) == (holding.object, holding.end);
@@ -436,7 +438,7 @@ fn has_asynchronous(leader: i32) -> bool {
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The system call named when a refused promotion is reported to the user.
+/// The system call named in the report to the user when a passed descriptor cannot be moved to home.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

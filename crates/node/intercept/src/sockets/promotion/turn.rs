@@ -1,4 +1,5 @@
-//! Serializes promotions, so that guests are quiesced for only one at a time.
+//! Serializes moves of pipes, sockets and similar objects to home, so that guests are paused for only one
+//! move at a time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::channel;
@@ -12,7 +13,7 @@ use tracing::debug;
 use crate::forwarded::Call;
 use crate::{MemoryTask, SupervisorState};
 
-/// A queue that serializes promotions and other operations that quiesce guests.
+/// A queue that serializes operations that pause guests, such as moving a pipe or socket pair to home.
 #[derive(Default)]
 pub struct Promotions {
     state: Mutex<State>,
@@ -22,7 +23,7 @@ pub struct Promotions {
 struct State {
     taken: bool,
     waiting: VecDeque<MemoryTask>,
-    /// Threads whose promotion is queued or running, or that wait for it to end, with their pid and seccomp
+    /// Threads blocked on a queued or running move of objects to home, with their pid and seccomp
     /// notification.
     senders: HashMap<i32, (u32, Arc<Listener>, u64)>,
 }
@@ -38,7 +39,8 @@ impl Promotions {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a promotion, and runs `begin` with `call` when earlier operations have finished.
+    /// Queues a move of passed objects to home, and runs `begin` with `call` when earlier operations have
+    /// finished.
     pub(super) fn enter(
         &self,
         doors: &SupervisorState,
@@ -70,12 +72,12 @@ impl Promotions {
         }
     }
 
-    /// Returns whether a thread is blocked on a queued or running promotion.
+    /// Returns whether a thread is blocked on a queued or running move of passed objects to home.
     pub fn is_sender(&self, tid: i32) -> bool {
         self.state().senders.contains_key(&tid)
     }
 
-    /// Returns the seccomp notification in which guest `pid` waits for a promotion.
+    /// Returns the seccomp notification in which guest `pid` waits for passed objects to be moved to home.
     pub(super) fn waiting_call(&self, pid: u32) -> Option<(Arc<Listener>, u64)> {
         let state = self.state();
         let (_, listener, notification) = state.senders.values().find(|(of, ..)| *of == pid)?;
@@ -136,14 +138,15 @@ pub struct QuiesceGuard {
     pub(super) tid: i32,
     /// Handles of new objects that only the sender's deputy holds so far.
     pub(super) made: Vec<u64>,
-    /// Handles of new objects for which the agent holds a duplicate.
+    /// Handles of objects newly created at home, of which home's agent process holds a duplicate for other
+    /// deputies.
     pub(super) copied: Vec<u64>,
     /// Threads blocked in an injected call to receive descriptors.
     pub(super) waiting: Vec<BlockedThread>,
 }
 
 impl QuiesceGuard {
-    /// Creates a guard for an operation that no guest's call triggered.
+    /// Creates the guard for an operation that pauses guests but was not triggered by a guest's system call.
     pub(super) fn without_sender(doors: &Arc<SupervisorState>) -> Self {
         Self {
             doors: Arc::clone(doors),

@@ -19,7 +19,8 @@ use super::kernel_cache::Invalidation;
 use crate::fs::lock;
 use crate::session::{Shared, TracerCommand};
 
-/// How long frame delivery blocks on an invalidation before the gate closes and frames are queued instead.
+/// How long delivery of home's frames blocks on a kernel cache invalidation before the frames are queued
+/// instead.
 const WAIT: Duration = Duration::from_micros(500);
 
 /// Maximum number of queued frames; more than home can send without new requests from this node.
@@ -30,17 +31,18 @@ const WAITING_MAX: usize = 1 << 16;
 pub struct Gate {
     closed: bool,
     waiting: VecDeque<Frame>,
-    /// Further invalidations to apply before the gate opens.
+    /// Further kernel cache invalidations to apply before the queued frames are delivered.
     invalidations: Vec<Invalidation>,
 }
 
 impl Gate {
-    /// True while only replies to file requests are delivered.
+    /// Returns whether home's frames are being queued behind an invalidation. Only replies to file requests
+    /// are delivered meanwhile.
     pub fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// Queues a frame for delivery when the gate opens.
+    /// Queues a frame from home for delivery once the pending invalidations have completed.
     ///
     /// # Errors
     /// Fails if the queue is full.
@@ -52,24 +54,25 @@ impl Gate {
         Ok(())
     }
 
-    /// Adds invalidations that must be applied before the gate opens.
+    /// Adds kernel cache invalidations that must be applied before the queued frames are delivered.
     pub fn queue_invalidations(&mut self, notices: Vec<Invalidation>) {
         self.invalidations.extend(notices);
     }
 
-    /// Takes the invalidations that were added while the gate was closed.
+    /// Takes the invalidations that were added while frame delivery was suspended.
     pub fn take_invalidations(&mut self) -> Vec<Invalidation> {
         std::mem::take(&mut self.invalidations)
     }
 
-    /// Dequeues the next frame, or opens the gate if the queue is empty.
+    /// Dequeues the next frame from home, or resumes direct delivery if the queue is empty.
     pub fn next_frame(&mut self) -> Option<Frame> {
         let next = self.waiting.pop_front();
         self.closed = next.is_some();
         next
     }
 
-    /// Closes the gate until the invalidations submitted with [`Barrier::apply`] have completed.
+    /// Suspends delivery of home's frames until the invalidations submitted with [`Barrier::apply`] have
+    /// completed.
     pub fn close(&mut self) {
         self.closed = true;
     }
@@ -79,7 +82,8 @@ impl Gate {
 struct Progress {
     /// The last batch of invalidations has been applied.
     done: bool,
-    /// The submitter has stopped waiting, so the gate must be reopened on completion.
+    /// The thread that submitted the invalidations has stopped waiting, so frame delivery must be resumed
+    /// when they complete.
     detached: bool,
 }
 
@@ -107,16 +111,17 @@ impl Default for Barrier {
 }
 
 impl Barrier {
-    /// Locks the gate. A thread must hold this lock while it delivers frames.
+    /// Locks the state that decides whether home's frames are delivered or queued. A thread must hold this
+    /// lock while it delivers frames.
     pub fn gate(&self) -> MutexGuard<'_, Gate> {
         lock(&self.gate)
     }
 
-    /// Submits invalidations to the notifier thread and, if `waits`, waits briefly for them. Returns false if
-    /// they have not completed; the caller must then close the gate.
+    /// Submits invalidations to the thread that notifies the kernel and, if `waits`, waits briefly for them.
+    /// Returns false if they have not completed; the caller must then suspend frame delivery (`Gate::close`).
     ///
-    /// The caller must hold the gate's lock. The gate must be open, or all invalidations that it was closed
-    /// for must have completed.
+    /// The caller must hold the `Gate` lock. If delivery is suspended, all invalidations that it was
+    /// suspended for must have completed.
     #[must_use]
     pub fn apply(&self, notices: Vec<Invalidation>, waits: bool) -> bool {
         *lock(&self.progress) = Progress {
@@ -144,8 +149,8 @@ impl Barrier {
         true
     }
 
-    /// Runs the notifier thread for the lifetime of the session. Calls `tell` for each invalidation, and
-    /// `open` when a closed gate is to be reopened.
+    /// Runs the thread that invalidates kernel caches, for the lifetime of the session. Calls `tell` for each
+    /// invalidation, and `open` when suspended frame delivery is to resume.
     pub fn run(&self, mut tell: impl FnMut(Invalidation), mut open: impl FnMut()) {
         let Some(works) = lock(&self.works).take() else {
             return;
@@ -166,7 +171,8 @@ impl Barrier {
     }
 }
 
-/// Applies invalidations to the kernel in link order, closing the gate if they do not complete promptly.
+/// Applies invalidations to the kernel in order of arrival, and suspends delivery of home's frames if they do
+/// not complete promptly.
 pub fn invalidate_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Invalidation>, at_once: bool) {
     if at_once {
         shared.files.invalidate_nonblocking(&mut notices);

@@ -18,7 +18,7 @@ use crate::fs::{RESERVED_BITS, Request, dev};
 #[derive(Debug)]
 pub(super) enum ReplyEffect {
     Nothing,
-    /// The reply carries an inode with the given name, if it has a name.
+    /// The reply carries an inode that was looked up or created. Holds its file name, if it has one.
     Entry(Option<Box<[u8]>>),
     /// The given name has been removed.
     Removed(Box<[u8]>),
@@ -41,9 +41,10 @@ pub(super) enum ReplyEffect {
     Answer(InodeQuery, QueryGeneration),
     /// Home has closed an open file at the session's own request.
     Closed,
-    /// The reply says whether home has suspended the given idle file handle.
+    /// The reply says whether home has closed the idle file with this handle, to reopen it on its next use.
     Suspended(u64),
-    /// The reply carries an unshared home handle for the given local handle, as needed for locks.
+    /// The reply carries home's handle for a file opened solely for the given node-side handle, as needed for
+    /// locks.
     ExclusiveOpen(u64, OpenKey),
 }
 

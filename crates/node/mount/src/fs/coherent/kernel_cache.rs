@@ -25,7 +25,7 @@ const NAMES_SEARCHED_MAX: usize = 4096;
 /// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
-    /// Invalidates an inode's attributes. `places` lists the directories in which a concurrent lookup may be
+    /// Invalidates an inode's attributes. `parents` lists the directories in which a concurrent lookup may be
     /// instantiating the inode.
     Attributes { node: u64, parents: Vec<u64> },
     /// Invalidates an inode's attributes and cached pages.

@@ -22,7 +22,8 @@ pub struct NotifierDescriptors {
     pub devices: Vec<OwnedFd>,
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub liveness: OwnedFd,
-    /// The channel to the revalidation helper ([`Revalidator`](crate::fs::revalidator::Revalidator)).
+    /// The channel to the helper that looks files up so that the kernel refreshes their attributes
+    /// ([`Revalidator`](crate::fs::revalidator::Revalidator)).
     pub revalidator: OwnedFd,
 }
 

@@ -19,7 +19,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-/// Bit that marks a file handle as session-local.
+/// Bit that marks a FUSE file handle as allocated by the node rather than by home.
 pub const LOCAL: u64 = 1 << 63;
 
 /// Placeholder for the handle of a file that home has not opened yet.
@@ -58,7 +58,7 @@ struct CachedHandle {
 #[derive(Debug)]
 struct LocalHandle {
     home: u64,
-    /// The home handle belongs exclusively to this local handle.
+    /// Home's file handle is used only by this open file on the node, and is not shared with other openers.
     own: bool,
 }
 
@@ -87,7 +87,7 @@ pub struct OpenFileCache {
     held: HashMap<u64, CachedHandle>,
     /// The cached home handles, by inode.
     nodes: HashMap<u64, Vec<u64>>,
-    /// The cached home handles that are not suspended.
+    /// The cached handles whose files home still has open, as opposed to closed until their next use.
     active: HashSet<u64>,
     local: HashMap<u64, LocalHandle>,
     last: u64,
@@ -259,8 +259,8 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the handles that have been unused for more than `most` calls, or for fewer if the cache is
-    /// filling up. Call periodically.
+    /// Returns the handles that have been unused for more than `most` calls of this method, or for fewer if
+    /// the cache is filling up. Call periodically.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -304,7 +304,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts a handle that home has refused to suspend. Returns it if it can be closed now.
+    /// Evicts an idle handle that home has refused to keep for reopening on demand. Returns it if it can be
+    /// closed now.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -69,7 +69,8 @@ pub struct QueryCache {
     changes: u64,
 }
 
-/// The value of the change counter when a query was sent to home.
+/// The count of guests' file changes when a query was sent to home, used to detect a reply that raced with a
+/// change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueryGeneration(u64);
 
@@ -82,7 +83,8 @@ impl QueryCache {
             .map(|(_, errno)| *errno)
     }
 
-    /// Samples the change counter. Call before sending a query to home.
+    /// Samples the count of guests' file changes, to detect a stale reply later. Call before sending a query
+    /// to home.
     pub fn now(&self) -> QueryGeneration {
         QueryGeneration(self.changes)
     }

@@ -13,29 +13,32 @@ use crate::fs::connections::connection_of;
 use crate::fs::revalidator::{REVALIDATE_PREFIX, Revalidator};
 use crate::fs::{Outcome, Request, data_reply, lock};
 
-/// The state of the revalidation helper and its current lookup.
+/// The state of the helper process that looks files up so that the kernel refreshes their attributes.
 #[derive(Debug, Default)]
 pub struct Revalidation {
-    /// The revalidation helper is available.
+    /// The helper process that makes the kernel refresh file attributes is available.
     begun: AtomicBool,
-    /// The helper's pid in the sandbox; zero before the first revalidation.
+    /// Sandbox pid of the helper process that makes the kernel refresh file attributes; zero before its first
+    /// use.
     process: AtomicU32,
     /// The inode being revalidated and its current attributes.
     current: Mutex<Option<(u64, Attributes)>>,
 }
 
 impl Revalidation {
-    /// Marks the revalidation helper as available.
+    /// Records that the helper process that makes the kernel refresh file attributes is available.
     pub fn begin(&self) {
         self.begun.store(true, Ordering::SeqCst);
     }
 
-    /// Returns whether the revalidation helper is available. No guests exist before it is.
+    /// Returns whether the helper process that makes the kernel refresh file attributes is available. No
+    /// guests exist before it is.
     pub fn is_possible(&self) -> bool {
         self.begun.load(Ordering::SeqCst)
     }
 
-    /// Returns whether a request is a lookup by the revalidation helper.
+    /// Returns whether a request is a lookup that the helper process makes only to refresh the kernel's
+    /// attributes of a file.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         request.opcode == Opcode::Lookup
             && request.header.pid == self.process.load(Ordering::SeqCst)

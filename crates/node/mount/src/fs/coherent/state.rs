@@ -40,7 +40,8 @@ pub(super) struct InFlightRequest {
     pub(super) effect: ReplyEffect,
     /// The names and inodes that the request modifies.
     pub(super) touched: Modifications,
-    /// The value of the change counter when the request was sent.
+    /// The logical clock of guests' changes and reads when the request was sent, used to detect a stale
+    /// reply.
     pub(super) changes: u64,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct InFlightRequest {
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
-    /// Upper bound for all inodes that are not in `by_node`.
+    /// Upper bound on the time of the last change or read of any inode that is not in `by_node`.
     others: u64,
 }
 

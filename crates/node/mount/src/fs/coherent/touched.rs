@@ -16,7 +16,8 @@ pub struct Modifications {
     names: Vec<(u64, Box<[u8]>)>,
     /// Inodes whose attributes change.
     nodes: Vec<u64>,
-    /// Inodes that are modified directly, possibly without waiting for home.
+    /// Inodes that the request modifies directly rather than through a name, as a write does, possibly
+    /// without waiting for home.
     own: Vec<u64>,
     /// The inode and end offset of a write at a known position.
     written: Option<(u64, u64)>,

@@ -1,4 +1,4 @@
-//! The size, piece hashes and read-ahead state of one file.
+//! The size, per-chunk content hashes and read-ahead state of one file.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -19,24 +19,25 @@ const SYSTEM: &str = "/usr/";
 enum LocalCopy {
     /// A copy may exist at this path relative to [`SYSTEM`].
     Possible(Vec<u8>),
-    /// The copy is open, and all pieces compared so far have matched.
+    /// The node's own copy of the file is open, and all chunks compared so far have matched home's hashes.
     Open(File),
-    /// There is no usable copy.
+    /// The node has no usable copy of the file among its own installed files.
     None,
 }
 
-/// Home's description of one version of a file's contents. Each new version gets a new instance.
+/// The size and chunk hashes of one version of a file, as reported by home. Each new version gets a new
+/// instance.
 #[derive(Debug)]
 pub struct FileManifest {
     size: u64,
     /// The hash of each piece of the file, where known.
     hashes: Mutex<Box<[Option<Hash>]>>,
     local: Mutex<LocalCopy>,
-    /// The pieces in flight and the reads waiting for them.
+    /// The file chunks being fetched from home, and the reads waiting for them.
     pub readahead: Mutex<Readahead<QueuedRead>>,
-    /// At least one piece was missing from the disk cache.
+    /// At least one chunk of the file was missing from the disk cache.
     absent: AtomicBool,
-    /// This description of the file has been invalidated.
+    /// The file may have changed, so its recorded size and hashes are no longer valid.
     ended: AtomicBool,
 }
 
@@ -62,17 +63,17 @@ impl FileManifest {
         self.size
     }
 
-    /// Returns the number of pieces in the file.
+    /// Returns the number of pieces (separately hashed, fixed-size chunks) in the file.
     pub fn piece_count(&self) -> usize {
         chunk_count(self.size) as usize
     }
 
-    /// Invalidates this description because the file may have changed.
+    /// Invalidates the recorded size and hashes because the file may have changed.
     pub fn invalidate(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether this description has been invalidated.
+    /// Returns whether the recorded size and hashes are invalid because the file may have changed.
     pub fn is_invalidated(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
@@ -99,8 +100,8 @@ impl FileManifest {
         }
     }
 
-    /// Returns whether a new description from home matches this one. If it has neither hashes nor data, only
-    /// the size is compared.
+    /// Returns whether the size and hashes that home now reports match the recorded ones. If home sent
+    /// neither hashes nor data, only the size is compared.
     pub fn matches(&self, said: &Contents<'_>) -> bool {
         let is_known = |told: &[Hash]| {
             let known = lock(&self.hashes);

@@ -85,18 +85,19 @@ const SMALL_BYTES: u64 = 1 << 20;
 enum State {
     /// This session may have written to the file, so the cache is bypassed.
     Written,
-    /// Home has described the file's contents.
+    /// Home has reported the file's size and possibly its chunk hashes, so reads can use the cache.
     Known(Arc<FileManifest>),
 }
 
 #[derive(Debug, Default)]
 struct Table {
     files: HashMap<u64, State>,
-    /// Number of piece hashes added since the table was last cleared, including those of removed files.
+    /// Number of chunk hashes added since the table was last cleared, including those of entries that have
+    /// since been dropped.
     hashes: usize,
 }
 
-/// A read of a file whose contents home has described.
+/// A read of a file whose contents can be cached on the node.
 #[derive(Debug)]
 pub struct CachedRead {
     unique: u64,
@@ -210,7 +211,7 @@ impl ContentCache {
         end(lock(&self.table).files.remove(&node));
     }
 
-    /// Invalidates the description of a file whose contents have changed at home.
+    /// Invalidates the recorded size and hashes of a file whose contents have changed at home.
     pub fn changed(&self, node: u64) {
         let mut table = lock(&self.table);
         if let Some(State::Known(_)) = table.files.get(&node) {
@@ -218,13 +219,13 @@ impl ContentCache {
         }
     }
 
-    /// Invalidates the descriptions of all files.
+    /// Invalidates the recorded sizes and hashes of all files.
     pub fn all_changed(&self) {
         lock(&self.table).forget_known();
     }
 
-    /// Records the content description that follows the [`OpenReply`] in home's reply to an open, and strips
-    /// it from `reply`.
+    /// Records the file's size and its hashes or inline data, which follow the [`OpenReply`] in home's reply
+    /// to an open, and strips them from `reply`.
     pub fn opened(&self, node: u64, reply: &mut Vec<u8>, read_only: bool) -> Result<(), LinkError> {
         let at = size_of::<ReplyHeader>() + size_of::<OpenReply>();
         let Some((open, said)) = reply
@@ -380,8 +381,8 @@ impl ContentCache {
         split_fetches(&known, ranges)
     }
 
-    /// Loads reserved pieces from disk, and returns those that must be fetched from home. Must not be called
-    /// on the link reader thread.
+    /// Loads the file chunks selected for prefetching from disk, and returns those that must be fetched from
+    /// home. Must not be called on the thread that reads from home.
     pub fn absent(&self, wanted: Vec<Fetch>) -> Vec<Fetch> {
         let mut absent = Vec::new();
         for Fetch { known, pieces } in wanted {
@@ -557,7 +558,7 @@ impl Table {
     }
 }
 
-/// Invalidates a file description that has been removed from the table.
+/// Invalidates the recorded size and hashes of a file whose entry has been dropped from the cache's table.
 fn end(state: Option<State>) {
     if let Some(State::Known(known)) = state {
         known.invalidate();

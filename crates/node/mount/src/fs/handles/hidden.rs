@@ -1,4 +1,4 @@
-//! The hidden directory, in which home-side objects appear as files.
+//! A hidden FUSE directory in which the sockets, pipes and files that are open at home appear as files.
 
 use afield_abi::fuse::{Attributes, AttributesReply, EntryReply, Opcode, OpenReply};
 use zerocopy::IntoBytes;
@@ -21,7 +21,8 @@ pub(super) fn directory(node: u64) -> Attributes {
     }
 }
 
-/// Builds the lookup reply for the hidden directory's entry in the root.
+/// Builds the lookup reply for the hidden directory in the FUSE root, in which sockets, pipes and files open
+/// at home appear.
 pub fn hidden_entry(unique: u64) -> Vec<u8> {
     directory_entry(unique, HIDDEN)
 }

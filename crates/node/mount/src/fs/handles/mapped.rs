@@ -22,8 +22,8 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a file's cached pages survive the arrival of other files' pages. A program may need several
-/// mapped files at once.
+/// How long a mapped file's cached pages are exempt from invalidation when home merely sends pages of another
+/// file. A program may need several mapped files at once.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timeout for writeback in flight, which normally completes as fast as any other request.

@@ -17,7 +17,8 @@ use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
 
-/// Serves a request that has no caller, or whose caller init is still setting up as a guest.
+/// Serves a FUSE request that no guest made: it has no calling process, or the sandbox's init is still
+/// setting that process up.
 pub(super) fn without_caller(
     shared: &Arc<Shared>,
     opcode: Opcode,
@@ -43,7 +44,7 @@ pub(super) fn without_caller(
     }
 }
 
-/// Opens a registered object without contacting home.
+/// Answers a FUSE open of a file or socket that is already open at home, without contacting home.
 pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outcome, i32> {
     let handle = header.node & !HANDLE;
     let opened = shared.files.handles.change(handle, |known| {

@@ -253,8 +253,8 @@ fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     }
 }
 
-/// Replies with an object's placeholder attributes. If `correct`, the tracer substitutes home's `struct stat`
-/// (`status`) at system call exit.
+/// Answers a `stat` of a file or socket open at home with dummy attributes. If `correct`, the tracer
+/// substitutes home's `struct stat` (`status`) at system call exit.
 pub(super) fn give_status(
     shared: &Shared,
     (unique, node): (u64, u64),

@@ -37,8 +37,8 @@ const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive writes made synchronous so that home catches up and direct writes become
-/// possible. If that is not enough, other traffic is keeping home busy.
+/// Maximum number of consecutive writes made synchronous so that home drains its queued writes and the node
+/// can write to the socket itself. If that is not enough, other traffic is keeping home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
@@ -50,7 +50,8 @@ pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
     /// Total number of read-ahead bytes buffered for all streams.
     waiting: Arc<AtomicUsize>,
-    /// Pooled buffers for reading from sockets that home has handed over.
+    /// Pooled buffers for reading from sockets whose descriptors a home on the same machine has passed to the
+    /// node.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -146,7 +147,8 @@ impl Streams {
         state.parked.push(Parked { size, again });
     }
 
-    /// Stops tracking a stream that leaves the session's control, and retries parked reads.
+    /// Stops read-ahead and asynchronous writes for a stream that is passed to another process, and retries
+    /// the reads waiting for its data.
     pub fn untrack(&self, shared: &Shared, handle: u64) {
         let flow = lock(&self.flows).remove(&handle);
         if let Some(flow) = flow {
@@ -183,7 +185,8 @@ impl Streams {
         send()
     }
 
-    /// Records readiness that home has reported to pollers outside a stream update.
+    /// Records poll events that home reported separately from a stream's pushed state, unless that state is
+    /// still valid.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -269,8 +272,8 @@ impl Streams {
         Read::Some(count)
     }
 
-    /// Reads bytes that home has announced directly from the socket. Consumes them only after `give` has
-    /// succeeded.
+    /// Reads directly from a socket whose descriptor home has passed to the node, up to the bytes that home
+    /// has reported as available. Consumes them only after `give` has succeeded.
     fn take(
         &self,
         flow: &Flow,

@@ -14,10 +14,11 @@ use super::streams::Streams;
 use crate::fs::HANDLE;
 use crate::fs::owners::Owner;
 
-/// Maximum number of processes woken for one object.
+/// Maximum number of polling processes woken when a file or socket at home becomes ready.
 pub(super) const POLLERS_MAX: usize = 64;
 
-/// File status flags that a home object has only at home: the FUSE file that represents it is opened without them.
+/// File status flags that are set only on the open file at home: the FUSE file that represents it on the node
+/// is opened without them.
 const HOME_FLAGS: u32 =
     (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
 
@@ -26,7 +27,7 @@ const HOME_FLAGS: u32 =
 pub(super) struct ObjectState {
     /// The object is a stream and has no file offset.
     pub(super) stream: bool,
-    /// Those of [`HOME_FLAGS`] that are set.
+    /// The status flags among [`HOME_FLAGS`] that are set on the open file at home.
     flags: u32,
     /// The shared file offset as the node's kernel sees it, after the last operation that moved it.
     pub(super) offset: i64,
@@ -50,14 +51,15 @@ pub(super) struct ObjectState {
     pub(super) ready: Option<u32>,
     /// The pid of the process whose deputy reports readiness changes.
     pub(super) watcher: u32,
-    /// The sequence number of the latest readiness sample from the watching deputy.
+    /// Sequence number of the latest poll result from the deputy that reports the object's readiness.
     pub(super) sample_number: u32,
     /// The pid and sequence number of each deputy's last readiness notification. Older samples may still
     /// arrive in replies.
     last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
-    /// The agent keeps a duplicate descriptor for guests that receive the object from other guests.
+    /// Home keeps a duplicate descriptor for the deputies of guests that receive the object from other
+    /// guests.
     pub(super) shared: bool,
     /// The pid of the process that created this object by reopening a file with a separate offset, or 0.
     pub(super) opener: u32,
@@ -67,7 +69,7 @@ pub(super) struct ObjectState {
     pub(super) netlink: bool,
     /// The object is one end of a formerly node-local socket pair, of which a process at home holds an end.
     pub(super) pair: bool,
-    /// The session serves the object instead of home, so home's readiness reports are ignored.
+    /// The node serves this mailbox socket instead of home, so home's readiness reports are ignored.
     pub(super) served_locally: bool,
 }
 
@@ -152,8 +154,8 @@ impl Handles {
         }
     }
 
-    /// Returns the placeholder attributes that the node's kernel sees for an object. Guests' `stat` results
-    /// are corrected at system call exit.
+    /// Returns the dummy attributes that the node's kernel sees for a file or socket open at home. Guests'
+    /// `stat` results are corrected at system call exit.
     pub(super) fn placeholder_attributes(&self, node: u64) -> Attributes {
         let known = self.get(node & !HANDLE).filter(|_| node & HANDLE != 0);
         Attributes {
@@ -172,7 +174,7 @@ impl Handles {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a home-side object.
+    /// Registers a file, pipe or socket that is open at home.
     pub fn add(&self, handle: u64, stream: bool, offset: i64) {
         let known = ObjectState {
             stream,
@@ -223,14 +225,16 @@ impl Handles {
         self.mapped.begin(HANDLE | handle);
     }
 
-    /// Records those status flags of an object that are in `mask`.
+    /// Updates the bits in `mask` of the recorded file status flags that are set only on the open file at
+    /// home.
     pub fn set_flags(&self, handle: u64, flags: u32, mask: u32) {
         self.change(handle, |known| {
             known.flags = known.flags & !mask | flags & mask & HOME_FLAGS
         });
     }
 
-    /// The status flags of an object that the node's kernel may not know.
+    /// Returns the file status flags that are set on the open file at home, but that the node's kernel may
+    /// not know.
     pub fn home_flags(&self, handle: u64) -> u32 {
         self.get(handle).map_or(0, |known| known.flags)
     }
@@ -383,7 +387,8 @@ impl Handles {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
 
-    /// Records that the agent keeps a duplicate descriptor for an object.
+    /// Records that home keeps a duplicate descriptor for an object, for the deputies of guests that receive
+    /// it.
     pub fn set_shared(&self, handle: u64) {
         self.change(handle, |known| known.shared = true);
     }

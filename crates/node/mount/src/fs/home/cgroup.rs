@@ -1,4 +1,4 @@
-//! Answers reads of home's cgroup limit files with the limits of this node ([`LimitFile`]).
+//! Answers reads of home's cgroup limit files with the CPU and memory limits of this node ([`LimitFile`]).
 
 use std::collections::HashMap;
 use std::sync::{Mutex, OnceLock};
@@ -11,12 +11,13 @@ use zerocopy::FromBytes;
 use crate::fs::{Request, data_reply, lock};
 use crate::session::Shared;
 
-/// The limit files that guests have open.
+/// The cgroup files for CPU and memory limits that guests have open. Reads of them return the node's values.
 #[derive(Debug, Default)]
 pub struct LimitFiles {
-    /// By home's handle, with the contents as of the last read at offset 0.
+    /// The open cgroup limit files by home's file handle, each with its contents as of the last read at
+    /// offset 0.
     open: Mutex<HashMap<u64, (LimitFile, String)>>,
-    /// The node's own limit for the guests of this home.
+    /// The memory limit that the node enforces on this home's guests without a cgroup.
     memory_bytes: OnceLock<u64>,
 }
 
@@ -45,7 +46,8 @@ impl LimitFiles {
         )
     }
 
-    /// Records a file that home has marked in its reply to an open.
+    /// Starts tracking a newly opened file and makes it bypass the page cache, if home's reply identifies it
+    /// as a cgroup limit file.
     pub(super) fn opened(&self, reply: &mut OpenReply) {
         if let Some(file) = LimitFile::from_code(std::mem::take(&mut reply.backing)) {
             reply.open_flags = open_reply_flag::DIRECT_IO;
@@ -53,7 +55,8 @@ impl LimitFiles {
         }
     }
 
-    /// Inspects a request on its way home. Returns the reply if it reads a limit file.
+    /// Inspects a FUSE request on its way home. If it reads a cgroup limit file, returns a reply with the
+    /// node's values.
     pub(super) fn intercept(&self, shared: &Shared, request: &mut Request<'_>) -> Option<Vec<u8>> {
         match request.opcode {
             Opcode::Lookup => {

@@ -29,8 +29,8 @@ use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};
 use crate::session::{self, Shared};
 
-/// How long a speculative lock is held for a program not known to lock. Allows for the caller waiting for a
-/// CPU or a page fault.
+/// How long home holds the `flock` that it takes speculatively on a new file, for a program not known to
+/// lock. Allows for the caller waiting for a CPU or a page fault.
 const WAIT_GUESSED: Duration = Duration::from_millis(50);
 
 /// How long a speculative lock is held for a program that has locked such a file before.
@@ -88,21 +88,22 @@ struct Unused {
     locked: Option<Instant>,
 }
 
-/// An unclaimed speculative lock that must be released.
+/// An `flock` that home took speculatively on a new file, and that must be released because the program did
+/// not request it.
 #[derive(Debug, PartialEq, Eq)]
 struct UnclaimedLock {
     handle: u64,
     node: u64,
 }
 
-/// The effect of a request on a speculative lock.
+/// The effect of a request on the `flock` that home took speculatively when it created the file.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
     /// The request needs no special handling.
     Other,
-    /// The request asks for the lock that is already held.
+    /// The request asks for the `flock` that home has already taken speculatively.
     Claimed,
-    /// The caller does not want the lock, which must be released.
+    /// The caller does not want the `flock` that home took speculatively, so it must be released.
     Unclaimed(UnclaimedLock),
 }
 
@@ -169,7 +170,8 @@ impl Table {
     }
 }
 
-/// A session's speculative locks on newly created files.
+/// The `flock` locks that home takes on newly created files, predicting that the creating guest will request
+/// them.
 #[derive(Debug, Default)]
 pub struct EarlyLocks {
     table: Mutex<Table>,

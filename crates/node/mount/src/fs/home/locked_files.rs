@@ -14,7 +14,8 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// Lock tests at or above this offset are probes by init. The distance from this offset is the probe's ID.
+/// Lock tests at or above this offset are probes, by which the sandbox's init reveals the FUSE handle behind
+/// a descriptor. The distance from this offset is the probe's ID.
 pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.
@@ -22,7 +23,7 @@ pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 pub struct LockedFiles {
     files: Mutex<HashSet<u64>>,
     probe_next: AtomicU32,
-    /// The FUSE handle that each probe has revealed, by probe ID.
+    /// The FUSE handle revealed by each probe (a dummy lock test on a guest's descriptor), by probe ID.
     probed: Mutex<HashMap<u32, u64>>,
 }
 
@@ -57,7 +58,8 @@ impl LockedFiles {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// If a request is a probe by init, records its file handle and returns the reply.
+    /// If a request is the dummy lock test by which init reveals a descriptor's FUSE handle, records that
+    /// handle and returns the reply.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
@@ -74,7 +76,8 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// Takes the file handle that a probe has revealed, and returns it if that file is locked.
+    /// Takes the FUSE handle that the dummy lock test with ID `question` has revealed, and returns it if that
+    /// file is locked.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

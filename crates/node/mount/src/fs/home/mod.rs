@@ -47,7 +47,8 @@ use crate::session::Shared;
 /// The FUSE driver for home's file tree.
 #[derive(Debug)]
 pub struct Home {
-    /// Special files that init has used as mount points. They must not be replaced by proxy inodes.
+    /// Special files that the sandbox's init has used as mount points. Unlike other devices and FIFOs, they
+    /// must not be presented as regular files on open.
     mounted: Mutex<HashSet<u64>>,
     /// Owner translation, if the sandbox does not map all of home's user and group IDs.
     owners: Option<Owners>,
@@ -61,11 +62,12 @@ pub struct Home {
     polled: Mutex<HashSet<u64>>,
     /// Inodes on which locks have been requested. Closing any descriptor for them may release a lock.
     locked: Mutex<HashSet<u64>>,
-    /// Guests whose descriptors are being replaced.
+    /// Guests whose descriptors afield is replacing. The resulting closes must not release their record
+    /// locks.
     replacing: Mutex<Vec<u32>>,
     /// Open files that hold `flock` or open file description locks.
     pub locked_files: LockedFiles,
-    /// Speculative locks on newly created files.
+    /// The `flock` locks that home takes on newly created files before guests request them.
     early_locks: EarlyLocks,
     pub limit_files: cgroup::LimitFiles,
 }
@@ -214,7 +216,7 @@ impl Home {
         self.privileged
     }
 
-    /// Returns the owner translation, if the sandbox needs one.
+    /// Returns the translation of file owners' uids and gids, if the sandbox does not map all of home's IDs.
     pub fn owners(&self) -> Option<&Owners> {
         self.owners.as_ref()
     }

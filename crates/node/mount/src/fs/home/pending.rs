@@ -28,7 +28,7 @@ pub enum PendingRequest {
         /// The parent directory, if the name being looked up is `tty`.
         terminal: Option<u64>,
     },
-    /// A request whose reply contains owners that must be translated.
+    /// A request whose reply contains file owners' uids and gids, which must be translated for the sandbox.
     Owner {
         /// The request's opcode.
         opcode: Opcode,
@@ -54,7 +54,8 @@ pub enum PendingRequest {
     Flushed(SyncPoint),
     /// A read whose data can be added to the content cache.
     Read(contents::CachedRead),
-    /// A read that fills pages that may be mapped, and must be snapshotted.
+    /// A read that fills pages that may be mapped. A copy is saved, to find out later which bytes guests have
+    /// modified.
     Fill(PageFill),
     /// A read-ahead request issued by the session.
     Readahead(contents::Fetch),

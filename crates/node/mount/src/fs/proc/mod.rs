@@ -29,8 +29,8 @@ pub use merge::Merged;
 /// The files in `/proc` that describe the node's CPUs and memory.
 pub const NODE_FACTS: [&str; 6] = ["cpuinfo", "meminfo", "stat", "loadavg", "vmstat", "uptime"];
 
-/// The entries of `/proc/PID` that the node's kernel serves. The first three are natively links; `cwd` is
-/// followed on the node, but `readlink` on it is answered by home.
+/// The entries of `/proc/PID` that the node's kernel serves. The first three are symbolic links in a real
+/// procfs too; `cwd` is followed on the node, but `readlink` on it is answered by home.
 const NODE_ENTRIES: [&str; 32] = [
     "exe",
     "root",
@@ -76,7 +76,8 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The index, stored above the pid in an inode ID, of the first entry in [`NODE_ENTRIES`].
+/// The upper half of a `/proc` link's inode ID says which link it is. This value denotes the first of
+/// [`NODE_ENTRIES`].
 const FIRST_NAME: u64 = 3;
 
 /// Maximum size of a merged `/proc` file, and the read size requested from home.
@@ -86,7 +87,8 @@ const MERGED_BYTES_MAX: u32 = 16 << 10;
 /// affected guests appear as their deputies.
 const KNOWN_MAX: usize = 1 << 16;
 
-/// Maximum number of open merged files whose text is cached. On overflow, later reads regenerate the text.
+/// Maximum number of open `stat`, `status` and `limits` files whose text is cached. On overflow, later reads
+/// regenerate the text.
 const TEXTS_MAX: usize = 4096;
 
 /// The FUSE driver for guests' `/proc` entries.
@@ -94,19 +96,19 @@ const TEXTS_MAX: usize = 4096;
 pub struct Proc {
     /// Home's inode ID of `/proc`, once it has been looked up.
     root: AtomicU64,
-    /// Home's inodes of guests' `/proc/PID` directories and of the merged files in them.
+    /// Guests' `/proc/PID` directories and their `stat`, `status` and `limits` files, by home's inode ID.
     known: Mutex<HashMap<u64, ProcInode>>,
-    /// The text of each open merged file, by home's file handle, so that later reads are consistent with the
-    /// first.
+    /// The text of each open `stat`, `status` or `limits` file, by home's file handle, so that later reads
+    /// are consistent with the first.
     texts: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
-/// The role of a home inode in `/proc`.
+/// Identifies the guest's `/proc/PID` directory or file that an inode ID from home refers to.
 #[derive(Debug, Clone, Copy)]
 enum ProcInode {
     /// The `/proc/PID` directory of the guest with this pid.
     Directory(u32),
-    /// A merged file in the directory of the guest with this pid.
+    /// The `stat`, `status` or `limits` file of the guest with this pid.
     File(u32, Merged),
 }
 
@@ -143,7 +145,7 @@ impl MergedRead {
     }
 }
 
-/// How a read of a merged `/proc` file is served.
+/// How to serve a read of a `/proc` file that combines home's and the node's versions.
 #[derive(Debug)]
 pub enum Read {
     /// Home's version of the file must be fetched and merged.
@@ -188,7 +190,8 @@ impl Link {
 }
 
 impl Proc {
-    /// Classifies a lookup if it is for `/proc`, a guest's directory or a merged file.
+    /// Classifies a lookup if it is for `/proc`, a guest's `/proc/PID`, or its `stat`, `status` or `limits`
+    /// file.
     pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let node = request.header.node;
@@ -245,8 +248,8 @@ impl Proc {
         lock(&self.texts).remove(&handle);
     }
 
-    /// If a request reads a guest's merged file, returns the guest's thread group leader and the kind of
-    /// file.
+    /// If a request reads a guest's `stat`, `status` or `limits` file, returns the guest's thread group
+    /// leader and which file it is.
     pub fn merged_file_of(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
@@ -261,8 +264,8 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Serves a read of a merged file from the cached text, or rewrites it to fetch the whole file from home.
-    /// `half` is the node's version. Returns `None` for other files.
+    /// Serves a read of a guest's `stat`, `status` or `limits` file from the cached text, or rewrites it to
+    /// fetch home's whole version for merging with the node's (`half`). Returns `None` for other files.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -409,8 +412,8 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Returns the path address if the thread's system call does not follow a final symbolic link. If `is_link`,
-/// `readlink` is excluded, because the driver answers it.
+/// Returns the address of the path argument if the thread is in a call that does not follow a final symbolic
+/// link, such as `lstat`. `readlink` is excluded if `is_link`, because this driver then answers it.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;
@@ -440,8 +443,8 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
     path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
 
-/// Replies to a lookup made by an `O_NOFOLLOW` open. If the name is the last path component, the tracer
-/// redoes the call, because the entry is not natively a link.
+/// Replies to a lookup made by an `O_NOFOLLOW` open of a `/proc` entry that is a symbolic link only under
+/// afield. If it is the last path component, the tracer repeats the call without that flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -487,7 +490,7 @@ fn look_up_unfollowed(
 }
 
 /// Handles `READLINK`. Path resolution gets the target in the sandbox's procfs; an explicit `readlink` gets
-/// the native target.
+/// the target that it would see without afield.
 fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result<Outcome, i32> {
     let (tid, own) = shared.guests.find_inner(inner).ok_or(libc::ENOENT)?;
     let hidden = format!("/{HIDDEN_DIRECTORY}/{}", super::handles::HIDDEN_PROC);

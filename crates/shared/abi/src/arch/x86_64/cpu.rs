@@ -94,7 +94,8 @@ const FEATURES: &[(&str, CpuidWord, u32)] = &[
 /// Features whose absence does not trap: `tzcnt` and `lzcnt` decode as `bsf` and `bsr`.
 const SILENT: &[&str] = &["bmi1", "abm"];
 
-/// Features that glibc's string functions and dynamic linker use, so that a process would trap at once.
+/// Features that glibc's string functions and dynamic linker use, so that a process moved to a CPU without
+/// them would get `SIGILL` at once.
 const PERVASIVE: &[&str] = &[
     "ssse3", "sse4_1", "sse4_2", "xsave", "avx", "avx2", "bmi2", "avx512f", "avx512bw", "avx512vl",
 ];
@@ -204,10 +205,12 @@ pub struct Cpu {
     pub signature: u32,
 }
 
-/// A difference between two CPUs that moving again after a `SIGILL` does not make up for.
+/// A CPU difference that makes migration unsafe, because afield cannot recover from it by catching `SIGILL`
+/// and migrating again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hazard {
-    /// The target lacks features that do not trap, or that nearly every program uses at once.
+    /// The target CPU lacks features that nearly every program uses, or whose instructions then give wrong
+    /// results instead of `SIGILL`.
     Missing(Features),
     /// Without `XSAVEC`, glibc's dynamic linker saves all enabled registers in a buffer that it sized at
     /// startup. The target's additional registers would overflow it.

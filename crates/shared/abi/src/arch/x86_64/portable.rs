@@ -4,7 +4,8 @@
 
 use super::cpu::Features;
 
-/// Lists the hidden features, so that a later move knows that the process's libraries do not use them.
+/// The environment variable that lists the CPU features hidden from a process's libraries, so that a later
+/// migration knows that they are unused.
 const HIDDEN: &str = "AFIELD_HIDDEN_CPU_FEATURES";
 
 /// A feature's name in `/proc/cpuinfo`, glibc and Go; empty if that runtime has no switch for it.
@@ -44,15 +45,16 @@ const LEVEL_VARIABLES: [&str; 4] = [
     "ATEN_CPU_CAPABILITY",
 ];
 
-/// The values of [`LEVEL_VARIABLES`] that avoid a feature, lowest level first.
+/// Pairs of a CPU feature and the values of [`LEVEL_VARIABLES`] that keep libraries from using it, oldest
+/// instruction set first.
 const LEVELS: [(&str, [&str; 4]); 3] = [
     ("avx", ["Nehalem", "SSE4_2", "SSE41", "default"]),
     ("avx2", ["Sandybridge", "SSE4_2", "AVX", "default"]),
     ("avx512f", ["Haswell", "AVX2", "AVX2", "avx2"]),
 ];
 
-/// Adds the variables that hide `features` to `environment`. Lists that the user has set are extended; other
-/// values of the user's are left alone.
+/// Adds variables to `environment` that keep common runtimes from using the CPU `features`. Existing
+/// `GLIBC_TUNABLES` and `GODEBUG` lists are extended; other user settings are kept.
 pub fn hide(features: Features, environment: &mut Vec<Vec<u8>>) {
     if features.is_empty() {
         return;

@@ -1,4 +1,4 @@
-//! Detects x86 state that no move carries.
+//! Detects x86-specific thread state that cannot be migrated.
 
 use afield_abi::state::process as rows;
 
@@ -9,7 +9,8 @@ use crate::sys::memory;
 
 const ARCH_GET_CPUID: u64 = 0x1011;
 
-/// Refuses a stopped thread that has such state, using 16 bytes at `scratch`.
+/// Refuses to migrate a stopped thread that uses an LDT or traps `CPUID` or `RDTSC`. Uses 16 bytes of its
+/// memory at `scratch`.
 pub(crate) fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<(), Error> {
     let calls = [
         Call::new(libc::SYS_modify_ldt, [0, scratch + 8, 8]),

@@ -1,4 +1,4 @@
-//! This machine's CPU, and instructions that it does not have.
+//! Identifies this machine's CPU, and diagnoses `SIGILL` from instructions that it lacks.
 
 use std::sync::OnceLock;
 
@@ -43,7 +43,7 @@ pub enum IllegalInstruction {
     Intended,
     /// The instruction has been emulated. The thread continues without the signal.
     Emulated,
-    /// Another CPU may have the instruction at this address.
+    /// This CPU does not support the instruction at this address, but another CPU may.
     Missing(u64),
 }
 

@@ -153,7 +153,8 @@ impl Registers {
         }
     }
 
-    /// Returns registers with which the thread runs the batch stub on the records from `first` to `end`.
+    /// Returns registers with which the thread runs the injected system call loop over the call records from
+    /// address `first` to `end`.
     #[must_use]
     pub fn running_stub(&self, stub: u64, first: u64, end: u64) -> Self {
         Self {

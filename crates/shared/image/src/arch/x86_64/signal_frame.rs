@@ -6,7 +6,7 @@
 use crate::image::{Disposition, Thread};
 use crate::sys::memory::{self, Span};
 
-/// How far above the stack pointer to search.
+/// How far above the stack pointer to search for a signal frame.
 const SEARCH_BYTES: u64 = 32 << 10;
 /// Offsets in `struct rt_sigframe`, which starts with the handler's return address.
 const INSTRUCTION_POINTER: usize = 176;

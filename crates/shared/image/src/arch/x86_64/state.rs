@@ -101,13 +101,15 @@ impl ExtendedState {
     }
 }
 
-/// The call that writes the mask of register components that a process may use to `address`.
+/// Builds the `arch_prctl` call that stores at `address` the mask of XSAVE components that the process may
+/// use.
 pub fn query_permitted_components(address: u64) -> Call {
     const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
     Call::new(libc::SYS_arch_prctl, [ARCH_GET_XCOMP_PERM, address])
 }
 
-/// The call that requests the `permitted` register components again, if this machine has any that need it.
+/// Builds the `arch_prctl` call that regains permission to use AMX tile data. `None` unless both `permitted`
+/// and this CPU include that XSAVE component.
 pub fn request_components(permitted: u64) -> Option<Call> {
     const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
     let needs_tiles = permitted & super::local_cpu().components & 1 << TILE_DATA != 0;

@@ -2,7 +2,8 @@
 
 use zerocopy::IntoBytes;
 
-/// The batch stub. `rbx` points to the first record and `r12` past the last. Ends with a breakpoint.
+/// Machine code that makes one system call per record in a list, then hits a breakpoint. `rbx` points to the
+/// first record and `r12` past the last.
 pub const STUB: [u8; 45] = [
     0x4c, 0x39, 0xe3, // 0: cmp %r12, %rbx
     0x74, 0x27, // je 44
@@ -49,7 +50,7 @@ impl Call {
     }
 }
 
-/// Encodes calls as records for the batch stub.
+/// Encodes system calls as the records that the injected machine code executes.
 pub fn records(calls: &[Call]) -> Vec<u8> {
     let mut records = Vec::with_capacity(calls.len() * RECORD_BYTES);
     for call in calls {

@@ -198,8 +198,8 @@ fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
     ));
 }
 
-/// Fuzzes the core with mutations of valid input. It must terminate with frames or an error, within its
-/// memory bounds.
+/// Fuzzes the session state machine with mutations of valid input. It must terminate with frames or an error,
+/// within its memory bounds.
 #[test]
 fn garbage_is_an_error_or_a_frame() {
     let mut random = super::simulator::Random::new(5);

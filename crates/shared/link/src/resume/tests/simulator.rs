@@ -106,7 +106,8 @@ pub struct End {
 pub struct Sender {
     pub ordered: u64,
     pub data: [u64; 4],
-    /// Number of data frames sent before the last fence. All later ordered frames must follow them too.
+    /// Number of data frames sent before the last fence, a frame that overtakes nothing. All later ordered
+    /// frames must arrive after them too.
     fences: u64,
 }
 

@@ -14,7 +14,8 @@ use super::EPOLL;
 /// Bounds a walk up the process tree, which can change meanwhile.
 const DEPTH_MAX: usize = 256;
 
-/// The descriptors of all processes but one. Reading them prolongs the pause, so it is done on first use.
+/// The pipes and epoll instances held by processes other than the migrating one. Scanning for them prolongs
+/// the migration's downtime, so it is done on first use.
 pub(super) struct Holders {
     pid: u32,
     /// The agent's copies of the process's descriptors.
@@ -26,7 +27,8 @@ pub(super) struct Holders {
 struct Scan {
     pipes: HashSet<Vec<u8>>,
     epolls: Vec<(Other, u32)>,
-    /// The descriptors of the parent or of a descendant cannot be read.
+    /// The scan could not read the descriptors of the migrating process's parent or of one of its
+    /// descendants.
     is_incomplete: bool,
 }
 
@@ -44,7 +46,8 @@ impl Holders {
         self.scan().is_incomplete || self.scan().pipes.contains(link)
     }
 
-    /// Another process that has the epoll instance behind a descriptor.
+    /// Returns another process that shares the epoll instance open as descriptor `number` in the migrating
+    /// process.
     pub(super) fn of_epoll(&self, number: u32) -> Option<Other> {
         let is_same =
             |&&((_, tid), theirs): &&(Other, u32)| same_open_file((self.pid as i32, number), (tid, theirs));

@@ -33,7 +33,7 @@ const EPOLL: &[u8] = b"anon_inode:[eventpoll]";
 const IO_URING: &[u8] = b"anon_inode:[io_uring]";
 const SIGNALFD: &[u8] = b"anon_inode:[signalfd]";
 
-/// Anonymous inodes that work through the deputy.
+/// Types of anonymous inode that can stay open at home, where the deputy operates on them for the guest.
 const FORWARDED: [&[u8]; 5] = [
     b"anon_inode:[eventfd]",
     b"anon_inode:[timerfd]",
@@ -71,7 +71,8 @@ const PROCESS_FILES: [&str; 19] = [
 /// The default of `fs.pipe-max-size`. A node may be unable to create a larger pipe.
 const PIPE_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum total of pipe contents, which travel in the same frame as the image.
+/// Maximum total size of the unread pipe data that migrates with a process. It is sent in the same frame as
+/// the process image.
 const CONTENTS_BYTES_MAX: usize = 256 << 10;
 
 /// The descriptors of a stopped process.
@@ -102,7 +103,9 @@ pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
 }
 
 impl Open {
-    /// Classifies the descriptors of a process, except those of `shared` memory, and adds their bindings to its image.
+    /// Sorts a process's descriptors into those that stay at home and those that the node recreates, skipping
+    /// those of `shared` memory. Adds state bound to the process itself, such as its open `/proc` files, to
+    /// `image`.
     pub(super) fn of(pid: u32, shared: &[Descriptor], image: &mut Image) -> Result<Self, Refusal> {
         let failed = |error: io::Error| format!("reading its descriptors: {error}");
         let tid = pid as i32;
@@ -178,7 +181,8 @@ impl Open {
         })
     }
 
-    /// Refuses a process that may be walking a tree whose inodes the target shows under other numbers.
+    /// Refuses the migration if an open directory would get a different inode number on the node, since the
+    /// process may be walking that tree.
     pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), String> {
         let is_renumbered = |(_, copy): &&(RawFd, OwnedFd)| {
             rustix::fs::fstat(copy).is_ok_and(|file| {
@@ -216,7 +220,7 @@ impl Entry {
         open_files::refuse(row, self.number, &self.link)
     }
 
-    /// How the node reopens the file, if it describes the process itself.
+    /// If this descriptor is one of the process's own `/proc/PID` files, returns how the node reopens it.
     fn process_file(&self, pid: u32, image: &mut Image) -> Option<Inherited> {
         let name = str::from_utf8(&self.link)
             .ok()?
@@ -235,7 +239,7 @@ impl Entry {
         is_bound.then_some(Inherited::Proc)
     }
 
-    /// The reason why a guest could not use the file as the process does now.
+    /// Returns why this open file prevents migration to a node, if it does.
     fn obstacle(&self, leader: i32) -> io::Result<Option<Row>> {
         if self.has_flag(libc::O_PATH) {
             return Ok(None);
@@ -300,7 +304,8 @@ fn making(kind: Kind, ends: [Option<&Entry>; 2], value: u64) -> Vec<u8> {
     making.as_bytes().to_vec()
 }
 
-/// Describes the first descriptor of each end of the pipes that only this process has. In case of doubt a pipe stays at home.
+/// Describes the pipes that only this process has open, so that the node can recreate them. Returns the first
+/// descriptor of each end. In case of doubt a pipe stays at home.
 fn private_pipes(tid: i32, entries: &[Entry], holders: &Holders) -> Vec<Descriptor> {
     let mut pipes: Vec<&Entry> = entries
         .iter()

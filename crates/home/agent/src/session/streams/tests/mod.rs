@@ -65,7 +65,8 @@ fn is_clear(streams: &Streams) -> bool {
     flow.is_some_and(|flow| flow.is_drained())
 }
 
-/// Writes until a backlog remains while the peer is not reading. Returns the number of bytes written.
+/// Writes to a peer that is not reading until the socket is full and the agent has to buffer data. Returns
+/// the number of bytes written.
 fn fill(streams: &Streams, guest: &TcpStream) -> usize {
     let mut written = 0;
     loop {

@@ -47,10 +47,10 @@ pub(super) struct State {
     pub(super) held: bool,
     /// The stream's readiness (`POLL*`).
     pub(super) ready: u32,
-    /// Data has been written through home since the last full update, and may not have reached the socket
-    /// yet.
+    /// Data has been written through home since home last sent the stream's full state, and may not have
+    /// reached the socket yet.
     pub(super) written: bool,
-    /// Number of consecutive writes made synchronous so that home catches up.
+    /// Number of consecutive writes made synchronous so that home drains its queued writes.
     pub(super) sync_writes: u32,
     /// Total write credit used by asynchronous writes.
     pub(super) spent: u64,
@@ -77,7 +77,8 @@ impl std::fmt::Debug for Parked {
 #[derive(Debug)]
 pub(super) struct DirectSocket {
     pub(super) connection: Arc<Connection>,
-    /// Number of bytes that home has announced since its last full update; `taken` counts those consumed.
+    /// Number of bytes that home has reported as readable since it last sent the stream's full state; `taken`
+    /// counts those consumed.
     pub(super) announced: u64,
     pub(super) taken: u64,
 }
