@@ -463,12 +463,12 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn options_after_the_command_are_its_own() {
+    fn options_after_the_command_are_passed_to_it() {
         let job = run(&[
             "run", "--on", "x", "ls", "-v", "--on", "y", "--config", "z", "--", "--help",
         ]);

@@ -48,7 +48,7 @@ fn check(command: &mut Command, code: i32, stdout: &str, stderr: &str) {
 }
 
 #[test]
-fn at_home_a_command_is_itself() {
+fn command_at_home_runs_natively() {
     check(
         &mut afield(&[
             "run",
@@ -106,7 +106,7 @@ fn exit_codes_are_those_of_env() {
 }
 
 #[test]
-fn mistakes_are_named() {
+fn usage_errors_are_reported() {
     check(
         &mut afield(&["run", "--on", "nowhere", "ls"]),
         125,
@@ -157,7 +157,7 @@ fn a_job_finds_dispositions_and_descriptors_as_they_were() {
 }
 
 #[test]
-fn output_that_cannot_be_written_is_a_failure_unless_nobody_reads_it() {
+fn output_errors_fail_except_broken_pipe() {
     let output = shell("\"$1\" syscalls > /dev/full; echo $?");
     assert_eq!(text(&output.stdout), "125\n");
     assert_eq!(
@@ -171,7 +171,7 @@ fn output_that_cannot_be_written_is_a_failure_unless_nobody_reads_it() {
 }
 
 #[test]
-fn without_an_agent_there_is_nothing_to_tell() {
+fn reports_are_empty_without_an_agent() {
     check(&mut afield(&["ps", "--json"]), 0, "[]\n", "");
     check(&mut afield(&["agent", "status"]), 0, "no agent is running\n", "");
     check(&mut afield(&["agent", "status", "--json"]), 0, "null\n", "");
@@ -179,7 +179,7 @@ fn without_an_agent_there_is_nothing_to_tell() {
 }
 
 #[test]
-fn the_doctor_is_readable_by_programs() {
+fn doctor_output_is_machine_readable() {
     let output = afield(&["doctor", "--json"]).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let is_healthy = report["home"] == true && report["node"] == true;

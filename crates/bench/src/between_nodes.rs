@@ -64,13 +64,15 @@ pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure>
                 Program::start(words)
             };
             let (_server, _) = start(NODES[1], "serve")?;
-            let (_caller, said) = start(NODES[0], "call")?;
-            let mut found = said.split(' ').map(str::parse::<f64>);
+            let (_caller, printed) = start(NODES[0], "call")?;
+            let mut found = printed.split(' ').map(str::parse::<f64>);
             samples[0].push(baseline::ping_pong(false).map_err(Failure::workload_command)?);
             for sample in &mut samples[1..] {
                 let value = found.next().and_then(Result::ok);
                 sample.push(
-                    value.ok_or_else(|| Failure::workload_command(format!("the caller printed {said:?}")))?,
+                    value.ok_or_else(|| {
+                        Failure::workload_command(format!("the caller printed {printed:?}"))
+                    })?,
                 );
             }
         }

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_goes_on_than_the_rate_says() {
+    fn throughput_is_rate_limited() {
         const COUNT: usize = 1 << 20;
         let line = LinkProfile {
             delay: Duration::ZERO,
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_arrives_with_its_end() {
+    fn data_and_eof_are_delivered() {
         const COUNT: usize = 4 << 20;
         let mut socket = through(LINE, |mut socket| {
             let mut all = Vec::new();

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_of_pairs() {
+    fn ratios_are_computed_pairwise() {
         let runs = [vec![10.0, 20.0, 5.0], vec![40.0, 80.0, 20.0], vec![2.0, 8.0, 2.0]];
         let figure = Figure::new(Name::Requests, Name::Requests.baselines(), &runs);
         assert_eq!(figure.afield, 5.0);

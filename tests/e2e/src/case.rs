@@ -172,14 +172,14 @@ pub fn check(name: &str, case: &Case, mode: Mode) {
     check_with(name, case, mode, |_| (), |_| Vec::new());
 }
 
-/// Like `check`, but calls `prepare` once the node is running, and `look` at the end to report additional
+/// Like `check`, but calls `prepare` once the node is running, and `inspect` at the end to report additional
 /// failures.
 pub fn check_with(
     name: &str,
     case: &Case,
     mode: Mode,
     prepare: impl FnOnce(&mut Arena),
-    look: impl FnOnce(&Arena) -> Vec<String>,
+    inspect: impl FnOnce(&Arena) -> Vec<String>,
 ) {
     if !mode.is_wanted(name) {
         return;
@@ -231,7 +231,7 @@ pub fn check_with(
         );
     }
     let mut report = compare::differences(case, &first, &second);
-    report.extend(look(&arena));
+    report.extend(inspect(&arena));
     let left = arena.finish();
     // A run that hung was killed and could not clean up.
     if first.ended != Ended::TimedOut && second.ended != Ended::TimedOut {

@@ -37,7 +37,7 @@ macro_rules! by_ssh {
 by_ssh! {
     copied in copied_once;
     together in several_at_once;
-    bootstrap_errors in what_cannot_be_is_said;
+    bootstrap_errors in bootstrap_failures_are_explained;
     asked in questions_on_a_terminal;
     cut in connection_cut;
     killed in node_killed;
@@ -393,12 +393,12 @@ fn asked(site: &Site) {
 /// While its node is unreachable, a job's terminal shows a notice and Ctrl-C ends the job at once. Otherwise
 /// the job resumes when the node returns.
 #[test]
-fn node_out_of_reach() {
+fn unreachable_node_is_reported() {
     let mode = Mode {
         place: afield_e2e::Place::Embedded,
         user: rustix::process::getuid().is_root(),
     };
-    if !mode.is_wanted("node_out_of_reach") {
+    if !mode.is_wanted("unreachable_node_is_reported") {
         return;
     }
     let mut arena = Arena::new(mode);
@@ -525,7 +525,7 @@ poor_machines! {
     other_device_there: "mount --bind /dev/null /dev/fuse", ["/dev/fuse", "FUSE"];
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
-    no_room_there: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
+    remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
     /// The remote cache directory has enough inodes to install afield, but not for the first file that it
     /// creates. The next two cases run out later, at the daemon's log and at the journal entry.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
@@ -564,10 +564,10 @@ fn check_deficient_machine(name: &str, mode: Mode, setup: &str, words: &[&str]) 
     }
     expect_no_node(&site);
     // A complete copy and its state may remain, except in an unusable cache directory.
-    let mut look = site.job(&[]);
+    let mut probe = site.job(&[]);
     let ssh = site.arena.work().join("ssh").into_os_string();
-    look.arguments = vec![ssh, (&site.url).into(), "ls -A $XDG_CACHE_HOME/afield".into()];
-    let found = site.arena.run(&look);
+    probe.arguments = vec![ssh, (&site.url).into(), "ls -A $XDG_CACHE_HOME/afield".into()];
+    let found = site.arena.run(&probe);
     let names = found.output();
     let is_part = |name: &&str| {
         name.rsplit_once('.')

@@ -173,8 +173,8 @@ const READS: &str = r#"
     $ON1 $use watch 40 & $ON2 $use delay 40; wait"#;
 
 #[test]
-fn a_read_of_a_direct_connection_ends_as_one_by_way_of_home() {
-    let test = "a_read_of_a_direct_connection_ends_as_one_by_way_of_home";
+fn direct_and_relayed_reads_end_alike() {
+    let test = "direct_and_relayed_reads_end_alike";
     let Some(mut arena) = begin_far(test, 1) else {
         return;
     };
@@ -301,8 +301,8 @@ fn no_message_is_lost_with_its_readers_node() {
 /// node can still reach it.
 #[test]
 #[ignore = "long run"]
-fn a_caller_hears_that_its_servers_node_is_cut_off() {
-    let Some(mut arena) = begin("a_caller_hears_that_its_servers_node_is_cut_off", 0) else {
+fn caller_is_notified_of_server_partition() {
+    let Some(mut arena) = begin("caller_is_notified_of_server_partition", 0) else {
         return;
     };
     arena.start_delay(Duration::from_millis(1));

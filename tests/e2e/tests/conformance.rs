@@ -25,7 +25,7 @@ fn files_changed_at_random() {
 
 #[test]
 #[ignore = "long run"]
-fn what_posix_says() {
+fn posix_conformance() {
     check("posix", &posix(), MODE);
 }
 

@@ -270,9 +270,9 @@ fn full(arena: &mut Arena, sum: &str) {
         .stdout(Stdio::piped())
         .spawn()
         .expect("unshare starts");
-    let mut said = [0; 7];
+    let mut printed = [0; 7];
     let output = holder.stdout.as_mut().expect("a pipe");
-    if output.read_exact(&mut said).is_err() {
+    if output.read_exact(&mut printed).is_err() {
         holder.wait().expect("it has ended");
         return skip("full", "the right to mount");
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Job, Mode, Place, modes, need};
 
 modes! {
-    counter in nobody_counts_twice;
+    counter in locked_counter_has_no_duplicates;
     mail in messages_stay_in_order_when_receivers_fail;
     sockets in any_language_can_use_a_mailbox;
     services in services_are_found_while_they_run;

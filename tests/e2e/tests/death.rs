@@ -9,7 +9,7 @@ use afield_e2e::{Arena, Ended, Mode, Process, Random, modes, need, rounds};
 modes! {
     kills in kills_at_random;
     kill_during_startup in guest_killed_as_it_begins;
-    start_during_teardown in jobs_in_a_dying_world;
+    start_during_teardown in jobs_during_sandbox_teardown;
     node_loss_message in session_killed_under_children;
     stops in agent_stopped_after_a_job;
     starts in job_killed_while_it_starts;

@@ -227,7 +227,7 @@ fn peer_that_hangs_up() {
 }
 
 #[test]
-fn peer_that_says_nothing() {
+fn silent_peer_times_out() {
     peer(|mut stream| {
         let _ = stream.read_to_end(&mut Vec::new());
     });

@@ -105,8 +105,8 @@ fn count(mode: Mode, keeps: bool) {
     let [missed, revalidated] = job.step(&arena, "seen", lookups);
     assert_eq!(revalidated, 0);
     // A remote node may already have had the whole directory prefetched.
-    let is_told = keeps && mode.place == Place::Tcp;
-    assert!(missed == COUNT || is_told && missed < COUNT, "{missed}");
+    let is_reported = keeps && mode.place == Place::Tcp;
+    assert!(missed == COUNT || is_reported && missed < COUNT, "{missed}");
     let again = if keeps { 0 } else { COUNT };
     assert_eq!(job.step(&arena, "seen again", lookups), [0, again]);
     // A process that locks the files it creates gets each lock with the create, before any other process can.

@@ -8,10 +8,10 @@ use serde_json::Value;
 
 far_modes! {
     shells in shells_far_away;
-    inheritance in what_children_inherit;
-    waits in who_waits_for_children;
+    inheritance in state_inherited_by_children;
+    waits in waiting_for_children;
     groups in signals_for_groups;
-    counts in forks_that_nobody_waits_for;
+    counts in asynchronous_forks;
 }
 
 /// Job timeout, generous enough for slow machines.

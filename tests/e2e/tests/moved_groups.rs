@@ -252,15 +252,15 @@ fn verbose_names_the_member_that_cannot_come_home() {
         &program,
         "pinned",
     ]));
-    let said = outcome.output() + &outcome.message();
-    assert_eq!(outcome.ended, Ended::Exit(0), "{said}");
+    let output = outcome.output() + &outcome.message();
+    assert_eq!(outcome.ended, Ended::Exit(0), "{output}");
     for part in [
         "cannot come home for unshare",
         "(harness), with which it shares memory",
         "System V",
         "results: 1",
     ] {
-        assert!(said.contains(part), "{said}");
+        assert!(output.contains(part), "{output}");
     }
     arena.expect_clean();
 }

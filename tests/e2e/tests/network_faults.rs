@@ -148,7 +148,7 @@ if count > 6:
 "#;
 
 modes! {
-    leak in thousands_are_left_by_one_that_dies;
+    leak in dying_process_leaks_no_connections;
     listeners in a_killed_job_frees_its_ports;
     connections in connections_end_with_the_node;
 }

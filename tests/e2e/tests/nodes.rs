@@ -153,7 +153,7 @@ fn a_drained_node_ends_after_its_guests() {
 
 /// On a node with one CPU, a second queued job waits until the first has exited.
 #[test]
-fn a_queued_job_begins_when_there_is_room() {
+fn queued_job_starts_when_capacity_is_free() {
     let Some(mut arena) = arena() else { return };
     let home = arena.fingerprint(arena.afield(&[]));
     arena.admit(&format!("cpus=1,priority=normal {home}\n"));
@@ -198,7 +198,7 @@ fn a_queued_job_begins_when_there_is_room() {
 }
 
 #[test]
-fn guests_of_a_drained_node_go_on_elsewhere() {
+fn guests_of_a_drained_node_continue_elsewhere() {
     let Some(mut arena) = arena() else { return };
     arena.start_more_nodes(1);
     let (job, mut go) = start_waiting(&arena);
@@ -232,7 +232,7 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
 
 /// Batch systems and service managers signal every process of the node, not just the daemon.
 #[test]
-fn guests_come_home_when_all_of_their_node_is_to_end() {
+fn guests_come_home_when_the_whole_node_terminates() {
     let Some(mut arena) = arena() else { return };
     let (job, mut go) = start_waiting(&arena);
     let daemon = arena.node_pid().expect("a node");

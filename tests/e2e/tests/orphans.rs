@@ -7,8 +7,8 @@ use afield_e2e::{Arena, Ended, Job, Mode, Process, modes};
 use rustix::process::{Pid, Signal, kill_process};
 
 modes! {
-    reincarnation in a_new_agent_ends_what_the_old_one_has_left;
-    farewell in an_agent_that_is_stopped_tells_its_node;
+    reincarnation in new_agent_kills_orphaned_guests;
+    farewell in stopping_agent_notifies_its_node;
 }
 
 fn session_of(arena: &Arena, job: i32) -> Process {

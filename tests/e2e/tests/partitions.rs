@@ -23,8 +23,8 @@ macro_rules! over_the_cable {
 }
 
 over_the_cable! {
-    heals in guests_do_nothing_until_it_heals;
-    lasts in both_sides_give_up_when_it_lasts;
+    heals in guests_pause_until_partition_heals;
+    lasts in long_partition_ends_both_sides;
 }
 
 fn when_wanted(user: bool, run: fn(Mode)) {
@@ -165,7 +165,7 @@ fn lasts(mode: Mode) {
 
     arena.set_network_up(false);
     let began = Instant::now();
-    let said = waiters.map(|mut waiter| {
+    let output = waiters.map(|mut waiter| {
         waiter.until_output("got");
         assert!(
             began.elapsed() >= grace,
@@ -188,10 +188,10 @@ fn lasts(mode: Mode) {
     arena.set_network_up(true);
     arena.run(&arena.afield_script("exit 7")).expect_exit(7);
     let [first, second] = sizes();
-    for said in said {
+    for output in output {
         assert!(
-            said.ends_with(&format!("got {first} {second}\n")),
-            "{said}, and in the end {first} {second}"
+            output.ends_with(&format!("got {first} {second}\n")),
+            "{output}, and in the end {first} {second}"
         );
     }
     assert!(first % RECORD_BYTES == 0 && (first == second || first == second + RECORD_BYTES));

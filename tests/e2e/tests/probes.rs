@@ -8,7 +8,7 @@ use afield_e2e::{Arena, Job, Mode, Outcome, modes, need};
 
 modes! {
     refused in every_refused_call_fails_as_the_table_says;
-    tools in tools_are_told_what_is_not_possible;
+    tools in tools_report_unsupported_calls;
     odd in odd_forks_are_refused;
 }
 
@@ -46,8 +46,13 @@ fn refused(mode: Mode) {
     assert_eq!(outcome.output(), expected);
     let message = outcome.message();
     for row in &rows {
-        let told = format!(": {} is not supported on a node and fails with ", row.name);
-        assert_eq!(message.matches(&told).count(), 1, "{}: {message}", row.name);
+        let expected_message = format!(": {} is not supported on a node and fails with ", row.name);
+        assert_eq!(
+            message.matches(&expected_message).count(),
+            1,
+            "{}: {message}",
+            row.name
+        );
     }
     assert_eq!(message.lines().count(), rows.len(), "{message}");
     arena.expect_clean();
@@ -132,8 +137,8 @@ fn tools(mode: Mode) {
         outcome.expect_exit(status);
         let message = outcome.message() + &outcome.output();
         assert!(without_notices(&message).contains(says), "{script}: {message}");
-        let told = format!(": {call} is not supported on a node and fails with ");
-        let count = message.matches(&told).count();
+        let expected = format!(": {call} is not supported on a node and fails with ");
+        let count = message.matches(&expected).count();
         assert_eq!(count, usize::from(!call.is_empty()), "{script}: {message}");
     }
     arena.expect_clean();

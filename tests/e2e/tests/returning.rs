@@ -9,10 +9,10 @@ use serde_json::Value;
 far_modes! {
     configure in a_script_that_configures;
     traced_by_ancestors in where_only_ancestors_may_trace;
-    signals in whose_parent_gets_signals;
-    stay in one_that_is_to_stay;
-    trees in what_walks_through_directories;
-    again in what_is_run_again;
+    signals in parent_receives_signals;
+    stay in pinned_job_stays;
+    trees in directory_walkers;
+    again in repeated_jobs;
 }
 
 /// Job timeout, generous enough for slow machines.
@@ -145,18 +145,18 @@ fn signals(mode: Mode) {
         running.until_output("ready\n");
         running
     };
-    let told = start(
+    let reported = start(
         &mut arena,
         "trap 'echo told; exit 3' USR1; echo ready; while :; do :; done",
     );
-    let pid = told.pid().to_string();
+    let pid = reported.pid().to_string();
     // `ps` shows the program's pid, and `explain` also accepts its supervisor's.
     let explained = json(&arena, &["explain", "--json", &pid]);
     let processes = json(&arena, &["ps", "--json"]);
     assert_eq!(processes[0]["pid"], explained["pid"], "{explained}");
     assert_ne!(explained["pid"].to_string(), pid, "{explained}");
     arena.prepare(&format!("kill -USR1 {pid}"));
-    let outcome = told.wait();
+    let outcome = reported.wait();
     outcome.expect_exit(3);
     assert_eq!(outcome.output(), "ready\ntold\n");
 

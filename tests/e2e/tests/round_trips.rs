@@ -10,17 +10,17 @@ use afield_e2e::{Arena, Job, Mode, Stdin, far_modes, modes, need};
 use serde_json::Value;
 
 modes! {
-    warm in programs_that_run_again_ask_little;
-    served in requests_to_a_server_ask_nobody;
-    listed in who_lists_a_directory_asks_about_a_few_files;
+    warm in warm_runs_need_few_round_trips;
+    served in serving_needs_no_round_trips;
+    listed in listing_needs_few_round_trips;
     warm_start in a_job_waits_for_nothing_but_its_start;
-    sequential_read in who_reads_a_large_file_asks_for_little_of_it;
+    sequential_read in large_read_needs_few_round_trips;
 }
 
 // The embedded node gets no prefetch, and each of its reads and writes goes home.
 far_modes! {
-    walked in who_goes_through_a_tree_asks_about_a_few_directories;
-    printed in who_prints_and_reads_line_by_line_waits_for_nobody;
+    walked in tree_walk_needs_few_round_trips;
+    printed in line_io_needs_no_round_trips;
 }
 
 /// Number of files in the tree that `git` and `grep` scan.
@@ -337,9 +337,9 @@ fn sequential_read(mode: Mode) {
     });
 }
 
-/// Runs `script` after `setup` and passes its `afield explain` report to `look` while the shell is still
+/// Runs `script` after `setup` and passes its `afield explain` report to `inspect` while the shell is still
 /// alive.
-fn with_trip_report(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Value)) {
+fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -350,7 +350,7 @@ fn with_trip_report(mode: Mode, setup: &str, script: &str, look: impl FnOnce(&Va
     job.arguments.extend(["sh", "-c", &script].map(Into::into));
     let mut job = arena.start(&job);
     job.until_output("done\n");
-    look(&trips(&arena, job.pid()));
+    inspect(&trips(&arena, job.pid()));
     arena.prepare("echo go > go");
     job.wait().expect_exit(0);
     arena.expect_clean();
@@ -399,18 +399,18 @@ fn warm_start(mode: Mode) {
     let mut first = arena.start(&job(&["sh", "-c", "echo up; read x < go"]));
     first.until_output("up\n");
     // The embedded node has no frame counter.
-    let said = || -> Option<u64> {
+    let read_count = || -> Option<u64> {
         let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
         let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
         links[0]["frames_out"].as_u64()
     };
     let mut least = None;
     for number in 0..JOBS {
-        let before = said();
+        let before = read_count();
         let running = arena.start(&job(&["true"]));
         let pid = running.pid();
         running.wait().expect_exit(0);
-        let more = said().zip(before).map(|(after, before)| after - before);
+        let more = read_count().zip(before).map(|(after, before)| after - before);
         // Take the minimum: home may also send frames when it closes idle files.
         least = more.min(least.or(more));
         let explained = trips(&arena, pid);

@@ -182,7 +182,7 @@ fn python_handing(programs: &str) -> Case {
 cases! {
     /// A guest passes a pipe to a process at home that has reused the pid of an earlier guest. Only root can
     /// arrange that.
-    pipe_entrusted_to_who_has_a_guests_number: Case::home(
+    pipe_promoted_to_process_with_a_guest_pid: Case::home(
         "$AF sh -c 'echo $$ > number'; $AF $BIN/entrusting give reading place > given 2>&1 & $BIN/again $(cat number) $BIN/entrusting take reading place > taken 2> told; \
          echo $?; wait $!; echo $?; cat given taken; [ $(id -u) != 0 ] || cat told; rm number told",
     )
@@ -191,46 +191,46 @@ cases! {
 }
 
 user_cases! {
-    pipe_entrusted_to_be_read: promotion_case("reading");
-    pipe_entrusted_to_be_written: promotion_case("writing");
-    pipe_entrusted_and_broken: promotion_case("broken");
-    pipe_entrusted_while_awaited: promotion_case("awaited");
-    pipe_entrusted_while_written: promotion_case("full");
-    pipe_entrusted_while_others_write: promotion_case("streaming");
-    pipe_entrusted_while_others_fork: promotion_case("busy");
-    pipe_entrusted_with_its_flags: promotion_case("flags");
-    pipe_entrusted_by_a_family: promotion_case("family");
-    pipe_entrusted_and_watched: promotion_case("watched");
-    counters_entrusted: promotion_case("counters");
-    memory_entrusted: promotion_case("memory");
-    timers_entrusted: promotion_case("timers");
-    watches_entrusted: promotion_case("watches");
-    child_entrusted: promotion_case("child");
+    pipe_promoted_to_be_read: promotion_case("reading");
+    pipe_promoted_to_be_written: promotion_case("writing");
+    pipe_promoted_and_broken: promotion_case("broken");
+    pipe_promoted_while_awaited: promotion_case("awaited");
+    pipe_promoted_while_written: promotion_case("full");
+    pipe_promoted_while_others_write: promotion_case("streaming");
+    pipe_promoted_while_others_fork: promotion_case("busy");
+    pipe_promoted_with_its_flags: promotion_case("flags");
+    pipe_promoted_by_a_family: promotion_case("family");
+    pipe_promoted_and_watched: promotion_case("watched");
+    counters_promoted: promotion_case("counters");
+    memory_promoted: promotion_case("memory");
+    timers_promoted: promotion_case("timers");
+    watches_promoted: promotion_case("watches");
+    child_promoted: promotion_case("child");
     /// If afield cannot pass a guest's descriptor to a process at home, the descriptor stays intact and the
     /// reason is reported.
-    refused_to_be_entrusted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
-    common_memory_of_home: shared_memory_case("", "$AF", "plain");
-    common_memory_of_guests: shared_memory_case("$AF", "$AF", "plain");
-    common_memory_of_a_guest: shared_memory_case("$AF", "", "plain");
-    common_memory_of_home_without_descriptors: shared_memory_case("", "$AF", "closed");
-    common_memory_without_descriptors: shared_memory_case("$AF", "", "closed");
-    common_memory_of_a_family: shared_memory_case("$AF", "", "family");
-    common_memory_of_a_family_at_home: shared_memory_case("", "$AF", "family");
-    common_memory_refused: refusing("common", "'maps it without a descriptor'");
-    python_pipe_entrusted: python_handing(PYTHON);
-    pair_entrusted: pairing("stream");
-    pair_entrusted_with_both_ends: pairing("both");
-    pair_entrusted_while_talked_to: pairing("talking");
-    pair_entrusted_by_a_child: pairing("child");
-    pair_entrusted_with_messages: pairing("messages");
-    pair_entrusted_when_ended: pairing("ended");
-    pair_entrusted_with_its_options: pairing("options");
-    pair_entrusted_while_full: pairing("flowing");
-    pair_entrusted_while_others_send: pairing("streaming");
-    pair_entrusted_and_watched: pairing("watched");
-    pair_entrusted_for_descriptors: pairing("passing");
-    pair_refused_to_be_entrusted: refusing("pairing", "'credentials' 'out-of-band data' 'does not expose all queued messages' 'its peer is closed' 'in-flight descriptors'");
-    python_pair_entrusted: python_handing(PYTHON_PAIR);
+    refused_to_be_promoted: refusing("entrusting", "'an object watched by epoll is' 'its epoll registration'");
+    shared_memory_of_home: shared_memory_case("", "$AF", "plain");
+    shared_memory_of_guests: shared_memory_case("$AF", "$AF", "plain");
+    shared_memory_of_a_guest: shared_memory_case("$AF", "", "plain");
+    shared_memory_of_home_without_descriptors: shared_memory_case("", "$AF", "closed");
+    shared_memory_without_descriptors: shared_memory_case("$AF", "", "closed");
+    shared_memory_of_a_family: shared_memory_case("$AF", "", "family");
+    shared_memory_of_a_family_at_home: shared_memory_case("", "$AF", "family");
+    shared_memory_refused: refusing("common", "'maps it without a descriptor'");
+    python_pipe_promoted: python_handing(PYTHON);
+    pair_promoted: pairing("stream");
+    pair_promoted_with_both_ends: pairing("both");
+    pair_promoted_while_talked_to: pairing("talking");
+    pair_promoted_by_a_child: pairing("child");
+    pair_promoted_with_messages: pairing("messages");
+    pair_promoted_when_ended: pairing("ended");
+    pair_promoted_with_its_options: pairing("options");
+    pair_promoted_while_full: pairing("flowing");
+    pair_promoted_while_others_send: pairing("streaming");
+    pair_promoted_and_watched: pairing("watched");
+    pair_promoted_for_descriptors: pairing("passing");
+    pair_refused_to_be_promoted: refusing("pairing", "'credentials' 'out-of-band data' 'does not expose all queued messages' 'its peer is closed' 'in-flight descriptors'");
+    python_pair_promoted: python_handing(PYTHON_PAIR);
     offsets_handed_on: descriptor_passing_case("$AF", "$AF", "offsets");
     offsets_handed_home: descriptor_passing_case("$AF", "", "offsets");
     offsets_handed_from_home: descriptor_passing_case("", "$AF", "offsets");

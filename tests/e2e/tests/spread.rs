@@ -39,7 +39,7 @@ far_modes! {
     over_three_nodes in compilers_on_three_nodes;
     build_tool_on_a_node in a_build_tool_is_recognized_on_a_node;
     node_killed in a_killed_node_is_named;
-    interrupted in a_key_ends_all;
+    interrupted in ctrl_c_ends_all_programs;
     cmake in a_project_with_cmake_and_ninja;
 }
 

@@ -167,7 +167,7 @@ fn a_build_server_serves_later_jobs() {
 /// `time` includes the CPU time and memory used on nodes. The program runs until it has used a fixed CPU
 /// time, so the expected values hold on any machine.
 #[test]
-fn time_includes_what_was_used_on_nodes() {
+fn time_includes_usage_on_nodes() {
     let script = r#"cat > burn.py <<'END'
 import time
 memory = b'x' * (100 << 20)

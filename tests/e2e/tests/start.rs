@@ -23,7 +23,7 @@ cases! {
     few_descriptors: Case::home_bash("ulimit -S -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
     /// A guest runs with a hard limit of 10 descriptors. `$AF true` first starts home's agent daemon, which
     /// can neither start under that limit nor raise it.
-    few_descriptors_for_good: Case::home_bash("$AF true; ulimit -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
+    low_hard_descriptor_limit: Case::home_bash("$AF true; ulimit -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
     nohup: Case::home("$AF nohup sh -c 'kill -HUP $$; echo alive' 2>/dev/null; trap '' INT QUIT; $AF sh -c 'kill -INT $$; kill -QUIT $$; echo alive too'");
     ignored_signals: Case::home("trap '' USR1 TERM; $AF sh -c 'grep SigIgn /proc/self/status; kill $$; kill -USR1 $$; echo alive'");
     nice: Case::home("nice -n 7 $AF sh -c 'nice; nice -n 3 nice'");
@@ -44,7 +44,7 @@ cases! {
     beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
     /// A script without a `#!` line fails `execve` and is retried with a shell while the first attempt's
     /// guest is still exiting.
-    script_without_line_itself: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
+    script_without_shebang_run_directly: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
     script_interpreter_missing: Case::home("printf '#!/no/such\\n' > s; chmod +x s; $AF sh -c './s; echo $?' 2>&1; $AF sh -c 'exec ./s' 2>/dev/null; echo $?");
     null_input: Case::home("$AF cat < /dev/null; echo $?; $AF sh -c '[ -c /dev/stdin ] && stat -L -c %F /dev/stdin' < /dev/null");
     null_output: Case::home("$AF sh -c 'echo x; echo y >&2; ls -l /proc/self/fd/1 | sed s/.*-.//' > /dev/null; $AF seq 1 100000 > /dev/null; echo $?");

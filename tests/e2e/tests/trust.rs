@@ -45,7 +45,7 @@ over_the_cable! {
     revoked in revoked_while_running;
     modes in key_file_modes;
     writable in admission_file_modes;
-    mistaken in line_that_makes_no_sense;
+    mistaken in invalid_trust_line;
     counted in guests_are_counted;
     hours in hours_are_kept;
     cpus in cpus_are_lent;
@@ -417,9 +417,9 @@ fn refusal(reader: &mut Reader) -> String {
 
 /// A home that is not admitted receives the reason, regardless of what it sends.
 #[test]
-fn unknown_home_that_says_something() {
+fn unknown_home_that_sends_data() {
     let (mut arena, address) = node_here();
-    let mut random = Random::seeded("unknown_home_that_says_something");
+    let mut random = Random::seeded("unknown_home_that_sends_data");
     for length in [0, 100, 70_000] {
         let (mut reader, writer) = link(&address, &Identity::ephemeral().unwrap());
         let bytes: Vec<u8> = (0..length).map(|_| random.number() as u8).collect();
@@ -494,7 +494,7 @@ fn strangers_are_bounded() {
 
 /// A job times out if the node never completes the handshake.
 #[test]
-fn key_of_a_node_that_says_nothing() {
+fn key_of_a_silent_node() {
     let mut arena = Arena::new(EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -32,7 +32,7 @@ user_cases! {
 cases! {
     /// The file system shrinks under an open file. Some call must report the error, and the file holds the
     /// data that fit.
-    room_vanishes: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
+    disk_fills_up: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
     /// After a read-only remount, opening a file for writing fails until the file system is writable again.
     read_only: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
 }
@@ -127,15 +127,15 @@ fn mapped_write_case(way: &str, hears: &str) -> Case {
 
 user_cases! {
     mapped: Case::program("mapped");
-    store_told_by_output: mapped_write_case("output", "until [ -e out ] && [ $(wc -l < out) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_published_by_output: mapped_write_case("output", "until [ -e out ] && [ $(wc -l < out) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
 }
 
 cases! {
-    store_told_by_file: mapped_write_case("file", "until [ $(grep -c told log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    store_told_by_name: mapped_write_case("name", "until [ -L flag ]; do :; done; rm flag");
-    store_told_by_signal: mapped_write_case("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
-    store_told_by_msync: mapped_write_case("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    store_told_by_munmap: mapped_write_case("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_published_by_file: mapped_write_case("file", "until [ $(grep -c told log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_published_by_name: mapped_write_case("name", "until [ -L flag ]; do :; done; rm flag");
+    store_published_by_signal: mapped_write_case("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
+    store_published_by_msync: mapped_write_case("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
+    store_published_by_munmap: mapped_write_case("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
     /// Dirties more mapped data than fits in the write-behind window.
     much_is_stored: Case::home_bash("mkfifo to from; $AF \"$BIN\"/storing_much < to > from & exec 4>to 5<from; for n in $(seq $((SCALE > 1 ? 3 : 1))); do echo $n >&4; read x <&5; md5sum < much; done; exec 4>&-; wait $!; echo $?; md5sum < much; rm to from").with_program("storing_much");
     /// SQLite in WAL mode, which uses a mapped index file and locks.

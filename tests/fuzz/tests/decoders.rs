@@ -101,26 +101,26 @@ fn preambles() {
 
 #[test]
 fn contents_of_files() {
-    let said = |size, path, told| {
+    let encode = |size, path, content_info| {
         let mut reply = Vec::new();
         contents::append(
             &mut reply,
             &Contents {
                 size,
                 path,
-                info: told,
+                info: content_info,
             },
         );
         reply
     };
     let good = [
-        said(9, &b""[..], ContentInfo::Inline(b"contents!")),
-        said(
+        encode(9, &b""[..], ContentInfo::Inline(b"contents!")),
+        encode(
             70_000,
             b"/usr/lib/x",
             ContentInfo::Hashes(&[hash(b"a"), hash(b"b")]),
         ),
-        said(70_000, b"", ContentInfo::Nothing),
+        encode(70_000, b"", ContentInfo::Nothing),
     ];
     run(&good, |_, bytes| {
         if let Ok(contents) = contents::decode(bytes) {
@@ -133,7 +133,7 @@ fn contents_of_files() {
 }
 
 #[test]
-fn early_answers() {
+fn prefetched_replies() {
     let name = |name| PrefetchedRequest::Name { directory: 1, name };
     let open = PrefetchedRequest::Open {
         inode: 3,
@@ -187,42 +187,46 @@ fn early_answers() {
             entries: &[0; 200],
         },
     ];
-    let said = |items: &[Item<'_>]| {
+    let encode = |items: &[Item<'_>]| {
         let mut payload = Vec::new();
         items.iter().for_each(|item| prefetch::append(&mut payload, item));
         payload
     };
     let good: Vec<_> = items
         .chunks(1)
-        .map(said)
-        .chain([said(&items), Vec::new()])
+        .map(encode)
+        .chain([encode(&items), Vec::new()])
         .collect();
     run(&good, |_, bytes| {
         if let Ok(items) = prefetch::decode(bytes) {
-            assert_eq!(said(&items), bytes);
+            assert_eq!(encode(&items), bytes);
         }
     });
 }
 
 #[test]
-fn what_is_in_pipes() {
-    let said = |pieces: &[&[u8]]| {
+fn pipe_contents() {
+    let encode = |pieces: &[&[u8]]| {
         let mut payload = Vec::new();
         pieces
             .iter()
             .for_each(|piece| promotion::encode_piece(&mut payload, piece));
         payload
     };
-    let good = [said(&[]), said(&[b"one"]), said(&[b"one", &[7; 4096], b"x"])];
+    let good = [
+        encode(&[]),
+        encode(&[b"one"]),
+        encode(&[b"one", &[7; 4096], b"x"]),
+    ];
     run(&good, |_, bytes| {
         if let Ok(pieces) = promotion::pieces(bytes) {
-            assert_eq!(said(&pieces), bytes);
+            assert_eq!(encode(&pieces), bytes);
         }
     });
 }
 
 #[test]
-fn what_changes_have_left() {
+fn post_op_attributes() {
     let one = |node, flags| PostOpAttributes {
         inode: node,
         flags,
@@ -234,19 +238,20 @@ fn what_changes_have_left() {
         vec![one(1, ENTRIES_WATCHED), one(9, NO_CAPABILITIES)],
         vec![one(1, 0), one(2, ENTRIES_WATCHED), one(3, 0)],
     ];
-    let said = |list: &[PostOpAttributes]| list.iter().flat_map(|after| after.as_bytes().to_vec()).collect();
-    let good: Vec<Vec<u8>> = lists.iter().map(|list| said(list)).collect();
+    let encode =
+        |list: &[PostOpAttributes]| list.iter().flat_map(|after| after.as_bytes().to_vec()).collect();
+    let good: Vec<Vec<u8>> = lists.iter().map(|list| encode(list)).collect();
     run(&good, |_, bytes| {
         if let Ok(list) = post_op::decode(bytes) {
             assert!(list.len() <= RECORDS_MAX);
-            assert_eq!(said(&list), bytes);
+            assert_eq!(encode(&list), bytes);
         }
     });
 }
 
 #[test]
-fn news_of_streams() {
-    let said = |records: &[(u64, u32, &[u8])]| {
+fn stream_updates() {
+    let encode = |records: &[(u64, u32, &[u8])]| {
         let mut payload = Vec::new();
         for &(handle, flags, data) in records {
             let head = streams::Head {
@@ -262,8 +267,8 @@ fn news_of_streams() {
         payload
     };
     let good = [
-        said(&[(1, FULL_STATE, b"abc")]),
-        said(&[
+        encode(&[(1, FULL_STATE, b"abc")]),
+        encode(&[
             (1, FULL_STATE | MORE, b""),
             (2, UNKNOWN, b""),
             (1, EVENT, b"defg"),

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_short() {
+    fn durations_are_formatted_compactly() {
         let text = |seconds| clock(Duration::from_secs(seconds));
         assert_eq!(text(0), "00:00");
         assert_eq!(text(3599), "59:59");

@@ -182,10 +182,10 @@ pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
 }
 
 /// Returns the timeout selected by `--wait` or `--no-wait`.
-pub fn limit(patience: &WaitOptions) -> Option<Duration> {
-    duration(match patience.no_wait {
+pub fn limit(wait_options: &WaitOptions) -> Option<Duration> {
+    duration(match wait_options.no_wait {
         true => Some(0.0),
-        false => patience.wait,
+        false => wait_options.wait,
     })
 }
 

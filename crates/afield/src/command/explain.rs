@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_the_job_and_what_they_mean_are_shown() {
+    fn report_shows_process_job_and_explanation() {
         let text = text(&explained());
         let expected = "\
 12 cc1?x.c

@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 
 use afield_proto::client;
 use afield_proto::place::Place;
-use afield_proto::queue::{Change, Position, Queued, Turn, Wish};
+use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use serde_json::json;
 
 use super::agent::{clock, since};
@@ -86,7 +86,7 @@ pub fn await_turn(
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
-    let wish = Wish {
+    let request = QueueRequest {
         priority,
         command: words.join(" "),
         nodes: places,
@@ -94,12 +94,14 @@ pub fn await_turn(
         environment: Vec::new(),
     };
     let mut line = StatusLine::default();
-    let turn = client::await_turn(&runtime, wish, |position| line.show(position));
+    let turn = client::await_turn(&runtime, request, |position| line.show(position));
     line.end();
     match turn? {
-        Turn::Begin(None) => Ok((Target::Home, "home".to_owned())),
-        Turn::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
-        Turn::Removed | Turn::Waits(..) => Err(Failure::internal("removed from the queue without running")),
+        QueueStatus::Begin(None) => Ok((Target::Home, "home".to_owned())),
+        QueueStatus::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
+        QueueStatus::Removed | QueueStatus::Waits(..) => {
+            Err(Failure::internal("removed from the queue without running"))
+        }
     }
 }
 

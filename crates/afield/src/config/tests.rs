@@ -182,7 +182,7 @@ fn every_value_is_documented() {
 }
 
 #[test]
-fn what_is_shown_can_be_read_back() {
+fn shown_configuration_round_trips() {
     let file = Temporary::new(
         "show",
         "on = \"fast\"\nlog = \"afield\\\"b\"\n[node.fast]\naddress = \"10.0.0.1:70\"\n[node.\"odd.name\"]\naddress = \"[::1]:7\"\n",

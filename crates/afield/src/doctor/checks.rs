@@ -378,8 +378,8 @@ fn notification(with_descriptor: bool) -> Verdict {
             Ok(number) => *number,
             Err(error) => -error.raw_os_error().unwrap_or(libc::EIO),
         };
-        let told = writer.write_all(&number.to_ne_bytes());
-        if listener.is_err() || told.is_err() {
+        let written = writer.write_all(&number.to_ne_bytes());
+        if listener.is_err() || written.is_err() {
             process::exit(1);
         }
         let answer = process::parent();

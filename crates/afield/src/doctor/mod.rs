@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_says_what_helps() {
+    fn report_includes_remedies() {
         let report = Report {
             kernel: "6.18".to_owned(),
             findings: vec![

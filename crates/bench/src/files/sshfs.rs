@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn home_is_there_and_afterwards_nothing_is_left() {
+    fn mounts_home_and_cleans_up() {
         let home = std::env::temp_dir().join(format!("afield-sshfs-test-{}", std::process::id()));
         fs::create_dir(&home).unwrap();
         let sshfs = match Sshfs::new(&home, None) {

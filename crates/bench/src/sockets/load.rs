@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_comes_back() {
+    fn sent_data_is_echoed() {
         both_ways(echo, |port| assert!(ping(port, BLOCK_BYTES).unwrap() > 0.0));
         // Full-duplex transfer of more than the sockets and the relay can buffer, ending with a half-close.
         both_ways(echo, |port| {

@@ -38,10 +38,10 @@ enum Next {
 
 impl Connection {
     fn read(&mut self, calls: Calls) -> io::Result<usize> {
-        let room = &mut self.request[self.length..];
+        let buffer = &mut self.request[self.length..];
         match calls {
-            Calls::ReadWrite => Ok(rustix::io::read(&self.stream, room)?),
-            Calls::RecvSend => self.stream.read(room),
+            Calls::ReadWrite => Ok(rustix::io::read(&self.stream, buffer)?),
+            Calls::RecvSend => self.stream.read(buffer),
         }
     }
 

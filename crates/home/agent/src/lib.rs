@@ -47,7 +47,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_dial::incarnation::Incarnation;
-use afield_dial::login::waiters::{Logins, Requester, Turn};
+use afield_dial::login::waiters::{LoginGuard, Logins, Requester};
 use afield_dial::login::{self, Bootstrap, Login};
 use afield_dial::nodes::{self, Connection, EmbeddedLink, NodeError};
 use afield_dial::pending_sessions::PendingSessions;
@@ -348,10 +348,10 @@ impl Agent {
                     tracing::info!("idle timeout: the agent is exiting");
                     break;
                 }
-                (left, look) => {
+                (left, inspect) => {
                     let left = left
                         .into_iter()
-                        .chain(look)
+                        .chain(inspect)
                         .fold(REACHABLE_INTERVAL, Duration::min);
                     events.recv_timeout(left)
                 }
@@ -435,7 +435,7 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the session with a node, creating it if necessary. `world` selects one of several sessions,
+    /// Returns the session with a node, creating it if necessary. `sandbox_id` selects one of several sessions,
     /// each with its own sandbox on the node. Jobs use 0 unless their pid is already taken there.
     ///
     /// `environment` is the job's and is passed to ssh or the launch command. `client` receives progress
@@ -443,12 +443,12 @@ impl Agent {
     fn session(
         self: &Arc<Self>,
         place: &Place,
-        world: u32,
+        sandbox_id: u32,
         name: &str,
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
-        let key = (place.clone(), world.min(SANDBOXES_MAX - 1));
+        let key = (place.clone(), sandbox_id.min(SANDBOXES_MAX - 1));
         let abandoned = |why| NodeError::Login {
             node: name.to_owned(),
             why,
@@ -481,7 +481,7 @@ impl Agent {
             }
             Place::Ssh(_) | Place::Shell(_) => {
                 let identity = Identity::load_or_make(&self.options.key)?;
-                let waiters = turn.as_ref().map(Turn::waiters).unwrap_or_default();
+                let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
                 let reach = self.by_login(place, name, environment, identity.fingerprint(), waiters);
                 let connected =
                     nodes::connect(reach, name, identity, self.options.grace, &self.pending_sessions);
@@ -503,7 +503,7 @@ impl Agent {
         // In this order, the session is always visible in either `slots` or `makings`.
         drop(slot);
         drop(making);
-        turn.iter().try_for_each(Turn::check).map_err(abandoned)?;
+        turn.iter().try_for_each(LoginGuard::check).map_err(abandoned)?;
         Ok(session)
     }
 

@@ -17,7 +17,7 @@ use afield_proto::reports::{NodeStatus, Status};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
-use crate::migration::{Destination, RetryPolicy, Watcher, Why};
+use crate::migration::{Destination, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::local_start::program_of;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::placement::returning::MonitoredJob;
@@ -108,7 +108,7 @@ impl Agent {
                     true => Some(incoming.take_descriptor()?),
                     false => None,
                 };
-                let guardian = match &request.parent {
+                let spread_supervisor = match &request.parent {
                     Some(parent) => {
                         incoming.wait_frame(socket.as_fd())?;
                         Some(ReturnSupervisor::of_parent(*parent, incoming.take_descriptor()?))
@@ -116,7 +116,12 @@ impl Agent {
                     None => None,
                 };
                 socket.set_read_timeout(None)?;
-                self.start_job(pid, (*request, directory, guardian), socket.into(), incoming);
+                self.start_job(
+                    pid,
+                    (*request, directory, spread_supervisor),
+                    socket.into(),
+                    incoming,
+                );
                 Ok(())
             }
             Request::Ps => {
@@ -171,7 +176,7 @@ impl Agent {
                 let states = self.ask_nodes(nodes, environment, time_max.min(NODES_TIME_MAX));
                 channel::send_control(socket.as_fd(), 0, &Answer::Nodes(states), None)
             }
-            Request::Queue(wish) => self.queue(pid, *wish, &socket),
+            Request::Queue(queue_request) => self.queue(pid, *queue_request, &socket),
             Request::ChangeQueue { pid, change } => {
                 let answer = Answer::Queue(self.change_queue(pid, change));
                 channel::send_control(socket.as_fd(), 0, &answer, None)
@@ -187,8 +192,8 @@ impl Agent {
                     if has_gone(&socket) {
                         return Err("the request was cancelled".to_owned());
                     }
-                    let told = channel::send_control(socket.as_fd(), 0, &Answer::Moving(progress), None);
-                    told.map_err(|error| error.to_string())
+                    let sent = channel::send_control(socket.as_fd(), 0, &Answer::Moving(progress), None);
+                    sent.map_err(|error| error.to_string())
                 };
                 let how = (RetryPolicy::for_one(), &mut watcher as &mut Watcher<'_>);
                 let pid = self.resolve_pid(pid);
@@ -203,7 +208,7 @@ impl Agent {
                                 how,
                             )
                         }),
-                    None => self.migrate(pid, Destination::Home(Why::Asked, None), force, how),
+                    None => self.migrate(pid, Destination::Home(ReturnReason::Asked, None), force, how),
                 };
                 channel::send_control(socket.as_fd(), 0, &Answer::Moved(moved), None)
             }
@@ -299,7 +304,7 @@ impl Agent {
     fn start_job(
         self: &Arc<Self>,
         pid: u32,
-        (mut request, directory, guardian): (RunRequest, Option<OwnedFd>, Option<ReturnSupervisor>),
+        (mut request, directory, spread_supervisor): (RunRequest, Option<OwnedFd>, Option<ReturnSupervisor>),
         channel: OwnedFd,
         incoming: Incoming,
     ) {
@@ -330,12 +335,18 @@ impl Agent {
         let _chosen = self.instances.choose(&mut request, &self.slots);
         let RunRequest {
             place,
-            sandbox: world,
+            sandbox: sandbox_id,
             spawn,
             ..
         } = &request;
         let client = Client::of_job(channel.as_fd());
-        match self.session(place, *world, &request.place_name, &spawn.environment, client) {
+        match self.session(
+            place,
+            *sandbox_id,
+            &request.place_name,
+            &spawn.environment,
+            client,
+        ) {
             Err(
                 error @ NodeError::Login {
                     needs_prompt: true, ..
@@ -362,7 +373,7 @@ impl Agent {
                     program: job.supervisor.is_none().then(|| program_of(spawn)),
                     environment: spawn.environment.clone(),
                     returns: 0,
-                    return_supervisor: guardian,
+                    return_supervisor: spread_supervisor,
                 });
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 match session.start_job(job, request, directory, channel, incoming) {

@@ -279,8 +279,8 @@ impl MainLoop {
                 self.mirror.handle_path_reply(deputy, way);
             }
             ToDeputy::RestoreFile => self.restore.files.push(self.incoming.take_descriptor()?),
-            ToDeputy::PrepareRestore(luggage) => {
-                let (answer, channel) = match self.restore.prepare(deputy, *luggage) {
+            ToDeputy::PrepareRestore(restore_spec) => {
+                let (answer, channel) = match self.restore.prepare(deputy, *restore_spec) {
                     Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
                     Err(why) => (Err(why), None),
                 };

@@ -422,12 +422,12 @@ impl Deputy {
     fn begin_shared_read(self: &Arc<Self>, operation: Operation) {
         let counted = |result: Result<usize, i32>| Outcome::plain(result.map(|count| count as i64));
         let read = |operation: &Operation, flag: Option<&Flag>| {
-            let room = operation
+            let buffer = operation
                 .shared_buffer()
                 .unwrap_or_else(|| RawSliceMut::from(&mut [][..]));
             match flag {
-                None => object::read_now(operation.file(), &room, None),
-                Some(flag) => object::read(flag, operation.file(), &room, None),
+                None => object::read_now(operation.file(), &buffer, None),
+                Some(flag) => object::read(flag, operation.file(), &buffer, None),
             }
         };
         let outcome = match read(&operation, None) {
@@ -535,10 +535,10 @@ impl Deputy {
             };
             let result = deputy.with_terminal(operation, || {
                 worker.wait(|flag| {
-                    let room = operation
+                    let buffer = operation
                         .shared_buffer()
                         .unwrap_or_else(|| RawSliceMut::from(&mut bytes[..]));
-                    object::read(flag, operation.file(), &room, operation.position())
+                    object::read(flag, operation.file(), &buffer, operation.position())
                 })
             });
             match result {

@@ -248,7 +248,7 @@ impl Readiness {
         let Ok((events, _)) = epoll::wait(epoll, &mut events[..], Some(&now)) else {
             return Vec::new();
         };
-        let mut told = Vec::with_capacity(events.len());
+        let mut reported = Vec::with_capacity(events.len());
         for event in events.iter() {
             let handle = event.data.u64();
             let Some(file) = file(handle) else {
@@ -281,14 +281,14 @@ impl Readiness {
             }
             if news {
                 *looks = looks.wrapping_add(1);
-                told.push(FromDeputy::Ready {
+                reported.push(FromDeputy::Ready {
                     handle,
                     events: u32::from(ready.bits()),
                     sequence: *looks,
                 });
             }
         }
-        told
+        reported
     }
 }
 

@@ -56,12 +56,14 @@ impl Restore {
     pub(crate) fn prepare(
         &mut self,
         deputy: &Deputy,
-        luggage: RestoreSpec,
+        restore_spec: RestoreSpec,
     ) -> Result<(Credentials, OwnedFd), String> {
         let credentials = Credentials::own().map_err(|error| error.to_string())?;
         credentials.check().map_err(|refusal| refusal.to_string())?;
         let files = std::mem::take(&mut self.files);
-        let prepared = self.prepared.insert(PreparedExec::new(deputy, luggage, &files)?);
+        let prepared = self
+            .prepared
+            .insert(PreparedExec::new(deputy, restore_spec, &files)?);
         let failed = |error: std::io::Error| format!("creating a trial process: {error}");
         let (agents, childs) = UnixStream::pair().map_err(failed)?;
         let childs = rustix::io::fcntl_dupfd_cloexec(&childs, prepared.base);
@@ -81,7 +83,7 @@ impl Restore {
             Forked::Parent(pid) => {
                 self.trial = Some(pid);
                 // The agent attaches to this process before it orders the exec.
-                signals::allow_tracer(prepared.luggage.agent);
+                signals::allow_tracer(prepared.restore_spec.agent);
                 Ok((credentials, agents.into()))
             }
             Forked::Child => {
@@ -99,7 +101,7 @@ impl Restore {
                     }
                     Err(_) => process::exit(0),
                 }
-                signals::allow_tracer(prepared.luggage.agent);
+                signals::allow_tracer(prepared.restore_spec.agent);
                 let is_wanted = rustix::io::write(&childs, &std::process::id().to_ne_bytes()).is_ok()
                     && rustix::io::read(&childs, &mut [0]) == Ok(1);
                 if is_wanted {
@@ -141,7 +143,7 @@ fn exit_with(parent: u32) {
 /// The resources that a deputy has acquired in order to execute the guest's program.
 #[derive(Debug)]
 struct PreparedExec {
-    luggage: RestoreSpec,
+    restore_spec: RestoreSpec,
     /// Open files, each with its target descriptor number.
     opened: Vec<(RawFd, OwnedFd)>,
     /// Record-locked files, each with its target descriptor number. The original descriptors stay open
@@ -161,28 +163,29 @@ struct PreparedExec {
 const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK) as u32;
 
 impl PreparedExec {
-    fn new(deputy: &Deputy, luggage: RestoreSpec, files: &[OwnedFd]) -> Result<Self, String> {
-        let first = first_mapped(&luggage.descriptors);
-        let base = first as usize + luggage.mapped.len();
+    fn new(deputy: &Deputy, restore_spec: RestoreSpec, files: &[OwnedFd]) -> Result<Self, String> {
+        let first = first_mapped(&restore_spec.descriptors);
+        let base = first as usize + restore_spec.mapped.len();
         let base = RawFd::try_from(base).map_err(|_| "it has too many descriptors")?;
         let mut pinned: Vec<_> = lock(&deputy.handles).regular_files().cloned().collect();
         pinned.extend(lock(&deputy.locks).open().map(|(_, file)| Arc::clone(file)));
         pinned.retain(|file| {
-            rustix::fs::fstat(file).is_ok_and(|status| luggage.locked.contains(&status.st_ino))
+            rustix::fs::fstat(file).is_ok_and(|status| restore_spec.locked.contains(&status.st_ino))
         });
         let mut prepared = Self {
-            opened: Vec::with_capacity(luggage.descriptors.len() + luggage.mapped.len()),
-            program: CString::new(format!("/proc/self/fd/{}", first + luggage.program)).unwrap_or_default(),
-            luggage,
+            opened: Vec::with_capacity(restore_spec.descriptors.len() + restore_spec.mapped.len()),
+            program: CString::new(format!("/proc/self/fd/{}", first + restore_spec.program))
+                .unwrap_or_default(),
+            restore_spec,
             locked: Vec::new(),
             late: Vec::new(),
             pinned,
             base,
         };
         let mut own = RecreatedObjects::default();
-        let mapped = (first..).zip(&prepared.luggage.mapped);
+        let mapped = (first..).zip(&prepared.restore_spec.mapped);
         let mapped = mapped.map(|(number, object)| (number, object, "its mapped files"));
-        let open = prepared.luggage.descriptors.iter();
+        let open = prepared.restore_spec.descriptors.iter();
         let open = open.map(|descriptor| (descriptor.number, &descriptor.object, "a descriptor"));
         let all = open.chain(mapped);
         for (number, object, what) in all.clone() {
@@ -252,7 +255,7 @@ impl PreparedExec {
                 original.map(|(.., path)| path)
             }
             Inherited::File { node, .. } => files.get(node as usize).filter(|path| {
-                rustix::fs::fstat(path).is_ok_and(|status| self.luggage.locked.contains(&status.st_ino))
+                rustix::fs::fstat(path).is_ok_and(|status| self.restore_spec.locked.contains(&status.st_ino))
             }),
             _ => None,
         }
@@ -290,12 +293,12 @@ impl PreparedExec {
         files: &[OwnedFd],
         is_open: bool,
     ) -> Option<Arc<OwnedFd>> {
-        if self.luggage.locked.is_empty() {
+        if self.restore_spec.locked.is_empty() {
             return None;
         }
         let identity = |file: &OwnedFd| {
             let status = rustix::fs::fstat(file).ok()?;
-            self.luggage
+            self.restore_spec
                 .locked
                 .contains(&status.st_ino)
                 .then_some((status.st_dev, status.st_ino))
@@ -345,7 +348,7 @@ impl PreparedExec {
 
     /// Executes the program, returning the errno on failure. `own` stays open until the exec.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
-        let luggage = &self.luggage;
+        let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);
         let mut keep: Vec<RawFd> = opened.chain(own).map(AsRawFd::as_raw_fd).collect();
         keep.extend(self.pinned.iter().map(AsRawFd::as_raw_fd));
@@ -370,7 +373,7 @@ impl PreparedExec {
         // The trial shares its open files with the deputy. It fills the new epoll instances for both, and changes nothing else.
         let is_trial = own.is_some();
         let borrow = |number: u32| process::borrow(number as RawFd);
-        for Descriptor { number, object } in &luggage.descriptors {
+        for Descriptor { number, object } in &restore_spec.descriptors {
             match object {
                 Inherited::Epoll { watched, .. } if is_trial => {
                     if let Err(errno) = open_files::register(borrow(*number), watched, borrow) {
@@ -384,14 +387,14 @@ impl PreparedExec {
                 _ => {}
             }
         }
-        process::set_umask(luggage.umask);
-        for (resource, &limit) in (0..).zip(&luggage.limits) {
+        process::set_umask(restore_spec.umask);
+        for (resource, &limit) in (0..).zip(&restore_spec.limits) {
             // The deputy's own values of `HOME_LIMITS` already apply.
             if !HOME_LIMITS.contains(&resource) {
                 process::lower_limit(resource, limit);
             }
         }
-        let name = CString::new(luggage.name.as_slice()).unwrap_or_default();
+        let name = CString::new(restore_spec.name.as_slice()).unwrap_or_default();
         process::execute(&self.program, &[name], &[])
     }
 }

@@ -390,11 +390,11 @@ impl ReceiveState {
     ) -> Step<i32> {
         let began = Instant::now();
         let mut flags = operation.argument as u32 & !WAITFORONE | additional;
-        while let Some(room) = wanted.buffers.get(self.messages.len()) {
+        while let Some(sizes) = wanted.buffers.get(self.messages.len()) {
             if !self.messages.is_empty() && operation.argument as u32 & WAITFORONE != 0 {
                 flags |= DONTWAIT;
             }
-            match self.receive_one(operation, wanted, room, flag, flags) {
+            match self.receive_one(operation, wanted, sizes, flag, flags) {
                 Ok(()) => {}
                 Err(libc::EAGAIN) if additional & DONTWAIT != 0 && self.waits_for_more(operation) => {
                     return Step::WouldBlock;
@@ -423,14 +423,14 @@ impl ReceiveState {
         &mut self,
         operation: &Operation,
         wanted: &ReceiveRequest,
-        room: &BufferSizes,
+        sizes: &BufferSizes,
         flag: &Flag,
         flags: u32,
     ) -> Result<(), i32> {
         let mut letter = ReceiveBuffers {
-            name: room.name.map(|bytes| vec![0; bytes]),
-            control: vec![0; room.control],
-            data: vec![0; if operation.is_shared() { 0 } else { room.data }],
+            name: sizes.name.map(|bytes| vec![0; bytes]),
+            control: vec![0; sizes.control],
+            data: vec![0; if operation.is_shared() { 0 } else { sizes.data }],
             ..ReceiveBuffers::default()
         };
         let count = receive(

@@ -74,11 +74,11 @@ impl Children {
             return false;
         };
         let signalled = &mut lock(&self.table).signalled;
-        let is_told = signalled.get(&pid).is_some_and(|(told, _)| *told == code);
-        if !is_told {
+        let is_reported = signalled.get(&pid).is_some_and(|(reported, _)| *reported == code);
+        if !is_reported {
             signalled.insert(pid, (code, true));
         }
-        !is_told
+        !is_reported
     }
 
     /// Returns the pids of all children not yet reaped.

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_as_they_are() {
+    fn literal_addresses_are_not_resolved() {
         let of = |text| addresses(text).map(|found| found[0].to_string());
         assert_eq!(of("10.0.0.7:70").unwrap(), "10.0.0.7:70");
         assert_eq!(of("[::1]:70").unwrap(), "[::1]:70");

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn epochs_grow_and_damage_makes_another_home() {
+    fn epochs_increase_and_corruption_resets_home_identity() {
         let directory = std::env::temp_dir().join(format!("afield-incarnation-{}", std::process::id()));
         fs::create_dir(&directory).unwrap();
         let first = Incarnation::begin(&directory).unwrap();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_export::mounts::Told;
+use afield_export::mounts::MountSnapshot;
 use afield_link::byte_stream::ByteStream;
 use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
@@ -177,7 +177,7 @@ pub struct Connection {
     /// The node's handshake message.
     pub welcome: Welcome,
     /// The mounts of home that have been announced to the node.
-    pub announced_mounts: Told,
+    pub announced_mounts: MountSnapshot,
 }
 
 /// A function that connects to a node daemon within a timeout. It returns the socket and the expected key, if
@@ -415,8 +415,8 @@ pub fn handshake(socket: Socket, name: &str) -> Result<Connection, NodeError> {
     reader
         .set_timeout(Some(WELCOME_TIME_MAX))
         .map_err(|error| strange(error.into()))?;
-    let told = Told::new();
-    let hello = wire::encode(&hello(told.points())).map_err(|error| strange(error.into()))?;
+    let mounts = MountSnapshot::new();
+    let hello = wire::encode(&hello(mounts.points())).map_err(|error| strange(error.into()))?;
     match writer.write_frame(Kind::Hello, 0, &[&hello]) {
         // A node that closed the link may have sent a reason first.
         Ok(()) | Err(LinkError::Unsendable) => {}
@@ -466,7 +466,7 @@ pub fn handshake(socket: Socket, name: &str) -> Result<Connection, NodeError> {
         reader,
         writer,
         welcome,
-        announced_mounts: told,
+        announced_mounts: mounts,
     })
 }
 

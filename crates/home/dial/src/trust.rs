@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_named_that_make_no_sense() {
+    fn invalid_lines_are_reported() {
         let error = |text: &str| TrustedNodes::parse(Path::new("t"), text).unwrap_err().to_string();
         assert_eq!(error("# x\na b\n"), "t: line 2: not NAME HOST:PORT FINGERPRINT");
         assert_eq!(error(&format!("a b {KEY}")), "t: line 1: `b` is not HOST:PORT");

@@ -123,23 +123,23 @@ fn unescape(field: &[u8]) -> Vec<u8> {
 
 /// Home's file systems, as last announced to a node.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct MountSnapshot {
     /// The open `mountinfo` file. If it is unavailable, all file systems share one device number on the node.
     list: Option<File>,
     systems: FileSystems,
 }
 
-impl Told {
+impl MountSnapshot {
     /// Reads the initial mount table.
     pub fn new() -> Self {
-        let mut told = Self {
+        let mut snapshot = Self {
             list: File::open(MOUNTS)
                 .inspect_err(|error| warn!("{MOUNTS}: {error}"))
                 .ok(),
             systems: FileSystems::default(),
         };
-        told.reload();
-        told
+        snapshot.reload();
+        snapshot
     }
 
     fn reload(&mut self) {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn that_there_are_too_many_is_told() {
+    fn too_many_file_systems_are_reported() {
         let device = |mount: &Mount<'_>| Some(u64::from(mount.device.1));
         let of = |count: usize| {
             let mounts = (1..=count).map(|id| format!("{} 1 0:{id} / /m{id} rw - tmpfs x rw\n", id + 1));
@@ -364,16 +364,16 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_mounted_keeps_its_number() {
+    fn surviving_mounts_keep_their_numbers() {
         let device = |mount: &Mount<'_>| Some(u64::from(mount.device.1));
-        let look = |before: &[u64], list: &str| FileSystems::of(list.as_bytes(), before, device);
+        let inspect = |before: &[u64], list: &str| FileSystems::of(list.as_bytes(), before, device);
         let root = "1 0 0:1 / / rw - ext4 x rw\n";
-        let first = look(
+        let first = inspect(
             &[],
             &format!("{root}2 1 0:2 / /b rw - tmpfs x rw\n3 1 0:3 / /c rw - tmpfs x rw\n"),
         );
         assert_eq!(first.devices, [1, 2, 3]);
-        let second = look(&first.devices, &format!("{root}3 1 0:3 / /c rw - tmpfs x rw\n"));
+        let second = inspect(&first.devices, &format!("{root}3 1 0:3 / /c rw - tmpfs x rw\n"));
         assert_eq!(
             (second.devices.as_slice(), second.points[0].file_system),
             ([1, 2, 3].as_slice(), 2)
@@ -381,14 +381,14 @@ mod tests {
         let list = format!(
             "{root}4 1 0:4 / /a rw - tmpfs x rw\n3 1 0:3 / /c rw - tmpfs x rw\n5 1 0:5 / /d rw - tmpfs x rw\n"
         );
-        let third = look(&second.devices, &list);
+        let third = inspect(&second.devices, &list);
         assert_eq!(third.devices, [1, 4, 3, 5]);
         let numbers: Vec<_> = third.points.iter().map(|point| point.file_system).collect();
         assert_eq!(numbers, [1, 2, 3]);
     }
 
     #[test]
-    fn what_others_are_mounted_over_is_left_out() {
+    fn covered_mounts_are_omitted() {
         let list = "\
             27 1 254:0 / / rw - ext4 /dev/vda rw\n\
             24 27 0:6 / /dev rw - devtmpfs none rw\n\

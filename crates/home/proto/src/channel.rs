@@ -109,8 +109,8 @@ impl Incoming {
         self.range = 0..self.range.len();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut room = [IoSliceMut::new(&mut self.buffer[self.range.end..])];
-        let got = retry_on_intr(|| rustix::net::recvmsg(socket, &mut room, &mut control, flags));
+        let mut buffer = [IoSliceMut::new(&mut self.buffer[self.range.end..])];
+        let got = retry_on_intr(|| rustix::net::recvmsg(socket, &mut buffer, &mut control, flags));
         let count = match got {
             Ok(message) => message.bytes,
             Err(Errno::AGAIN) => return Ok(Received::WouldBlock),
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_socket_does_not_take_is_kept_in_order() {
+    fn unsent_frames_are_buffered_in_order() {
         let (left, right) = UnixStream::pair().unwrap();
         let mut outgoing = Outgoing::default();
         let big = vec![5u8; 300_000];

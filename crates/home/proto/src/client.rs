@@ -17,7 +17,7 @@ use thiserror::Error;
 use crate::channel::{self, ChannelError, Incoming};
 use crate::messages::{Answer, Greeting, Request};
 use crate::place::Place;
-use crate::queue::{Change, Position, Queued, Turn, Wish};
+use crate::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 pub use crate::reports::Measured;
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 use crate::runtime::{RuntimeDir, RuntimeError};
@@ -129,22 +129,22 @@ pub fn nodes(
 /// position or length changes. The calling process must then become the job. Requires a running agent.
 pub fn await_turn(
     runtime: &RuntimeDir,
-    wish: Wish,
+    queue_request: QueueRequest,
     mut waits: impl FnMut(&Position),
-) -> Result<Turn, ClientError> {
+) -> Result<QueueStatus, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
-    let request = Request::Queue(Box::new(Wish {
+    let request = Request::Queue(Box::new(QueueRequest {
         environment: own_environment(),
-        ..wish
+        ..queue_request
     }));
     let mut answer = conversation.ask(&request)?;
     let endless = conversation.socket.set_read_timeout(None);
     endless.map_err(|source| conversation.io(source))?;
     loop {
         match answer {
-            Answer::Turn(Turn::Waits(position)) => waits(&position),
+            Answer::Turn(QueueStatus::Waits(position)) => waits(&position),
             Answer::Turn(turn) => return Ok(turn),
             _ => return Err(conversation.invalid_reply()),
         }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Measured;
 use crate::place::Place;
-use crate::queue::{Change, Queued, Turn, Wish};
+use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the agent's local protocol.
@@ -88,7 +88,7 @@ pub enum Request {
         time_max: Duration,
     },
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
-    Queue(Box<Wish>),
+    Queue(Box<QueueRequest>),
     /// Modify a queued job and list the queue. Answered by [`Answer::Queue`].
     ChangeQueue {
         /// The pid of the queued job.
@@ -172,7 +172,7 @@ pub enum Answer {
     /// The state of each node, in request order.
     Nodes(Vec<NodeState>),
     /// A status update for a queued job.
-    Turn(Turn),
+    Turn(QueueStatus),
     /// The queued jobs, or `None` if the given process is not queued.
     Queue(Option<Vec<Queued>>),
     /// The progress of a migration.

@@ -6,7 +6,7 @@ use crate::place::Place;
 
 /// A request to start a job once capacity is available.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Wish {
+pub struct QueueRequest {
     /// Queue priority; higher values start first.
     pub priority: i32,
     /// The command line, for display.
@@ -21,7 +21,7 @@ pub struct Wish {
 
 /// A status update for a queued job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Turn {
+pub enum QueueStatus {
     /// The job is still queued.
     Waits(Position),
     /// The job may start on the given node, or at home if `None`.

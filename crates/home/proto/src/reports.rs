@@ -1,4 +1,4 @@
-//! What the agent reports to commands about processes, nodes, links and moves.
+//! The agent's reports to commands about processes, nodes, links and moves.
 
 use std::time::Duration;
 

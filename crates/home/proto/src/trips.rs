@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_waits_for_is_no_round_trip() {
+    fn async_requests_are_not_round_trips() {
         for opcode in [
             Opcode::Release,
             Opcode::Forget,
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cause_depends_on_what_was_known_and_is_wanted() {
+    fn cause_depends_on_cache_state_and_request() {
         let plain = RequestDetails::default();
         let known = RequestDetails { known: true, ..plain };
         let writes = RequestDetails {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_of_one_name_are_one_line_and_what_is_not_in_the_table_is_one_operation() {
+    fn operations_are_grouped_by_name_or_as_unknown() {
         let mut tally = Tally::default();
         let mut count = |cause, operation| tally.add(cause, operation, 10);
         count(Cause::Change, Operation::File(Opcode::Rename as u32));

@@ -19,7 +19,7 @@ const ORPHAN_MS: u32 = 120_000;
 
 /// A frame deferred until earlier writes to its stream have drained.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct DeferredFrame {
     pub kind: Kind,
     pub id: u64,
     pub payload: Vec<u8>,
@@ -41,7 +41,7 @@ pub enum Disposition {
     Failed(i32),
     /// The request is a `shutdown` that takes effect once buffered data is written. Holds the write requests
     /// that were still queued, which must fail.
-    Ended(Vec<Waiting>),
+    Ended(Vec<DeferredFrame>),
 }
 
 /// The properties of a stream request that affect its ordering.
@@ -91,12 +91,12 @@ impl Flow {
             return Disposition::TooMuch;
         }
         let payload = payload.to_vec();
-        self.waiting.push_back(Waiting { kind, id, payload });
+        self.waiting.push_back(DeferredFrame { kind, id, payload });
         Disposition::Kept
     }
 
     /// Dequeues the next deferred request.
-    pub fn free(&mut self) -> Option<Waiting> {
+    pub fn free(&mut self) -> Option<DeferredFrame> {
         let next = self.waiting.pop_front();
         self.freed = next.as_ref().map(|next| next.id);
         self.waiting_bytes -= next.as_ref().map_or(0, |next| next.payload.len());
@@ -104,7 +104,7 @@ impl Flow {
     }
 
     /// Removes and returns the deferred requests that match `is_such`.
-    pub fn dismiss(&mut self, is_such: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
+    pub fn dismiss(&mut self, is_such: impl Fn(&DeferredFrame) -> bool) -> Vec<DeferredFrame> {
         let waiting = std::mem::take(&mut self.waiting);
         let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
         self.waiting_bytes = others.iter().map(|waiting| waiting.payload.len()).sum();
@@ -126,7 +126,7 @@ impl Flow {
 
     /// Schedules a write shutdown for when the buffered data is written. Returns the write requests that were
     /// still queued, which must fail.
-    fn end(&mut self, how: Shutdown) -> Vec<Waiting> {
+    fn end(&mut self, how: Shutdown) -> Vec<DeferredFrame> {
         if how == Shutdown::Both {
             // The connection may already be broken.
             let _ = rustix::net::shutdown(&self.file, Shutdown::Read);

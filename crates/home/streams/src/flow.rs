@@ -17,7 +17,7 @@ use afield_link::streams::{
 use rustix::event::PollFlags;
 use rustix::net::{AddressFamily, Shutdown};
 
-use crate::backlog::Waiting;
+use crate::backlog::DeferredFrame;
 use crate::input::Input;
 use crate::output::Output;
 use crate::readers::OtherReaders;
@@ -142,7 +142,7 @@ pub struct Flow {
     /// The write side is to be shut down once `backlog` is flushed.
     pub ends: bool,
     /// Requests deferred until `backlog` is flushed.
-    pub waiting: VecDeque<Waiting>,
+    pub waiting: VecDeque<DeferredFrame>,
     /// Id of the request that was just taken from the queue of deferred requests, and must not be deferred
     /// again.
     pub freed: Option<u64>,
@@ -257,10 +257,10 @@ impl Flow {
         notes: &mut UpdateBuffer<'_>,
     ) -> bool {
         if let Some(output) = &mut self.output {
-            let room = output
+            let capacity = output
                 .credit(self.file.as_fd(), self.spent, guests.is_limited)
                 .filter(|_| !self.invalidated);
-            return self.write_credit((handle, after), room, notes);
+            return self.write_credit((handle, after), capacity, notes);
         }
         if std::mem::take(&mut self.options_changed) && !stream::is_plain(self.file.as_fd()) {
             // Keep checking, since the options may change again.
@@ -304,8 +304,8 @@ impl Flow {
         }
         let come_flags = PollFlags::IN.union(ends);
         let has_come = ready.intersects(come_flags)
-            && self.reported.is_none_or(|told| {
-                told.arrived != arrived || !told.ready.contains(ready.intersection(come_flags))
+            && self.reported.is_none_or(|reported| {
+                reported.arrived != arrived || !reported.ready.contains(ready.intersection(come_flags))
             });
         if come.is_none() && ready.contains(PollFlags::IN) {
             let Some(there) = self.peek(held, notes.scratch) else {
@@ -317,15 +317,15 @@ impl Flow {
         }
         // Check after peeking, so that any signal sent before the peeked data is visible by now.
         if (has_come || count > 0) && (guests.has_pending_events)() {
-            // Who asks the deputy hears of the signal before.
+            // A read that goes through the deputy receives the signal first.
             return self.write_invalidation((handle, after), happened, notes);
         }
         // Ignore a kernel event for a state already reported, or edge-triggered waiters would get an extra
         // event.
-        let happened = self.reported.map_or(happened, |told| {
-            told.arrived != arrived || !told.ready.contains(ready)
+        let happened = self.reported.map_or(happened, |reported| {
+            reported.arrived != arrived || !reported.ready.contains(ready)
         });
-        let room = match self.writes && ready.contains(PollFlags::OUT) {
+        let capacity = match self.writes && ready.contains(PollFlags::OUT) {
             true => stream::send_capacity(self.file.as_fd()),
             false => 0,
         };
@@ -335,17 +335,17 @@ impl Flow {
             behind,
             arrived,
             available: come.unwrap_or_default(),
-            limit: self.spent + room,
-            credit: room,
+            limit: self.spent + capacity,
+            credit: capacity,
         };
-        let news = self.reported.is_none_or(|told| {
-            let left = told.limit.saturating_sub(self.spent);
+        let news = self.reported.is_none_or(|reported| {
+            let left = reported.limit.saturating_sub(self.spent);
             happened
                 || count > 0
-                || (told.ready, told.more, told.available, told.behind)
+                || (reported.ready, reported.more, reported.available, reported.behind)
                     != (now.ready, now.more, now.available, behind)
-                || left < room / 2
-                || !self.writes && told.limit > self.spent
+                || left < capacity / 2
+                || !self.writes && reported.limit > self.spent
         });
         if news {
             if self.here == DirectRead::Soon {
@@ -394,26 +394,26 @@ impl Flow {
     fn write_credit(
         &mut self,
         (handle, after): (u64, u64),
-        room: Option<u64>,
+        capacity: Option<u64>,
         notes: &mut UpdateBuffer<'_>,
     ) -> bool {
         let is_broken = ready_for(self.file.as_fd(), PollFlags::OUT).intersects(BROKEN);
-        let Some(room) = room.filter(|_| !is_broken) else {
+        let Some(capacity) = capacity.filter(|_| !is_broken) else {
             return self.write_invalidation((handle, after), false, notes);
         };
-        let room = if self.is_drained() { room } else { 0 };
+        let capacity = if self.is_drained() { capacity } else { 0 };
         let left = self
             .reported
-            .map_or(0, |told| told.limit.saturating_sub(self.spent));
-        if left < room / 2 {
+            .map_or(0, |reported| reported.limit.saturating_sub(self.spent));
+        if left < capacity / 2 {
             let now = ReportedState {
                 ready: PollFlags::OUT,
                 more: false,
                 behind: false,
                 arrived: 0,
                 available: 0,
-                limit: self.spent + room,
-                credit: room,
+                limit: self.spent + capacity,
+                credit: capacity,
             };
             // The status stays valid until the node's next request.
             let status = match (&self.output, self.reported) {
@@ -505,11 +505,11 @@ impl Flow {
         if scratch.len() < most {
             scratch.resize(most, 0);
         }
-        let (file, room) = (self.file.as_fd(), &mut scratch[..most]);
+        let (file, buffer) = (self.file.as_fd(), &mut scratch[..most]);
         let looked = match (&mut self.input, self.taken_locally) {
-            (Some(input), _) => input.peek(file, room),
-            (None, Some(_)) => stream::peek_bytes(file, room),
-            (None, None) => stream::peek(file, room),
+            (Some(input), _) => input.peek(file, buffer),
+            (None, Some(_)) => stream::peek_bytes(file, buffer),
+            (None, None) => stream::peek(file, buffer),
         };
         let count = looked.ok()?;
         self.set_peeked(scratch.get(self.pushed..count)?);
@@ -522,9 +522,9 @@ impl Flow {
         happened: bool,
         notes: &mut UpdateBuffer<'_>,
     ) -> bool {
-        let was_told = self.reported.take().is_some();
-        self.invalidated |= was_told;
-        if was_told || happened {
+        let was_reported = self.reported.take().is_some();
+        self.invalidated |= was_reported;
+        if was_reported || happened {
             streams::encode(notes.payload, unknown(handle, after), &[]);
         }
         true
@@ -563,14 +563,14 @@ impl Flow {
         }
         self.pushed -= count;
         self.wasted = self.wasted.saturating_sub(count);
-        let Some(told) = &mut self.reported else {
+        let Some(reported) = &mut self.reported else {
             return Ok(false);
         };
-        if self.pushed == 0 && !told.more && !told.ready.contains(PollFlags::RDHUP) {
+        if self.pushed == 0 && !reported.more && !reported.ready.contains(PollFlags::RDHUP) {
             // The node infers this without an update.
-            told.ready.remove(PollFlags::IN);
+            reported.ready.remove(PollFlags::IN);
         }
-        Ok(told.more)
+        Ok(reported.more)
     }
 
     /// Writes or buffers a guest's write-behind data. Returns whether the node may need an update.
@@ -599,8 +599,8 @@ impl Flow {
             self.keep_bytes(data);
         }
         let is_slow = self.output.as_ref().is_some_and(Output::is_slow);
-        let tells = |told: ReportedState| {
-            is_slow || !self.is_drained() || told.limit.saturating_sub(self.spent) < told.credit / 2
+        let tells = |reported: ReportedState| {
+            is_slow || !self.is_drained() || reported.limit.saturating_sub(self.spent) < reported.credit / 2
         };
         Ok(self.reported.is_some_and(tells))
     }

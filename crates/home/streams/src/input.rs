@@ -64,12 +64,12 @@ impl Input {
     ///
     /// # Errors
     /// Returns the errno; `EAGAIN` if the pipe is empty.
-    pub fn peek(&mut self, pipe: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+    pub fn peek(&mut self, pipe: BorrowedFd<'_>, buffer: &mut [u8]) -> Result<usize, i32> {
         let count = self
             .fit(pipe)
-            .and_then(|()| tee(pipe, &self.copy.1, room.len(), SpliceFlags::NONBLOCK))
+            .and_then(|()| tee(pipe, &self.copy.1, buffer.len(), SpliceFlags::NONBLOCK))
             .map_err(Errno::raw_os_error)?;
-        fill(self.copy.0.as_fd(), &mut room[..count], ReadWriteFlags::empty())
+        fill(self.copy.0.as_fd(), &mut buffer[..count], ReadWriteFlags::empty())
     }
 
     /// Reads and discards up to `count` bytes from the pipe.
@@ -97,10 +97,10 @@ pub fn is_input(file: BorrowedFd<'_>) -> bool {
     rustix::fs::fcntl_getfl(file).is_ok_and(reads) && name_of(file).is_some()
 }
 
-fn fill(pipe: BorrowedFd<'_>, room: &mut [u8], flags: ReadWriteFlags) -> Result<usize, i32> {
+fn fill(pipe: BorrowedFd<'_>, buffer: &mut [u8], flags: ReadWriteFlags) -> Result<usize, i32> {
     let mut count = 0;
-    while count < room.len() {
-        let mut part = [IoSliceMut::new(&mut room[count..])];
+    while count < buffer.len() {
+        let mut part = [IoSliceMut::new(&mut buffer[count..])];
         match rustix::io::preadv2(pipe, &mut part, u64::MAX, flags) {
             Ok(0) => break,
             Ok(some) => count += some,

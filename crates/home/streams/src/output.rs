@@ -115,7 +115,7 @@ impl Output {
         if self.is_slow() {
             return None;
         }
-        let room = match self.sort {
+        let credit = match self.sort {
             OutputKind::Pipe => pipe_credit(file, written).ok()?,
             // With `TOSTOP`, a background writer must be stopped.
             OutputKind::Terminal if tcgetattr(file).ok()?.local_modes.contains(LocalModes::TOSTOP) => {
@@ -123,13 +123,13 @@ impl Output {
             }
             OutputKind::Terminal => TERMINAL_BYTES,
             OutputKind::File if allows_write_behind(file) && !is_limited() => {
-                let room = self.file_bytes;
-                self.file_bytes = FILE_BYTES.min(2 * room);
-                room
+                let credit = self.file_bytes;
+                self.file_bytes = FILE_BYTES.min(2 * credit);
+                credit
             }
             OutputKind::File => return None,
         };
-        Some(room as u64)
+        Some(credit as u64)
     }
 
     /// Writes as much of `data` as fits.

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_reads_a_pipe_is_told_from_who_waits_for_a_child() {
+    fn pipe_read_is_distinguished_from_child_wait() {
         let (reader, _writer) = std::io::pipe().unwrap();
         let own = |pid| pid == std::process::id();
         let pipe = OwnedFd::from(reader);

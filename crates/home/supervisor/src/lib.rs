@@ -137,14 +137,14 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         }
         let outcome = sys::install_filter(pass);
         let installed = outcome.is_ok();
-        let said = match outcome {
+        let message = match outcome {
             Ok(listener) => channel::send_control(theirs.as_fd(), 0, &0, Some(listener.as_fd())),
             Err(error) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
                 channel::send_control(theirs.as_fd(), 0, &errno, None)
             }
         };
-        match installed && said.is_ok() {
+        match installed && message.is_ok() {
             true => execute(),
             false => process::EXIT_OWN_FAILURE,
         }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_kept_and_wait_for_each_other() {
+    fn updates_are_persisted_and_serialized() {
         let directory = std::env::temp_dir().join(format!("afield-starts-{}", std::process::id()));
         let profiles = directory.join("profiles");
         let program = |number: usize| Program::new(format!("/bin/make{number}").as_bytes(), &["make"]);

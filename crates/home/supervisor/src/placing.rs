@@ -278,19 +278,19 @@ pub fn read(file: &std::path::Path) -> Option<Profiles> {
 /// Converts a node's report into the planner's `Load`, excluding the `taken` CPUs that this job uses.
 fn node_load(state: &Capacity, taken: f64) -> Load {
     let round_trip = state.round_trip.unwrap_or(ROUND_TRIP);
-    let Some(said) = state.load else {
+    let Some(reported) = state.load else {
         return load(state.cpus, round_trip);
     };
     Load {
-        cpus: said.cpus,
-        busy: said.taken_by_others() + (said.used - taken).max(0.0),
-        memory_free: said.memory_free,
+        cpus: reported.cpus,
+        busy: reported.taken_by_others() + (reported.used - taken).max(0.0),
+        memory_free: reported.memory_free,
         // Relative to home, whose speed is 1.
-        speed: said.speed / state.home_speed,
-        cpu_fraction: said.part,
+        speed: reported.speed / state.home_speed,
+        cpu_fraction: reported.part,
         round_trip,
         rate: None,
-        closed: said.openness != Availability::Open,
+        closed: reported.openness != Availability::Open,
     }
 }
 

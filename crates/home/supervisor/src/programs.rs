@@ -86,8 +86,8 @@ impl Programs {
         let data = epoll::EventData::new_u64(process.into());
         epoll::add(&self.unsampled_epoll, &end, data, epoll::EventFlags::IN)?;
         let started = Instant::now();
-        let look = started + SAMPLE_INTERVAL_MIN;
-        self.schedule.insert((look, process));
+        let next_poll = started + SAMPLE_INTERVAL_MIN;
+        self.schedule.insert((next_poll, process));
         let running = Running {
             ticket,
             node,
@@ -95,7 +95,7 @@ impl Programs {
             used: Usage::default(),
             is_sampled: false,
             started,
-            next_sample: look,
+            next_sample: next_poll,
             pidfd: end,
         };
         self.running.insert(process, running);

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn only_calls_of_home_are_made() {
+    fn only_home_syscalls_are_executed() {
         for number in [nr::READ, nr::OPENAT, nr::MMAP, nr::EXECVE, nr::PTRACE, 100_000] {
             assert_eq!(
                 Prepared::new(number, [0; 6], &[], |_| None).unwrap_err(),
@@ -377,12 +377,12 @@ mod tests {
     fn sockets_options_are_bounded() {
         let socket = Arc::new(OwnedFd::from(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()));
         let object = |handle| (handle == 7).then(|| Arc::clone(&socket));
-        let get = |handle: u64, name: i32, count: i32, room: usize| {
+        let get = |handle: u64, name: i32, count: i32, capacity: usize| {
             let registers = [handle, libc::SOL_SOCKET as u64, name as u64, 1, 1, 0];
             Prepared::new(
                 nr::GETSOCKOPT,
                 registers,
-                &[buffer(3, 2, room, &[]), buffer(4, 3, 4, &count.to_ne_bytes())],
+                &[buffer(3, 2, capacity, &[]), buffer(4, 3, 4, &count.to_ne_bytes())],
                 object,
             )
             .map(|mut call| call.execute(&Flag::default()))

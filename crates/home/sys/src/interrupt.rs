@@ -134,13 +134,13 @@ pub fn install() {
 }
 
 extern "C" fn on_interrupt(_signal: c_int, _info: *mut c_void, context: *mut c_void) {
-    let look = &raw const afield_interruptible_look as usize;
+    let check_address = &raw const afield_interruptible_look as usize;
     let done = &raw const afield_interruptible_done as usize;
     let exit = &raw const afield_interruptible_exit as usize;
     // SAFETY: the kernel passes an `SA_SIGINFO` handler a `ucontext_t` to which it has exclusive access.
     let context = unsafe { &mut *context.cast::<libc::ucontext_t>() };
     let position = &mut context.uc_mcontext.gregs[libc::REG_RIP as usize];
-    if (look..done).contains(&(*position as usize)) {
+    if (check_address..done).contains(&(*position as usize)) {
         *position = exit as i64;
     }
 }

@@ -75,36 +75,36 @@ pub fn send(
     result(unsafe { interrupt::call(flag, libc::SYS_sendmsg, arguments) })
 }
 
-/// Calls `recvmsg` interruptibly, filling `room`. The payload goes to `contents` instead, if given. Received
+/// Calls `recvmsg` interruptibly, filling `buffers`. The payload goes to `contents` instead, if given. Received
 /// descriptors are close-on-exec.
 pub fn receive(
     flag: &Flag,
     socket: BorrowedFd<'_>,
-    room: &mut ReceiveBuffers,
+    buffers: &mut ReceiveBuffers,
     contents: Option<RawSliceMut<'_>>,
     flags: u32,
 ) -> Result<usize, i32> {
-    let contents = contents.unwrap_or_else(|| room.data.as_mut_slice().into());
+    let contents = contents.unwrap_or_else(|| buffers.data.as_mut_slice().into());
     let mut piece = libc::iovec {
         iov_base: contents.start().cast(),
         iov_len: contents.length(),
     };
     // SAFETY: all-zero is a valid value of this plain structure.
     let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-    if let Some(name) = &mut room.name {
+    if let Some(name) = &mut buffers.name {
         message.msg_name = name.as_mut_ptr().cast();
         message.msg_namelen = name.len() as u32;
     }
     message.msg_iov = &raw mut piece;
     message.msg_iovlen = 1;
-    message.msg_control = if room.control.is_empty() {
+    message.msg_control = if buffers.control.is_empty() {
         null_mut()
     } else {
-        room.control.as_mut_ptr().cast()
+        buffers.control.as_mut_ptr().cast()
     };
-    message.msg_controllen = room.control.len();
+    message.msg_controllen = buffers.control.len();
     // Only Unix sockets carry descriptors, and some other families reject the flag.
-    let is_local = !room.control.is_empty()
+    let is_local = !buffers.control.is_empty()
         && rustix::net::sockopt::socket_domain(socket)
             .is_ok_and(|domain| domain == rustix::net::AddressFamily::UNIX);
     let cloexec = if is_local {
@@ -122,14 +122,14 @@ pub fn receive(
     ];
     // SAFETY: `message` and all buffers it points to outlive the call and have the stated lengths.
     let count = result(unsafe { interrupt::call(flag, libc::SYS_recvmsg, arguments) })?;
-    room.name_length = message.msg_namelen;
-    if let Some(name) = &mut room.name {
+    buffers.name_length = message.msg_namelen;
+    if let Some(name) = &mut buffers.name {
         name.truncate(message.msg_namelen as usize);
     }
-    room.control.truncate(message.msg_controllen);
-    room.flags = message.msg_flags as u32;
+    buffers.control.truncate(message.msg_controllen);
+    buffers.flags = message.msg_flags as u32;
     if flags & libc::MSG_CMSG_CLOEXEC as u32 == 0 {
-        room.flags &= !(libc::MSG_CMSG_CLOEXEC as u32);
+        buffers.flags &= !(libc::MSG_CMSG_CLOEXEC as u32);
     }
     Ok(count)
 }

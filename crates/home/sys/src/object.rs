@@ -21,13 +21,13 @@ fn result(value: i64) -> Result<i64, i32> {
 pub fn read(
     flag: &Flag,
     file: BorrowedFd<'_>,
-    room: &RawSliceMut<'_>,
+    space: &RawSliceMut<'_>,
     offset: Option<i64>,
 ) -> Result<usize, i32> {
     let mut arguments = [
         file.as_raw_fd() as u64,
-        room.start() as u64,
-        room.length() as u64,
+        space.start() as u64,
+        space.length() as u64,
         0,
         0,
         0,
@@ -39,7 +39,7 @@ pub fn read(
         }
         None => libc::SYS_read,
     };
-    // SAFETY: `room` is valid for writes of the given length.
+    // SAFETY: `space` is valid for writes of the given length.
     result(unsafe { interrupt::call(flag, number, arguments) }).map(|count| count as usize)
 }
 
@@ -70,12 +70,12 @@ pub fn write(
 }
 
 /// Reads with `RWF_NOWAIT`. Fails with `EOPNOTSUPP` if the file does not support that.
-pub fn read_now(file: BorrowedFd<'_>, room: &RawSliceMut<'_>, offset: Option<i64>) -> Result<usize, i32> {
+pub fn read_now(file: BorrowedFd<'_>, space: &RawSliceMut<'_>, offset: Option<i64>) -> Result<usize, i32> {
     let piece = libc::iovec {
-        iov_base: room.start().cast(),
-        iov_len: room.length(),
+        iov_base: space.start().cast(),
+        iov_len: space.length(),
     };
-    // SAFETY: the single iovec covers exactly `room`.
+    // SAFETY: the single iovec covers exactly `space`.
     let count = unsafe {
         libc::preadv2(
             file.as_raw_fd(),
@@ -288,18 +288,18 @@ pub fn control(
     }
 }
 
-/// Lists network interfaces with `SIOCGIFCONF`, returning as many `struct ifreq` as fit in `room` bytes. If
-/// `room` is 0, returns only the required size.
-pub fn interfaces(socket: BorrowedFd<'_>, room: usize) -> Result<(i64, Vec<u8>), i32> {
+/// Lists network interfaces with `SIOCGIFCONF`, returning as many `struct ifreq` as fit in `space` bytes. If
+/// `space` is 0, returns only the required size.
+pub fn interfaces(socket: BorrowedFd<'_>, space: usize) -> Result<(i64, Vec<u8>), i32> {
     #[repr(C)]
     struct List {
         length: i32,
         address: *mut u8,
     }
-    let mut bytes = vec![0u8; room];
+    let mut bytes = vec![0u8; space];
     let mut list = List {
-        length: i32::try_from(room).map_err(|_| libc::EINVAL)?,
-        address: if room == 0 {
+        length: i32::try_from(space).map_err(|_| libc::EINVAL)?,
+        address: if space == 0 {
             std::ptr::null_mut()
         } else {
             bytes.as_mut_ptr()

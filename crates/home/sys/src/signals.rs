@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn information_is_kept() {
+    fn siginfo_is_preserved() {
         // Use a thread-directed signal, so that other tests' threads do not see it.
         let signal = libc::SIGRTMIN() + 3;
         let old = set_blocked(blocked() | only(signal));

@@ -62,14 +62,14 @@ pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     if option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info).is_err() {
         return;
     }
-    let (taken, room) = (info[MEMINFO_RMEM_ALLOC], info[MEMINFO_RCVBUF]);
-    if taken <= room / 2 || room as usize >= 2 * most {
+    let (taken, space) = (info[MEMINFO_RMEM_ALLOC], info[MEMINFO_RCVBUF]);
+    if taken <= space / 2 || space as usize >= 2 * most {
         return;
     }
     // Raising `SO_RCVLOWAT` grows the buffer to twice that value, unless its size is locked. No reader sees
     // the brief change: guests go through the agent, and sockets shared with other processes are not read
     // ahead.
-    for wanted in [(room as usize).min(most) as i32, 1] {
+    for wanted in [(space as usize).min(most) as i32, 1] {
         // SAFETY: the call only reads `wanted`, whose size is given.
         let result = unsafe {
             libc::setsockopt(
@@ -163,10 +163,10 @@ pub fn is_established(socket: BorrowedFd<'_>) -> bool {
 ///
 /// # Errors
 /// Returns the errno, which is `EAGAIN` if no data is available.
-pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+pub fn peek(socket: BorrowedFd<'_>, space: &mut [u8]) -> Result<usize, i32> {
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
-    // SAFETY: the kernel writes at most `room.len()` bytes to `room`.
-    outcome(unsafe { libc::recv(socket.as_raw_fd(), room.as_mut_ptr().cast(), room.len(), flags) })
+    // SAFETY: the kernel writes at most `room.len()` bytes to `space`.
+    outcome(unsafe { libc::recv(socket.as_raw_fd(), space.as_mut_ptr().cast(), space.len(), flags) })
 }
 
 /// Discards up to `count` received bytes from a TCP socket without copying them.
@@ -186,16 +186,16 @@ pub fn consume(socket: BorrowedFd<'_>, count: usize) -> Result<usize, i32> {
 /// # Errors
 /// Returns the errno: `EAGAIN` if no data is available, or `EPROTO` if descriptors or credentials are
 /// attached.
-pub fn peek_bytes(socket: BorrowedFd<'_>, room: &mut [u8]) -> Result<usize, i32> {
+pub fn peek_bytes(socket: BorrowedFd<'_>, space: &mut [u8]) -> Result<usize, i32> {
     let mut part = libc::iovec {
-        iov_base: room.as_mut_ptr().cast(),
-        iov_len: room.len(),
+        iov_base: space.as_mut_ptr().cast(),
+        iov_len: space.len(),
     };
     // SAFETY: every field is an integer or a pointer, so all-zero is valid.
     let mut head: libc::msghdr = unsafe { std::mem::zeroed() };
     head.msg_iov = &raw mut part;
     head.msg_iovlen = 1;
-    // SAFETY: the kernel writes at most `room.len()` bytes to `room`, and no other buffer is given.
+    // SAFETY: the kernel writes at most `room.len()` bytes to `space`, and no other buffer is given.
     let count = unsafe {
         libc::recvmsg(
             socket.as_raw_fd(),

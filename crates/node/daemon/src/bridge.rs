@@ -180,25 +180,25 @@ impl Bridge {
     ) -> Result<(), BridgeError> {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
         state.set_len(0).map_err(io("daemon"))?;
-        let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
+        let (ready, ready_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
             .map_err(|errno| io("pipe")(errno.into()))?;
         if clone::fork_with(0, libc::SIGCHLD, None).map_err(io("fork"))? == 0 {
             drop(ready);
             // Close the inherited lock descriptor, which shares the parent's lock.
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;
             let _ = afield_guests::sys::process::close_range(number, number);
-            let told = Cell::new(Some(told));
-            let served = self.serve(state, identity, name, grace, &told);
+            let ready_writer = Cell::new(Some(ready_writer));
+            let served = self.serve(state, identity, name, grace, &ready_writer);
             if let Err(error) = &served {
                 warn!("{error}");
                 // Report through the pipe too, since the log may be on a full disk.
-                if let Some(told) = told.take() {
-                    let _ = rustix::io::write(told, error.to_string().as_bytes());
+                if let Some(ready_writer) = ready_writer.take() {
+                    let _ = rustix::io::write(ready_writer, error.to_string().as_bytes());
                 }
             }
             exit_now(i32::from(served.is_err()));
         }
-        drop((state, told));
+        drop((state, ready_writer));
         let mut words = [0; 4096];
         match rustix::io::retry_on_intr(|| rustix::io::read(&ready, &mut words)) {
             Ok(1) => Ok(()),

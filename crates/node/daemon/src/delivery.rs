@@ -35,13 +35,13 @@ pub fn read(
     let turns = Arc::new(SharedReader::new(reader)?);
     let free = Arc::new(AtomicUsize::new(READERS));
     let server = Arc::new(server);
-    let opens = start_notifier(&server.doors.mount, notices)?;
+    let opens = start_notifier(&server.supervisor.mount, notices)?;
     let (ended, end) = channel();
     for _ in 0..READERS {
         let (turns, free) = (Arc::clone(&turns), Arc::clone(&free));
         let (server, endpoint, ended) = (Arc::clone(&server), Arc::clone(endpoint), ended.clone());
         start("link", move || {
-            let doors = &server.doors;
+            let supervisor = &server.supervisor;
             while let Some(task) = turns.next(|frame| {
                 let taken = frame.map_err(SessionError::from);
                 let task = match taken.and_then(|frame| take(&server, &endpoint, frame)) {
@@ -58,12 +58,12 @@ pub fn read(
                 match free.fetch_update(Ordering::SeqCst, Ordering::SeqCst, others) {
                     Ok(_) => Next::Leave(task),
                     Err(_) => {
-                        doors.with_memory(task);
+                        supervisor.with_memory(task);
                         Next::More
                     }
                 }
             }) {
-                task(doors);
+                task(supervisor);
                 free.fetch_add(1, Ordering::SeqCst);
             }
         })?;
@@ -79,7 +79,7 @@ pub fn read(
         }
     })?;
     let ended = end.recv();
-    server.doors.mount.files.fail_unanswered();
+    server.supervisor.mount.files.fail_unanswered();
     match ended {
         Ok(SessionError::Link(LinkError::Closed)) | Err(_) => Ok(()),
         Ok(error) => Err(error),
@@ -114,7 +114,7 @@ fn take(
     endpoint: &Arc<Endpoint<Writer>>,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
-    let files = &server.doors.mount.files;
+    let files = &server.supervisor.mount.files;
     let mut gate = files.coherent.barrier.gate();
     let unique = frame.id & !FILE_ID;
     let of_object = match frame.kind {
@@ -129,14 +129,19 @@ fn take(
                 .filter(|_| frame.kind == Kind::FileReply)
         };
         let outdated = files.handles.mapped.outdated(of_object.or_else(read));
-        invalidate_kernel(&server.doors.mount, &mut gate, page_invalidations(outdated), true);
+        invalidate_kernel(
+            &server.supervisor.mount,
+            &mut gate,
+            page_invalidations(outdated),
+            true,
+        );
     }
     // Page reads bypass the barrier: the kernel may need them to finish before it can apply an invalidation.
     if !gate.is_closed() || of_object.is_some() {
         return deliver(server, endpoint, &mut gate, frame);
     }
     if frame.kind == Kind::FileReply && files.coherent.may_overtake(unique) {
-        let notices = files.home_replied(&server.doors.mount, unique, frame.payload, true)?;
+        let notices = files.home_replied(&server.supervisor.mount, unique, frame.payload, true)?;
         gate.queue_invalidations(notices);
     } else {
         gate.enqueue(frame)?;
@@ -147,8 +152,8 @@ fn take(
 /// Delivers the frames from home that were waiting for the kernel to apply a cache invalidation, up to the
 /// next invalidation.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
-    let doors = &server.doors;
-    let barrier = &doors.mount.files.coherent.barrier;
+    let supervisor = &server.supervisor;
+    let barrier = &supervisor.mount.files.coherent.barrier;
     let mut gate = barrier.gate();
     loop {
         let more = gate.take_invalidations();
@@ -158,11 +163,11 @@ fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), Se
             return Ok(());
         }
         let Some(frame) = gate.next_frame() else {
-            doors.tracer.send(Order::EndInvalidation);
+            supervisor.tracer.send(Order::EndInvalidation);
             return Ok(());
         };
         if let Some(task) = deliver(server, endpoint, &mut gate, frame)? {
-            doors.with_memory(task);
+            supervisor.with_memory(task);
         }
     }
 }
@@ -174,12 +179,12 @@ fn deliver(
     gate: &mut Gate,
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
-    let (doors, shared) = (&server.doors, &server.doors.mount);
-    doors.circuits.traffic.count();
+    let (supervisor, shared) = (&server.supervisor, &server.supervisor.mount);
+    supervisor.circuits.traffic.count();
     if let Kind::CallReply | Kind::FileReply | Kind::HandleReply = frame.kind {
         shared.writer.answered(frame.id);
     }
-    if circuits::intercept_reply(doors, &frame) {
+    if circuits::intercept_reply(supervisor, &frame) {
         return Ok(None);
     }
     match frame.kind {
@@ -188,7 +193,7 @@ fn deliver(
             .handles
             .streams
             .apply_updates(shared, &frame.payload)?,
-        Kind::CallReply => return Ok(calls::reply(doors, frame.id, frame.payload)?),
+        Kind::CallReply => return Ok(calls::reply(supervisor, frame.id, frame.payload)?),
         Kind::FileReply => {
             let (unique, passing) = (frame.id & !FILE_ID, gate.is_closed());
             let notices = shared
@@ -203,7 +208,7 @@ fn deliver(
         }
         Kind::Prefetch => fs::prefetch::receive(shared, &frame.payload, gate.is_closed())?,
         Kind::HandleReply if frame.id & FILE_ID == 0 => {
-            return Ok(calls::handle_reply(doors, frame.id, frame.payload)?);
+            return Ok(calls::handle_reply(supervisor, frame.id, frame.payload)?);
         }
         Kind::HandleReply => shared
             .files

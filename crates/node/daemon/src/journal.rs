@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_ends_what_a_dead_one_has_left() {
+    fn daemon_cleans_up_after_a_dead_predecessor() {
         let folder = Folder::new("daemon");
         let journal = Journal::open(&folder.0).unwrap();
         let (mut orphan, mut kept, mut other) = (sleeper(), sleeper(), sleeper());

@@ -8,7 +8,7 @@
 //! * [`obstacles`]: diagnoses why this machine cannot be a node.
 //! * [`session`]: serves one home, in its own process.
 //! * `delivery`: dispatches frames from home in order.
-//! * `world`: the sandbox (namespaces, mounts and init) in which a session's guests run.
+//! * `sandbox`: the sandbox (namespaces, mounts and init) in which a session's guests run.
 //! * [`journal`]: records sessions for cleanup after a crash.
 //! * `moving`: moves guests to and from other nodes.
 //!

@@ -153,10 +153,10 @@ impl PendingConnection {
     fn read_pending(&mut self) -> Result<Option<Preamble>, PreambleError> {
         let mut bytes = [0; PREAMBLE_BYTES];
         // Do not read past the preamble: the rest belongs to the session.
-        let room = &mut bytes[self.preamble.len()..];
-        match self.socket.read(room) {
+        let buffer = &mut bytes[self.preamble.len()..];
+        match self.socket.read(buffer) {
             Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-            Ok(count) => self.preamble.extend_from_slice(&room[..count]),
+            Ok(count) => self.preamble.extend_from_slice(&buffer[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error.into()),
         }
@@ -366,7 +366,7 @@ impl Daemon<'_> {
         for child in &self.sessions {
             if child
                 .end_requested
-                .is_some_and(|told| now - told > FAREWELL_TIME_MAX)
+                .is_some_and(|notified_at| now - notified_at > FAREWELL_TIME_MAX)
             {
                 let _ = signals::kill(child.pid as i32, libc::SIGKILL);
             }

@@ -56,7 +56,7 @@ pub fn serve(
                 continue;
             }
         };
-        let is_recent = |look: &CpuSample| (SPAN_MIN..SPAN_MAX).contains(&look.times.at.elapsed());
+        let is_recent = |previous: &CpuSample| (SPAN_MIN..SPAN_MAX).contains(&previous.times.at.elapsed());
         let first = before.filter(is_recent).or_else(|| {
             let first = sample(guests, init)?;
             std::thread::sleep(SPAN_MIN);

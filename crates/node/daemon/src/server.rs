@@ -25,7 +25,7 @@ use crate::spawner::Task;
 /// The session's implementation of the `Node` RPC interface.
 pub struct Server {
     /// Shared state of the FUSE server and the syscall supervisor, including the guest registry.
-    pub doors: Arc<SupervisorState>,
+    pub supervisor: Arc<SupervisorState>,
     /// Guests that are being moved.
     pub moves: Arc<Moves>,
     /// Channel to the thread that starts guests through the sandbox's init.
@@ -43,9 +43,9 @@ impl Server {
         answer: Answer<T>,
         find: impl FnOnce(&Arc<SupervisorState>) -> T + Send + 'static,
     ) -> Result<(), SessionError> {
-        let doors = Arc::clone(&self.doors);
+        let supervisor = Arc::clone(&self.supervisor);
         let found = move || {
-            if let Err(error) = answer.send(&find(&doors)) {
+            if let Err(error) = answer.send(&find(&supervisor)) {
                 debug!("notifying home: {error}");
             }
         };
@@ -57,8 +57,8 @@ impl Node for Server {
     type Fault = SessionError;
 
     fn start(&self, spawn: Spawn, answer: Answer<Result<(), SpawnError>>) -> Result<(), SessionError> {
-        self.doors.tracer.note_start(spawn.pid, answer);
-        self.doors.tracer.send(Order::Expect { pid: spawn.pid });
+        self.supervisor.tracer.note_start(spawn.pid, answer);
+        self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
         // The spawner lives as long as the session.
         let _ = self.spawner.send(Task::Start(Box::new(spawn)));
         Ok(())
@@ -74,70 +74,70 @@ impl Node for Server {
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {
-        self.doors.mount.files.coherent.rights_differ();
+        self.supervisor.mount.files.coherent.rights_differ();
         Ok(())
     }
 
     fn signal(&self, pid: u32, info: Vec<u8>) -> Result<(), SessionError> {
         let info = <[u8; 128]>::try_from(info)
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
-        let is_new = || self.doors.record_signal(pid, &info);
-        self.doors.tracer.deliver(pid, &info, is_new);
+        let is_new = || self.supervisor.record_signal(pid, &info);
+        self.supervisor.tracer.deliver(pid, &info, is_new);
         Ok(())
     }
 
     fn kill(&self, pid: u32) -> Result<(), SessionError> {
         self.moves.forget(pid);
-        self.doors.kill(pid);
+        self.supervisor.kill(pid);
         // The guest may not have started yet.
-        self.doors.tracer.send(Order::Kill { pid });
+        self.supervisor.tracer.send(Order::Kill { pid });
         Ok(())
     }
 
     fn spare(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
-        self.doors.tracer.add_spare(parent, pid);
+        self.supervisor.tracer.add_spare(parent, pid);
         Ok(())
     }
 
     fn spares_end(&self, parent: u32) -> Result<(), SessionError> {
-        self.doors.tracer.forget_spares(parent);
+        self.supervisor.tracer.forget_spares(parent);
         Ok(())
     }
 
     fn recall_spares(&self, parent: u32) -> Result<(), SessionError> {
-        self.doors.tracer.give_back_spares(parent);
+        self.supervisor.tracer.give_back_spares(parent);
         Ok(())
     }
 
     fn settled(&self, parent: u32, child: u32) -> Result<(), SessionError> {
-        self.doors.tracer.send(Order::Settled { parent, child });
+        self.supervisor.tracer.send(Order::Settled { parent, child });
         Ok(())
     }
 
     fn hold(&self, pid: u32) -> Result<(), SessionError> {
-        self.doors.tracer.send(Order::Hold { pid });
+        self.supervisor.tracer.send(Order::Hold { pid });
         Ok(())
     }
 
     fn release(&self, pid: u32) -> Result<(), SessionError> {
-        self.doors.tracer.send(Order::Release { pid });
+        self.supervisor.tracer.send(Order::Release { pid });
         Ok(())
     }
 
     fn keep_cpu(&self, pid: u32) -> Result<(), SessionError> {
         let resume = Box::new(move |tracer: &mut Tracer| tracer.keep_cpu(pid));
-        self.doors.tracer.send(Order::Do(afield_trace::Task(resume)));
+        self.supervisor.tracer.send(Order::Do(afield_trace::Task(resume)));
         Ok(())
     }
 
     fn dies(&self, pid: u32) -> Result<(), SessionError> {
         let die = Box::new(move |tracer: &mut Tracer| tracer.dies_here(pid));
-        self.doors.tracer.send(Order::Do(afield_trace::Task(die)));
+        self.supervisor.tracer.send(Order::Do(afield_trace::Task(die)));
         Ok(())
     }
 
     fn priority(&self, pid: u32, nice: i8) -> Result<(), SessionError> {
-        let leader = self.doors.mount.guests.leader_of(pid);
+        let leader = self.supervisor.mount.guests.leader_of(pid);
         if let Some(leader) = leader
             && let Err(error) = afield_guests::sys::process::set_priority(leader, nice)
         {
@@ -147,9 +147,9 @@ impl Node for Server {
         Ok(())
     }
 
-    fn ready(&self, pid: u32, handle: u64, events: u32, look: u32) -> Result<(), SessionError> {
-        let number = look;
-        self.doors
+    fn ready(&self, pid: u32, handle: u64, events: u32, sample_number: u32) -> Result<(), SessionError> {
+        let number = sample_number;
+        self.supervisor
             .mount
             .files
             .ready(pid, handle, ReadinessSample { events, number });
@@ -157,7 +157,7 @@ impl Node for Server {
     }
 
     fn guests(&self, answer: Answer<Vec<u32>>) -> Result<(), SessionError> {
-        self.doors.tracer.send(Order::Guests { answer });
+        self.supervisor.tracer.send(Order::Guests { answer });
         Ok(())
     }
 
@@ -172,8 +172,8 @@ impl Node for Server {
     }
 
     fn sharers(&self, pids: Vec<u32>, answer: Answer<Sharers>) -> Result<(), SessionError> {
-        self.doors.with_memory(Box::new(move |doors| {
-            if let Err(error) = answer.send(&migration::sharers(&doors.mount.guests, &pids)) {
+        self.supervisor.with_memory(Box::new(move |supervisor| {
+            if let Err(error) = answer.send(&migration::sharers(&supervisor.mount.guests, &pids)) {
                 debug!("notifying home: {error}");
             }
         }));
@@ -254,17 +254,17 @@ impl Node for Server {
     }
 
     fn lend(&self, end: u64, socket: MailSocket, way: u64) -> Result<(), SessionError> {
-        circuits::lend(&self.doors, end, &socket, way);
+        circuits::lend(&self.supervisor, end, &socket, way);
         Ok(())
     }
 
     fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
-        circuits::pass_mark(&self.doors, way, mark);
+        circuits::pass_mark(&self.supervisor, way, mark);
         Ok(())
     }
 
     fn introduce(&self, answer: Answer<Result<Fingerprint, String>>) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, |doors| doors.circuits.key())
+        self.reply_from_thread(answer, |supervisor| supervisor.circuits.key())
     }
 
     fn listen(
@@ -273,7 +273,7 @@ impl Node for Server {
         from: Fingerprint,
         answer: Answer<Result<(SocketAddr, Fingerprint), String>>,
     ) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, move |doors| circuits::listen(doors, way, from))
+        self.reply_from_thread(answer, move |supervisor| circuits::listen(supervisor, way, from))
     }
 
     fn reach(
@@ -283,16 +283,18 @@ impl Node for Server {
         key: Fingerprint,
         answer: Answer<Result<(), String>>,
     ) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, move |doors| circuits::connect_peer(doors, way, at, key))
+        self.reply_from_thread(answer, move |supervisor| {
+            circuits::connect_peer(supervisor, way, at, key)
+        })
     }
 
     fn recall(&self, end: u64) -> Result<(), SessionError> {
-        circuits::recall(&self.doors, end);
+        circuits::recall(&self.supervisor, end);
         Ok(())
     }
 
     fn restore(&self, end: u64) -> Result<(), SessionError> {
-        circuits::restore(&self.doors, end);
+        circuits::restore(&self.supervisor, end);
         Ok(())
     }
 
@@ -300,7 +302,7 @@ impl Node for Server {
         if stages {
             afield_rpc::stages::enable();
         }
-        self.doors.tracer.send(Order::Statistics { answer });
+        self.supervisor.tracer.send(Order::Statistics { answer });
         Ok(())
     }
 

@@ -197,19 +197,19 @@ fn serve_until_end(
             return Err(error.into());
         }
     };
-    let world = match Sandbox::create(&hello) {
-        Ok(world) => world,
+    let sandbox = match Sandbox::create(&hello) {
+        Ok(sandbox) => sandbox,
         Err(error) => {
             refuse_home(&writer, name, &error.to_string())?;
             return Err(error.into());
         }
     };
     if let Some(registration) = &mut registration {
-        registration.note_init(world.init)?;
+        registration.note_init(sandbox.init)?;
     }
     let is_near = terms.fd_channel.is_some();
     let serve = move || {
-        let served = serve_sandbox((reader, writer.clone()), name, terms, &hello, world);
+        let served = serve_sandbox((reader, writer.clone()), name, terms, &hello, sandbox);
         end_link(&writer);
         drop(registration);
         served
@@ -240,12 +240,12 @@ fn serve_sandbox(
     name: &str,
     terms: SessionOptions,
     hello: &Hello,
-    mut world: Sandbox,
+    mut sandbox: Sandbox,
 ) -> Result<(), SessionError> {
-    let notices = world.notices.take().ok_or(SandboxError::Died)?;
-    let queues = world.queues.take();
-    let segments = world.segments.take().ok_or(SandboxError::Died)?;
-    let connections = Connections::new(std::mem::take(&mut world.devices))?;
+    let notices = sandbox.notices.take().ok_or(SandboxError::Died)?;
+    let queues = sandbox.queues.take();
+    let segments = sandbox.segments.take().ok_or(SandboxError::Died)?;
+    let connections = Connections::new(std::mem::take(&mut sandbox.devices))?;
     let store = open_store(&terms);
     let (memory, tasks) = channel::<MemoryTask>();
     let endpoint = Endpoint::new(
@@ -257,7 +257,7 @@ fn serve_sandbox(
     let orders = Orders::new()?;
     let files = Files::new(
         connections,
-        world.ids,
+        sandbox.ids,
         (hello.uid, hello.gid),
         store,
         (terms.leases.clone(), terms.fd_channel),
@@ -272,7 +272,7 @@ fn serve_sandbox(
         leases: terms.leases,
         session,
     };
-    let doors = SupervisorState::new(
+    let supervisor = SupervisorState::new(
         make_mount,
         orders,
         segments,
@@ -280,15 +280,15 @@ fn serve_sandbox(
         limits.cpus.is_some(),
         memory,
     );
-    let mount = Arc::clone(&doors.mount);
+    let mount = Arc::clone(&supervisor.mount);
     mount.files.mount_points.begin(&hello.mounts);
-    writer.set_piggyback(doors.circuits.traffic.clone());
+    writer.set_piggyback(supervisor.circuits.traffic.clone());
     if let Some(address) = terms.address {
-        doors.circuits.set_address(address);
+        supervisor.circuits.set_address(address);
     }
     writer.start_maintenance()?;
     writer.start_holding()?;
-    let tracer = Arc::clone(&doors.tracer);
+    let tracer = Arc::clone(&supervisor.tracer);
     writer.on_event(move |event| match event {
         LinkEvent::Down => tracer.send(Order::Freeze),
         LinkEvent::Up => tracer.send(Order::Thaw),
@@ -313,59 +313,59 @@ fn serve_sandbox(
             admission::watch_memory(&watching, most_bytes)
         })?;
     }
-    let (tracer, around) = (Arc::clone(&doors.tracer), Arc::clone(&doors));
+    let (tracer, around) = (Arc::clone(&supervisor.tracer), Arc::clone(&supervisor));
     let seats = quota.clone();
     let priorities = afield_image::NodePriorities::here(!limits.competes);
     start("tracer", move || {
         Tracer::new(tracer, around, seats, priorities).run()
     })?;
-    let completer = Arc::clone(&doors);
+    let completer = Arc::clone(&supervisor);
     start("memory", move || {
         for task in tasks {
             task(&completer);
         }
     })?;
-    let door = Arc::clone(&mount);
-    start("files", move || fs::serve(&door))?;
+    let fuse_server = Arc::clone(&mount);
+    start("files", move || fs::serve(&fuse_server))?;
     fs::contents::start(&mount)?;
     let titles = Arc::clone(&mount);
     start("titles", move || crate::titles::watch(&titles))?;
     let (loads, questions) = channel();
-    let (loaded, terms, init) = (Arc::clone(&mount), (limits.clone(), quota.clone()), world.init);
+    let (loaded, terms, init) = (Arc::clone(&mount), (limits.clone(), quota.clone()), sandbox.init);
     start("load", move || {
         crate::load::serve(&loaded.guests, (&terms.0, &terms.1), init, &questions);
     })?;
-    let init = rustix::process::Pid::from_raw(world.init as i32)
+    let init = rustix::process::Pid::from_raw(sandbox.init as i32)
         .and_then(|init| pidfd_open(init, PidfdFlags::empty()).ok());
     let (spawner, tasks) = channel::<Task>();
-    let spawning = Arc::clone(&doors);
+    let spawning = Arc::clone(&supervisor);
     let (compete, memory_bytes) = (limits.competes, limits.memory_bytes);
     start("spawner", move || {
-        let ready = world.wait_until_mounted();
+        let ready = sandbox.wait_until_mounted();
         let ready = ready.map(|made| spawning.mount.files.mount_points.end(Some(made)));
         if ready.is_ok() {
-            watch_init(&spawning.tracer, world.init);
-            if let Err(error) = install_through_init(&spawning.installer, &world) {
+            watch_init(&spawning.tracer, sandbox.init);
+            if let Err(error) = install_through_init(&spawning.installer, &sandbox) {
                 warn!("cannot start the descriptor installer: {error}");
             }
-            match world.start_revalidator() {
+            match sandbox.start_revalidator() {
                 Ok(()) => spawning.mount.files.coherent.revalidation.begin(),
                 Err(error) => warn!("cannot start revalidating changed files: {error}"),
             }
         }
-        let spawner = Spawner::new(spawning, (limits, quota), world, ready);
+        let spawner = Spawner::new(spawning, (limits, quota), sandbox, ready);
         for task in tasks {
             spawner.run(task);
         }
     })?;
     let server = Server {
         moves: Arc::new(Moves::new(
-            Arc::clone(&doors),
+            Arc::clone(&supervisor),
             spawner.clone(),
             compete,
             memory_bytes,
         )),
-        doors,
+        supervisor,
         spawner,
         loads,
         mounts: Arc::default(),
@@ -435,9 +435,9 @@ fn handle_daemon_requests(shared: &Arc<Shared>, quota: Quota, mut control: UnixS
     }
 }
 
-fn install_through_init(installer: &Installer, world: &Sandbox) -> io::Result<()> {
+fn install_through_init(installer: &Installer, sandbox: &Sandbox) -> io::Result<()> {
     let (ours, theirs) = UnixStream::pair()?;
-    world.start_installer(&theirs)?;
+    sandbox.start_installer(&theirs)?;
     installer.set_channel(ours);
     Ok(())
 }

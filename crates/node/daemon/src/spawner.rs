@@ -58,7 +58,7 @@ pub struct DescriptorTransfer {
 
 /// Starts guests, one at a time.
 pub struct Spawner {
-    doors: Arc<SupervisorState>,
+    supervisor: Arc<SupervisorState>,
     limits: Limits,
     quota: Quota,
     sandbox: Sandbox,
@@ -69,16 +69,16 @@ pub struct Spawner {
 impl Spawner {
     /// Creates a spawner. If `ready` is an error, every start fails with it.
     pub fn new(
-        doors: Arc<SupervisorState>,
+        supervisor: Arc<SupervisorState>,
         (limits, quota): (Limits, Quota),
-        world: Sandbox,
+        new_sandbox: Sandbox,
         ready: Result<(), SandboxError>,
     ) -> Self {
         Self {
-            doors,
+            supervisor,
             limits,
             quota,
-            sandbox: world,
+            sandbox: new_sandbox,
             ready,
         }
     }
@@ -87,7 +87,7 @@ impl Spawner {
     pub fn run(&self, task: Task) {
         match task {
             Task::Start(spawn) => {
-                let seekable = note_objects(&self.doors.mount.files.handles, &spawn.descriptors);
+                let seekable = note_objects(&self.supervisor.mount.files.handles, &spawn.descriptors);
                 self.spawn(&spawn, &seekable, None);
             }
             Task::Prepare(prepared) => {
@@ -98,7 +98,7 @@ impl Spawner {
                 channel,
                 answer,
             }) => {
-                note_objects(&self.doors.mount.files.handles, &descriptors);
+                note_objects(&self.supervisor.mount.files.handles, &descriptors);
                 // The receiver may have timed out.
                 let _ = answer.send(self.send_descriptors(descriptors, channel));
             }
@@ -113,7 +113,7 @@ impl Spawner {
         if self.ready.is_err() {
             return;
         }
-        let places = &self.doors.mount.files.mount_points;
+        let places = &self.supervisor.mount.files.mount_points;
         places.begin(&points);
         let made = self.sandbox.mount(points);
         places.end(
@@ -139,14 +139,14 @@ impl Spawner {
             Err(error) => Err(failure(&error.to_string(), libc::EIO)),
         };
         if let Err(error) = result {
-            self.doors.tracer.send(Order::Unexpect { pid: spawn.pid });
+            self.supervisor.tracer.send(Order::Unexpect { pid: spawn.pid });
             if !self.is_dying() {
-                self.doors.tracer.started(spawn.pid, Err(error));
+                self.supervisor.tracer.started(spawn.pid, Err(error));
             }
         }
         if self.ready.is_err() {
             // The job has its error. End the session, so that the next job gets a fresh sandbox.
-            self.doors.mount.writer.shutdown();
+            self.supervisor.mount.writer.shutdown();
         }
     }
 
@@ -196,7 +196,7 @@ impl Spawner {
             .sender
             .ok_or_else(|| failure("identity of the guest", libc::EIO))?;
         let (answer, answered) = sync_channel(1);
-        self.doors.tracer.send(Order::Seize {
+        self.supervisor.tracer.send(Order::Seize {
             pid: spawn.pid,
             tid,
             seat,
@@ -214,7 +214,7 @@ impl Spawner {
             debug!("idle priority of {}: {error}", spawn.pid);
         }
         if !spawn.cpus.is_empty() {
-            let guests = self.doors.mount.guests.leaders().into_iter();
+            let guests = self.supervisor.mount.guests.leaders().into_iter();
             let occupied: Vec<u16> = guests
                 .flat_map(|(_, leader)| affinity::restriction(leader))
                 .collect();
@@ -237,14 +237,14 @@ impl Spawner {
         let listener = self
             .take_listener(tid, RawFd::from_le_bytes(number))
             .map_err(step("taking the filter's listener"))?;
-        notify::start(&self.doors, listener, spawn.is_spread).map_err(step("starting a thread"))?;
+        notify::start(&self.supervisor, listener, spawn.is_spread).map_err(step("starting a thread"))?;
         ours.write_all(b"x").map_err(step("start of the guest"))?;
 
         // A successful `execve` closes the channel.
         match ours.read(&mut tag) {
             Ok(0) => {
                 // EOF can also mean that the process died.
-                self.doors.tracer.send(Order::Executing { pid: spawn.pid });
+                self.supervisor.tracer.send(Order::Executing { pid: spawn.pid });
                 Ok(())
             }
             Ok(_) => Err(read_failure(&mut ours, tag[0] == b'E')),
@@ -274,16 +274,19 @@ impl Spawner {
     /// Records a job's inherited state: duplicated descriptors and whether `SIGCHLD` is ignored.
     fn note_inherited(&self, spawn: &Spawn) {
         let mut seen = HashSet::new();
-        let mut register = self.doors.mount.guests.lock();
+        let mut register = self.supervisor.mount.guests.lock();
         let Some(process) = register.process_mut(spawn.pid) else {
             return;
         };
         // Where each `stat` stops anyway, home's numbers cost nothing.
-        let stops = self.doors.mount.files.home.owners().is_some();
+        let stops = self.supervisor.mount.files.home.owners().is_some();
         process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
         process.sigchld.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
         let here = spawn.childless && process.sigchld.keeps_zombies();
-        self.doors.families.lock().begin(spawn.pid, spawn.ids[0], here);
+        self.supervisor
+            .families
+            .lock()
+            .begin(spawn.pid, spawn.ids[0], here);
         for descriptor in &spawn.descriptors {
             if let Inherited::Handle { handle, .. } = descriptor.object
                 && !seen.insert(handle)
@@ -297,7 +300,7 @@ impl Spawner {
         let pid = rustix::process::Pid::from_raw(tid).ok_or(std::io::ErrorKind::InvalidInput)?;
         let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
         let listener = seccomp::steal_descriptor(pidfd.as_fd(), number)?;
-        let number = self.doors.installer.add_listener(listener.try_clone()?)?;
+        let number = self.supervisor.installer.add_listener(listener.try_clone()?)?;
         Ok(seccomp::Listener::new(listener, number))
     }
 }
@@ -366,9 +369,9 @@ fn failure(step: &str, errno: i32) -> SpawnError {
 }
 
 /// Reads the error that a guest reported before it exited.
-fn read_failure(channel: &mut UnixStream, said: bool) -> SpawnError {
+fn read_failure(channel: &mut UnixStream, has_reported: bool) -> SpawnError {
     let mut text = Vec::new();
-    if said && let Err(error) = channel.take(4096).read_to_end(&mut text) {
+    if has_reported && let Err(error) = channel.take(4096).read_to_end(&mut text) {
         debug!("a guest's final report: {error}");
     }
     afield_link::wire::decode(&text).unwrap_or_else(|_| died())

@@ -58,9 +58,9 @@ pub fn watch(shared: &Arc<Shared>) {
                 continue;
             }
             last.ran_ns = ran_ns;
-            let told = report_names(shared, guest, last)
+            let sent = report_names(shared, guest, last)
                 .and_then(|()| last.holdings.report_changes(shared, guest.pid, guest.thread));
-            if let Err(error) = told {
+            if let Err(error) = sent {
                 return debug!("notifying home: {error}");
             }
         }

@@ -24,7 +24,7 @@ fn session_process() {
 }
 
 #[test]
-fn an_empty_world_is_made_and_goes() {
+fn empty_sandbox_is_created_and_destroyed() {
     let (mut child, mut reader, writer) = start();
     writer
         .write_frame(Kind::Hello, 0, &[&wire::encode(&hello()).unwrap()])
@@ -94,7 +94,7 @@ fn another_interface_is_refused() {
 }
 
 #[test]
-fn a_peer_that_sends_garbage_is_left() {
+fn peer_that_sends_garbage_is_disconnected() {
     use std::io::Write;
     let (ours, theirs) = UnixStream::pair().unwrap();
     drop(theirs);
@@ -197,7 +197,7 @@ fn tell_early(writer: &Writer, name: &[u8]) {
 /// A prefetched lookup result is valid only at its position among home's messages. If it is queued behind a
 /// cache invalidation, later replies overtake it, and a guest may create the name that it reports missing.
 #[test]
-fn early_answers_that_had_to_wait_are_not_believed() {
+fn delayed_prefetch_replies_are_discarded() {
     let (mut child, mut reader, writer) = start();
     writer
         .write_frame(Kind::Hello, 0, &[&wire::encode(&hello()).unwrap()])

@@ -45,9 +45,9 @@ pub enum DescriptorKind {
 /// Classifies a descriptor by its link in `/proc/TID/fd`. Returns `None` if it is not open.
 pub fn descriptor_kind(tid: i32, number: u32) -> Option<DescriptorKind> {
     const LENGTH_MAX: usize = 64;
-    let mut room = [MaybeUninit::uninit(); LENGTH_MAX];
+    let mut buffer = [MaybeUninit::uninit(); LENGTH_MAX];
     let path = format!("/proc/{tid}/fd/{number}");
-    let (name, _) = rustix::fs::readlinkat_raw(rustix::fs::CWD, path, &mut room).ok()?;
+    let (name, _) = rustix::fs::readlinkat_raw(rustix::fs::CWD, path, &mut buffer).ok()?;
     Some(classify_link(name))
 }
 
@@ -190,12 +190,12 @@ pub fn current_call(tid: i32) -> Option<CurrentCall> {
 /// Polls a thread until it blocks, so that its system call can be read. Its FUSE request can arrive before it
 /// sleeps, and it may be preempted in between for many time slices. Guessing instead could mistake `chdir`
 /// for `access`, or `read` for `pread`.
-fn poll_until_blocked(mut look: impl FnMut() -> Call) -> Call {
+fn poll_until_blocked(mut poll: impl FnMut() -> Call) -> Call {
     let begun = Instant::now();
     let mut looks = 0;
     loop {
         looks += 1;
-        match look() {
+        match poll() {
             Call::Running if looks < SPIN_POLLS => std::thread::yield_now(),
             Call::Running if begun.elapsed() < BLOCK_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             call => return call,
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptors_on_their_way_are_seen() {
+    fn in_flight_descriptors_are_detected() {
         let (to, from) = std::os::unix::net::UnixStream::pair().unwrap();
         let have_come = || has_queued_descriptors(std::process::id() as i32, from.as_raw_fd() as u32);
         assert!(!have_come());

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_home_has_its_guests_over_all_sessions() {
+    fn guest_quota_spans_all_sessions_of_a_home() {
         let ledger = QuotaTable::new().unwrap();
         let (one, other) = (Fingerprint::from_bytes([1; 32]), Fingerprint::from_bytes([2; 32]));
         let first = ledger.open(0, one, Some(3));

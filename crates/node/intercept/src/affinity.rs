@@ -11,13 +11,20 @@ impl SyscallSupervisor {
     /// Handles `sched_setaffinity` as the kernel does in a cpuset: requested CPUs outside the allowed set are
     /// ignored.
     pub(super) fn set_affinity(&self, tid: i32, arguments: [u64; 6]) -> Result<Verdict, i32> {
-        if !self.doors.has_cpu_limit {
+        if !self.supervisor.has_cpu_limit {
             return Ok(Verdict::Answer(Answer::Continue));
         }
         let [inner, length, mask, ..] = arguments;
         let target = match inner as u32 {
             0 => tid,
-            inner => self.doors.mount.guests.find_inner(inner).ok_or(libc::ESRCH)?.0,
+            inner => {
+                self.supervisor
+                    .mount
+                    .guests
+                    .find_inner(inner)
+                    .ok_or(libc::ESRCH)?
+                    .0
+            }
         };
         let mut bytes = [0; CpuSet::MAX_CPU / 8];
         let length = (length as u32 as usize).min(bytes.len());

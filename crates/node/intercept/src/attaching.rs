@@ -30,7 +30,7 @@ impl SyscallSupervisor {
         arguments: [u64; 6],
     ) -> Result<Verdict, i32> {
         if arguments[0] as libc::c_uint == libc::PTRACE_ATTACH {
-            let is_own = match self.doors.mount.guests.find_inner(arguments[1] as u32) {
+            let is_own = match self.supervisor.mount.guests.find_inner(arguments[1] as u32) {
                 Some((target, _)) => compare::same_memory(caller.0, target),
                 // The target may be a process at home, or may have migrated there to be traced.
                 None => self.uses_parents_memory(caller),
@@ -40,8 +40,9 @@ impl SyscallSupervisor {
             }
         }
         let (listener, id) = (Arc::clone(&self.listener), notification.id);
-        self.doors.with_memory(Box::new(move |doors| {
-            let result = request(doors, caller, arguments).map_or_else(|errno| -i64::from(errno), |()| 0);
+        self.supervisor.with_memory(Box::new(move |supervisor| {
+            let result =
+                request(supervisor, caller, arguments).map_or_else(|errno| -i64::from(errno), |()| 0);
             if let Err(error) = listener.answer(id, Answer::Result(result)) {
                 tracing::debug!("answering a call: {error}");
             }
@@ -57,7 +58,7 @@ impl SyscallSupervisor {
         let mut arguments = call.arguments;
         if is_to_be_traced {
             let maker = self
-                .doors
+                .supervisor
                 .mount
                 .guests
                 .lock()
@@ -75,12 +76,12 @@ impl SyscallSupervisor {
             return Err(libc::EPERM);
         }
         // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
-        self.doors.mount.guests.lock().set_moves_for_exec(pid, true);
-        let then = |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        self.supervisor.mount.guests.lock().set_moves_for_exec(pid, true);
+        let then = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             if reply.result != -i64::from(libc::EINTR) {
-                doors.mount.guests.lock().set_moves_for_exec(call.pid, false);
+                supervisor.mount.guests.lock().set_moves_for_exec(call.pid, false);
             }
-            complete_call(doors, call, &reply);
+            complete_call(supervisor, call, &reply);
         };
         let then = ReplyAction::Continue(Box::new(then));
         self.migrate_home_for(call.notification, call.caller(), arguments, then)
@@ -88,8 +89,8 @@ impl SyscallSupervisor {
 
     /// Returns whether a guest shares its parent's address space, as after `vfork`.
     fn uses_parents_memory(&self, (tid, pid): (i32, u32)) -> bool {
-        let parent = self.doors.families.lock().parent_of(pid);
-        let parent = parent.and_then(|parent| self.doors.mount.guests.leader_of(parent));
+        let parent = self.supervisor.families.lock().parent_of(pid);
+        let parent = parent.and_then(|parent| self.supervisor.mount.guests.leader_of(parent));
         parent.is_some_and(|parent| compare::same_memory(tid, parent))
     }
 
@@ -101,7 +102,7 @@ impl SyscallSupervisor {
         if options as i32 & libc::__WALL == 0 || which as i32 <= 0 {
             return None;
         }
-        let guests = &self.doors.mount.guests;
+        let guests = &self.supervisor.mount.guests;
         let (target, _) = guests.find_inner(which as u32)?;
         if !guests.lock().thread(target)?.attached {
             return None;
@@ -114,35 +115,45 @@ impl SyscallSupervisor {
             result: -i64::from(libc::ECHILD),
         };
         let waits = options as i32 & libc::WNOHANG == 0;
-        self.doors.tracer.send(Order::Do(Task(Box::new(move |tracer| {
-            tracer.wait_for_attached(pid, (target, which as u32), waits, waiter);
-        }))));
+        self.supervisor
+            .tracer
+            .send(Order::Do(Task(Box::new(move |tracer| {
+                tracer.wait_for_attached(pid, (target, which as u32), waits, waiter);
+            }))));
         Some(Verdict::Later)
     }
 }
 
-fn request(doors: &Arc<SupervisorState>, (tid, pid): (i32, u32), arguments: [u64; 6]) -> Result<(), i32> {
+fn request(
+    supervisor: &Arc<SupervisorState>,
+    (tid, pid): (i32, u32),
+    arguments: [u64; 6],
+) -> Result<(), i32> {
     let [request, target, address, data, ..] = arguments;
-    let (target, _) = doors.mount.guests.find_inner(target as u32).ok_or(libc::ESRCH)?;
+    let (target, _) = supervisor
+        .mount
+        .guests
+        .find_inner(target as u32)
+        .ok_or(libc::ESRCH)?;
     let put = |place: u64, bytes: &[u8]| memory::write(tid, place, bytes).map_err(|error| errno(&error));
     let registers = |kind| {
-        let registers = doors
+        let registers = supervisor
             .tracer
             .run(move |tracer| tracer.registers_of_attached(pid, target, kind));
         registers.unwrap_or(Err(libc::ESRCH))
     };
     match request as libc::c_uint {
-        libc::PTRACE_ATTACH => doors
+        libc::PTRACE_ATTACH => supervisor
             .tracer
             .run(move |tracer| tracer.attach(pid, target))
             .unwrap_or(Err(libc::ESRCH)),
         // A nonzero `data` is a signal to deliver on detach, which is not supported.
-        libc::PTRACE_DETACH if data == 0 => doors
+        libc::PTRACE_DETACH if data == 0 => supervisor
             .tracer
             .run(move |tracer| tracer.detach(pid, target))
             .unwrap_or(Err(libc::ESRCH)),
         libc::PTRACE_PEEKTEXT | libc::PTRACE_PEEKDATA => {
-            doors
+            supervisor
                 .tracer
                 .run(move |tracer| tracer.stopped_for(pid, target))
                 .unwrap_or(Err(libc::ESRCH))?;
@@ -162,10 +173,10 @@ fn request(doors: &Arc<SupervisorState>, (tid, pid): (i32, u32), arguments: [u64
         libc::PTRACE_GETREGSET => {
             let registers = registers(address)?;
             // `data` points to a `struct iovec`, whose length is updated to the number of bytes written.
-            let mut room = [0; 16];
-            memory::read(tid, data, &mut room).map_err(|error| errno(&error))?;
+            let mut buffer = [0; 16];
+            memory::read(tid, data, &mut buffer).map_err(|error| errno(&error))?;
             let word = |at: usize| {
-                room[at..]
+                buffer[at..]
                     .first_chunk()
                     .map_or(0, |word| u64::from_ne_bytes(*word))
             };

@@ -23,19 +23,27 @@ const ERESTARTNOHAND: i64 = 514;
 
 /// Handles home's reply to a forwarded call. Work that accesses guest memory is returned as a task, because
 /// the thread that reads from home must not do it.
-pub fn reply(doors: &SupervisorState, id: u64, payload: Vec<u8>) -> Result<Option<MemoryTask>, LinkError> {
+pub fn reply(
+    supervisor: &SupervisorState,
+    id: u64,
+    payload: Vec<u8>,
+) -> Result<Option<MemoryTask>, LinkError> {
     let (head, data) = wire::split::<CallReply>(&payload, "call reply")?;
     let (result, data) = (head.result.get(), data.to_vec());
-    let Some(call) = doors.take_call(id) else {
+    let Some(call) = supervisor.take_call(id) else {
         return Ok(None);
     };
-    doors
+    supervisor
         .mount
         .facts
         .replied(call.pid, call.cache_effect, result, &data);
     if let Some(handle) = call.object {
         // Calls such as `connect` change the object's readiness.
-        doors.mount.files.handles.update_readiness(handle, call.pid, None);
+        supervisor
+            .mount
+            .files
+            .handles
+            .update_readiness(handle, call.pid, None);
     }
     let reply = Reply {
         result,
@@ -43,25 +51,25 @@ pub fn reply(doors: &SupervisorState, id: u64, payload: Vec<u8>) -> Result<Optio
         data,
         lease: None,
     };
-    finish(doors, call, reply)
+    finish(supervisor, call, reply)
 }
 
 /// Handles home's reply to an intercepted system call that was sent as an operation on a file or socket open
 /// at home.
 pub fn handle_reply(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     id: u64,
     mut payload: Vec<u8>,
 ) -> Result<Option<MemoryTask>, LinkError> {
     let (head, _) = wire::split::<HandleReply>(&payload, "handle reply")?;
     let head = *head;
-    let lease = doors.mount.take_lease(id);
-    let Some(call) = doors.take_call(id) else {
+    let lease = supervisor.mount.take_lease(id);
+    let Some(call) = supervisor.take_call(id) else {
         return Ok(None);
     };
     let notes = head.notes.get();
     if let Some(handle) = call.object {
-        doors
+        supervisor
             .mount
             .files
             .handles
@@ -74,12 +82,12 @@ pub fn handle_reply(
         data: payload,
         lease,
     };
-    finish(doors, call, reply)
+    finish(supervisor, call, reply)
 }
 
 /// Delivers a reply to the calling guest, or returns a task that does so if guest memory must be accessed.
 pub(super) fn finish(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     mut call: Call,
     mut reply: Reply,
 ) -> Result<Option<MemoryTask>, LinkError> {
@@ -88,24 +96,24 @@ pub(super) fn finish(
         let ReplyAction::Continue(go_on) = then else {
             return Ok(None);
         };
-        return Ok(Some(Box::new(move |doors| go_on(doors, call, reply))));
+        return Ok(Some(Box::new(move |supervisor| go_on(supervisor, call, reply))));
     }
     if let (nr::WAITID, true, Some(&(place, length))) = (call.number, reply.result < 0, call.outputs.first())
         && length == INFO_BYTES
     {
-        return Ok(Some(Box::new(move |doors| {
+        return Ok(Some(Box::new(move |supervisor| {
             // The kernel writes these `siginfo_t` fields even when there is no child to report.
             let cleared = memory::write(call.tid, place, &[0; 12])
                 .and_then(|()| memory::write(call.tid, place + 16, &[0; 12]));
             if let Err(error) = cleared {
                 reply.result = -i64::from(afield_guests::sys::errno(&error));
             }
-            complete_call(doors, call, &reply);
+            complete_call(supervisor, call, &reply);
         })));
     }
     let installs = reply.result >= 0 && matches!(call.then, ReplyAction::Install(_));
     if (reply.result < 0 || call.outputs.is_empty()) && !installs {
-        complete_call(doors, call, &reply);
+        complete_call(supervisor, call, &reply);
         return Ok(None);
     }
     if matches!(call.number, nr::READLINK | nr::READLINKAT) {
@@ -118,14 +126,14 @@ pub(super) fn finish(
     } else if reply.data.len() != call.outputs.iter().map(|(_, length)| length).sum::<usize>() {
         return Err(WireError::Malformed("call reply").into());
     }
-    Ok(Some(Box::new(move |doors| {
+    Ok(Some(Box::new(move |supervisor| {
         if call.number == nr::TIMES {
             add_own_times(&call, &mut reply.data);
         }
         if let Err(errno) = write_outputs(&call, &reply.data) {
             reply.result = -i64::from(errno);
         }
-        complete_call(doors, call, &reply);
+        complete_call(supervisor, call, &reply);
     })))
 }
 
@@ -185,9 +193,9 @@ fn is_signalled(tid: i32) -> bool {
 }
 
 /// Completes a call by answering its seccomp notification with the reply's result.
-pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
+pub fn complete_call(supervisor: &SupervisorState, mut call: Call, reply: &Reply) {
     let result = reply.result;
-    let is_attached = match doors.mount.guests.lock().thread_mut(call.tid) {
+    let is_attached = match supervisor.mount.guests.lock().thread_mut(call.tid) {
         Some(thread) => {
             thread.call = None;
             thread.attached
@@ -197,7 +205,7 @@ pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
     let install = match std::mem::replace(&mut call.then, ReplyAction::Answer) {
         ReplyAction::Install(gift) if result >= 0 => Some(gift),
         ReplyAction::Install(gift) => {
-            doors.mount.files.handles.forget(gift.handle);
+            supervisor.mount.files.handles.forget(gift.handle);
             None
         }
         then => {
@@ -205,11 +213,13 @@ pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
             None
         }
     };
-    handles::raise_signals(&doors.mount, (call.pid, call.tid), reply.notes);
+    handles::raise_signals(&supervisor.mount, (call.pid, call.tid), reply.notes);
     if result == -i64::from(libc::EINTR) && call.cancelled {
         let error = match call.restart {
             // An interruption for migration or `ptrace` inspection must be invisible to the guest.
-            _ if (is_attached || doors.mount.guests.is_departing(call.pid)) && !is_signalled(call.tid) => {
+            _ if (is_attached || supervisor.mount.guests.is_departing(call.pid))
+                && !is_signalled(call.tid) =>
+            {
                 -ERESTARTNOINTR
             }
             _ if reply.notes & reply_flags::NO_RESTART != 0 => -i64::from(libc::EINTR),
@@ -218,7 +228,7 @@ pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
             Restart::Restart => -ERESTARTSYS,
             Restart::NoHandler => -ERESTARTNOHAND,
         };
-        doors.tracer.send(Order::AnswerInterrupted {
+        supervisor.tracer.send(Order::AnswerInterrupted {
             tid: call.tid,
             listener: Arc::clone(&call.listener),
             notification: call.notification,
@@ -233,11 +243,14 @@ pub fn complete_call(doors: &SupervisorState, mut call: Call, reply: &Reply) {
         result
     };
     let answer = match (install, &call.then) {
-        (Some(gift), _) => match doors.installer.install(&call.listener, call.notification, gift) {
+        (Some(gift), _) => match supervisor
+            .installer
+            .install(&call.listener, call.notification, gift)
+        {
             Ok(_) => return,
             Err(error) => {
-                doors.mount.files.handles.forget(gift.handle);
-                doors.close_object(call.pid, gift.handle);
+                supervisor.mount.files.handles.forget(gift.handle);
+                supervisor.close_object(call.pid, gift.handle);
                 Answer::Result(-i64::from(afield_guests::sys::errno(&error)))
             }
         },

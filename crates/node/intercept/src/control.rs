@@ -43,7 +43,7 @@ impl SyscallSupervisor {
                     // FUSE does not support `O_ASYNC`.
                     _ => (libc::O_ASYNC, ReplyAction::Answer),
                 };
-                let handles = &self.doors.mount.files.handles;
+                let handles = &self.supervisor.mount.files.handles;
                 let flags = (descriptor.flags | u64::from(handles.home_flags(handle))) & !(flag as u64);
                 let flags = if on == [0; 4] { flags } else { flags | flag as u64 };
                 handles.set_flags(handle, flags as u32, flag as u32);
@@ -72,7 +72,7 @@ impl SyscallSupervisor {
     /// cache, where such a file is always at EOF.
     pub(super) fn bypass_page_cache(&self, tid: i32, pid: u32, number: u32) {
         let is_unsized = match descriptor_kind(tid, number) {
-            Some(DescriptorKind::Handle(handle)) => !self.doors.mount.files.handles.is_seekable(handle),
+            Some(DescriptorKind::Handle(handle)) => !self.supervisor.mount.files.handles.is_seekable(handle),
             Some(DescriptorKind::File) => is_synthetic(tid, number),
             _ => false,
         };
@@ -80,7 +80,7 @@ impl SyscallSupervisor {
         if !is_unsized || look_up(tid, number).is_none_or(is_direct) {
             return;
         }
-        if let Err(error) = self.doors.installer.set_direct(pid, number) {
+        if let Err(error) = self.supervisor.installer.set_direct(pid, number) {
             debug!("a descriptor of {pid}: {error}");
         }
     }
@@ -89,7 +89,7 @@ impl SyscallSupervisor {
     /// `close` checks for remaining duplicates.
     pub(super) fn note_duplicate(&self, tid: i32, pid: u32, number: u32) {
         if let Some(handle) = self.home_handle(tid, number)
-            && let Some(process) = self.doors.mount.guests.lock().process_mut(pid)
+            && let Some(process) = self.supervisor.mount.guests.lock().process_mut(pid)
         {
             process.duplicates.add(handle);
         }
@@ -128,7 +128,7 @@ impl SyscallSupervisor {
         let what = (arguments[2] as i64, u64::from(command as u32), size);
         let send = |id| {
             handles::send_operation_with(
-                &self.doors.mount,
+                &self.supervisor.mount,
                 id,
                 pid,
                 (HandleOp::Control, handle),
@@ -136,7 +136,7 @@ impl SyscallSupervisor {
                 (&data, 0),
             )
         };
-        later(self.doors.begin(call, false, send))
+        later(self.supervisor.begin(call, false, send))
     }
 
     /// Handles `ioctl(SIOCGIFCONF)`, the only supported socket `ioctl` whose structure contains a pointer.
@@ -155,14 +155,14 @@ impl SyscallSupervisor {
         memory::read(tid, place, &mut structure).map_err(|error| errno(&error))?;
         let length = i32::from_ne_bytes([structure[0], structure[1], structure[2], structure[3]]);
         let address = u64::from_ne_bytes(structure[8..16].try_into().map_err(|_| libc::EINVAL)?);
-        let room = if address == 0 {
+        let capacity = if address == 0 {
             0
         } else {
             usize::try_from(length)
                 .map_err(|_| libc::EINVAL)?
                 .min(INTERFACES_BYTES_MAX)
         };
-        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let mut result = reply.result;
             if result >= 0 {
                 let put = memory::write(tid, address, &reply.data).and_then(|()| {
@@ -175,7 +175,7 @@ impl SyscallSupervisor {
                 });
                 result = put.map_or_else(|error| -i64::from(errno(&error)), |()| 0);
             }
-            calls::complete_call(doors, call, &Reply { result, ..reply });
+            calls::complete_call(supervisor, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
@@ -184,9 +184,10 @@ impl SyscallSupervisor {
             Restart::Always,
             Some(handle),
         );
-        let what = (0, u64::from(SIOCGIFCONF), room);
-        let send = |id| handles::send_operation(&self.doors.mount, id, pid, HandleOp::Ioctl, handle, what);
-        later(self.doors.begin(call, false, send))
+        let what = (0, u64::from(SIOCGIFCONF), capacity);
+        let send =
+            |id| handles::send_operation(&self.supervisor.mount, id, pid, HandleOp::Ioctl, handle, what);
+        later(self.supervisor.begin(call, false, send))
     }
 
     /// Returns true for files that `epoll` would reject at home but accepts on any FUSE file system.
@@ -195,20 +196,24 @@ impl SyscallSupervisor {
             return false;
         };
         if descriptor.inode & (HANDLE | SPECIAL) != 0 {
-            let handle = self.doors.mount.files.object_of(descriptor.inode);
-            return handle.is_some_and(|handle| self.doors.mount.files.handles.is_seekable(handle));
+            let handle = self.supervisor.mount.files.object_of(descriptor.inode);
+            return handle.is_some_and(|handle| self.supervisor.mount.files.handles.is_seekable(handle));
         }
-        self.doors.mount.files.mount_points.is_mount(descriptor.mount)
+        self.supervisor
+            .mount
+            .files
+            .mount_points
+            .is_mount(descriptor.mount)
     }
 
     /// Handles `lseek` on a file whose offset is shared with home.
     pub(super) fn seek(&mut self, notification: &Notification, tid: i32, pid: u32) -> Result<Verdict, i32> {
         let arguments = notification.arguments;
         match self.home_object(tid, arguments[0] as u32) {
-            Some((handle, descriptor)) if self.doors.mount.files.handles.is_seekable(handle) => {
+            Some((handle, descriptor)) if self.supervisor.mount.files.handles.is_seekable(handle) => {
                 // The node's file offset does not change. Record it so that the next read is not mistaken for
                 // a seek.
-                self.doors
+                self.supervisor
                     .mount
                     .files
                     .handles
@@ -244,5 +249,5 @@ pub(super) fn is_pollable_synthetic(tid: i32, number: u32) -> bool {
         || name.starts_with("/proc")
             && name
                 .file_name()
-                .is_some_and(|name| tells.iter().any(|told| name == *told))
+                .is_some_and(|name| tells.iter().any(|candidate| name == *candidate))
 }

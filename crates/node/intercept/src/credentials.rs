@@ -28,7 +28,7 @@ impl SyscallSupervisor {
     pub(super) fn track_ipc_owner(&self, call: &InterceptedCall) {
         /// The capability number of `CAP_IPC_OWNER`.
         const CAP_IPC_OWNER: u64 = 15;
-        if !self.doors.mount.files.home.is_privileged() {
+        if !self.supervisor.mount.files.home.is_privileged() {
             return;
         }
         let [first, second, ..] = call.arguments;
@@ -46,17 +46,17 @@ impl SyscallSupervisor {
         if gives_up && credentials::owns_ipc(call.tid) {
             let tid = call.tid;
             let give_up = move |tracer: &mut Tracer| tracer.schedule_ipc_owner_drop(tid);
-            self.doors.tracer.send(Order::Do(Task(Box::new(give_up))));
+            self.supervisor.tracer.send(Order::Do(Task(Box::new(give_up))));
         }
     }
 
     /// Handles the `setuid` family. Both kernels execute the call, unless it changes nothing.
     pub(super) fn change_user(&self, call: &InterceptedCall) -> Option<Verdict> {
-        if changes_nothing(&self.doors, call.tid, call.number, &call.arguments) {
+        if changes_nothing(&self.supervisor, call.tid, call.number, &call.arguments) {
             return Some(EXECUTE);
         }
         if matches!(call.number, nr::SETUID | nr::SETREUID | nr::SETRESUID) {
-            waits::change_user(&self.doors, call.pid);
+            waits::change_user(&self.supervisor, call.pid);
         }
         None
     }
@@ -64,20 +64,20 @@ impl SyscallSupervisor {
     /// Handles `setfsuid` and `setfsgid`, which return the previous id whether or not they succeed.
     pub(super) fn change_file_user(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let id = file_id(call.tid, call.number).ok_or(libc::ESRCH)?;
-        let then = move |doors: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
+        let then = move |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
             match reply.result {
                 0.. => call.then = ReplyAction::Execute,
                 // The caller does not see a refusal as an error.
                 _ => reply.result = id.into(),
             }
-            calls::complete_call(doors, call, &reply);
+            calls::complete_call(supervisor, call, &reply);
         };
         self.forward_on(call, ReplyAction::Continue(Box::new(then)))
     }
 }
 
 /// Returns whether a call only sets ids to their current values, so that it need not be forwarded.
-fn changes_nothing(doors: &SupervisorState, tid: i32, number: u32, arguments: &[u64; 6]) -> bool {
+fn changes_nothing(supervisor: &SupervisorState, tid: i32, number: u32, arguments: &[u64; 6]) -> bool {
     let (kind, count) = match number {
         nr::SETUID => ("uid", 1),
         nr::SETREUID => ("uid", 2),
@@ -89,7 +89,7 @@ fn changes_nothing(doors: &SupervisorState, tid: i32, number: u32, arguments: &[
     };
     // If the sandbox cannot map home's ids, a guest that is root at home has other ids than it appears to
     // have.
-    let home = &doors.mount.files.home;
+    let home = &supervisor.mount.files.home;
     if home.is_privileged() && home.owners().is_some() {
         return false;
     }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_found_where_they_are_one() {
+    fn uniform_ids_are_parsed_and_mapped() {
         let status = "Name:\tx\nUid:\t100007\t100007\t100007\t100007\nGid:\t5\t5\t6\t5\n";
         assert_eq!(
             (parse_uniform_id(status, "uid"), parse_uniform_id(status, "gid")),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_what_is() {
+    fn unchanged_ids_are_recognized() {
         assert!(is_id(7, &[7]) && is_id(7, &[UNCHANGED, 7, UNCHANGED]) && is_id(7, &[UNCHANGED; 3]));
         assert!(!is_id(7, &[UNCHANGED]) && !is_id(7, &[7, 8]) && !is_id(0, &[1]));
     }

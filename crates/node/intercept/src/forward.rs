@@ -96,8 +96,8 @@ impl SyscallSupervisor {
         then: (ReplyAction, Vec<(u64, usize)>),
     ) -> Result<Verdict, i32> {
         let call = self.call(notification, who, then, Restart::Always, Some(handle));
-        let send = |id| handles::send_operation(&self.doors.mount, id, who.1, op, handle, what);
-        later(self.doors.begin(call, false, send))
+        let send = |id| handles::send_operation(&self.supervisor.mount, id, who.1, op, handle, what);
+        later(self.supervisor.begin(call, false, send))
     }
 
     /// Forwards a system call to home.
@@ -218,16 +218,16 @@ impl SyscallSupervisor {
         }
         let mut result = 0;
         if let Some(opens) = row.new_descriptor(&arguments) {
-            result = self.doors.installer.new_handles(1);
-            self.doors.mount.files.handles.add(result, true, 0);
+            result = self.supervisor.installer.new_handles(1);
+            self.supervisor.mount.files.handles.add(result, true, 0);
             let mut access = libc::O_RDWR as u32;
             if number == nr::IOCTL {
                 // `TIOCGPTPEER` opens the slave side of a pseudo-terminal.
-                self.doors.mount.files.handles.mark_terminal(result);
+                self.supervisor.mount.files.handles.mark_terminal(result);
                 access = arguments[2] as u32 & libc::O_ACCMODE as u32;
             }
             if number == nr::SOCKET && arguments[0] as i32 == libc::AF_NETLINK {
-                self.doors.mount.files.handles.mark_netlink(result);
+                self.supervisor.mount.files.handles.mark_netlink(result);
             }
             then = ReplyAction::Install(NewDescriptor {
                 handle: result,
@@ -242,7 +242,7 @@ impl SyscallSupervisor {
                 .ok()
                 .and_then(|buffers| buffers.first().map(|buffer| buffer.data))
             {
-                circuits::track_connect(&self.doors, handle, (tid, pid, arguments[0] as u32), address);
+                circuits::track_connect(&self.supervisor, handle, (tid, pid, arguments[0] as u32), address);
             }
         }
         let header = CallHeader {
@@ -258,27 +258,27 @@ impl SyscallSupervisor {
         let call = Call {
             number,
             sized_output: measured,
-            cache_effect: self.doors.mount.facts.sent(number, &arguments, pid),
+            cache_effect: self.supervisor.mount.facts.sent(number, &arguments, pid),
             ..self.call(notification, (tid, pid), (then, outputs), restart, object)
         };
         if matches!(number, nr::WAIT4 | nr::WAITID) {
             match waits::parse_wait(number, &arguments) {
-                Some(wait) if self.doors.families.lock().is_local(pid) => {
+                Some(wait) if self.supervisor.families.lock().is_local(pid) => {
                     return self.wait(call, wait, payload);
                 }
-                _ => waits::defer_to_home(&self.doors, pid),
+                _ => waits::defer_to_home(&self.supervisor, pid),
             }
         }
         let send = |id| {
-            if self.doors.mount.files.home.has_locks() {
+            if self.supervisor.mount.files.home.has_locks() {
                 // If the mount is gone, there is nothing to flush.
-                let _ = afield_mount::fs::drain_requests(&self.doors.mount);
+                let _ = afield_mount::fs::drain_requests(&self.supervisor.mount);
             }
-            if object.is_some_and(|handle| circuits::intercept_call(&self.doors, handle, &payload, id)) {
+            if object.is_some_and(|handle| circuits::intercept_call(&self.supervisor, handle, &payload, id)) {
                 return Ok(());
             }
             let send = || {
-                self.doors
+                self.supervisor
                     .mount
                     .writer
                     .write_frame(Kind::Call, id, &[&payload])
@@ -289,14 +289,14 @@ impl SyscallSupervisor {
             };
             match object {
                 Some(handle) => {
-                    let streams = &self.doors.mount.files.handles.streams;
-                    streams.ask(&self.doors.mount, handle, id, send)
+                    let streams = &self.supervisor.mount.files.handles.streams;
+                    streams.ask(&self.supervisor.mount, handle, id, send)
                 }
                 None => send(),
             }
         };
         later(
-            self.doors
+            self.supervisor
                 .begin(call, row.blocks && row.restart != Restart::Always, send),
         )
     }
@@ -318,7 +318,7 @@ impl SyscallSupervisor {
             None,
         );
         later(
-            self.doors
+            self.supervisor
                 .request_homecoming(call, &homecoming_header(notification, pid, arguments)),
         )
     }

@@ -216,7 +216,7 @@ impl SupervisorState {
         match pid {
             // A wait call blocked on the node is unknown to home.
             Some(pid) if self.families.lock().cancel_wait(pid, id) => {
-                self.with_memory(Box::new(move |doors| waits::interrupt(doors, id)));
+                self.with_memory(Box::new(move |supervisor| waits::interrupt(supervisor, id)));
             }
             Some(_) => self.mount.cancel(id),
             None => {}

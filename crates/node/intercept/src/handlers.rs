@@ -114,7 +114,7 @@ impl SyscallSupervisor {
             Handler::Class | Handler::MigrateHome => return Ok(None),
 
             Handler::Scheduling => match arguments[0] as u32 {
-                thread @ 1.. if self.doors.mount.guests.find_inner(thread).is_none() => return Ok(None),
+                thread @ 1.. if self.supervisor.mount.guests.find_inner(thread).is_none() => return Ok(None),
                 _ if number == nr::SCHED_SETAFFINITY => self.set_affinity(tid, arguments)?,
                 _ => EXECUTE,
             },
@@ -136,7 +136,7 @@ impl SyscallSupervisor {
             }
             Handler::ProcessDescriptor => {
                 // A pidfd lets its owner observe a child's exit at home, so waits must go there too.
-                waits::defer_to_home(&self.doors, pid);
+                waits::defer_to_home(&self.supervisor, pid);
                 return Ok(None);
             }
             Handler::ProcessGroup => {
@@ -149,7 +149,7 @@ impl SyscallSupervisor {
                 return Ok(is_about_one.then_some(EXECUTE));
             }
             Handler::Timer => {
-                self.doors.note_timer(pid);
+                self.supervisor.note_timer(pid);
                 EXECUTE
             }
             Handler::Trace => self.trace(notification, who, arguments)?,
@@ -171,7 +171,7 @@ impl SyscallSupervisor {
             Handler::Link => self.read_link(notification, tid, pid, (number, false))?,
             Handler::Owner => self.change_owner(call)?,
             Handler::Status => {
-                self.doors.tracer.send(Order::AnswerStopping {
+                self.supervisor.tracer.send(Order::AnswerStopping {
                     tid,
                     listener: Arc::clone(&self.listener),
                     notification: notification.id,
@@ -184,14 +184,14 @@ impl SyscallSupervisor {
                 self.forward(notification, tid, pid, nr::SYNC, [0; 6], ReplyAction::Execute)?
             }
             Handler::Watch => {
-                self.doors
+                self.supervisor
                     .mount
                     .files
                     .coherent
                     .watches(arguments[2] as u32 & READING != 0);
                 // Flush earlier closes, which the new watch must not report. If the mount is gone, so is the
                 // session.
-                let _ = afield_mount::fs::drain_requests(&self.doors.mount);
+                let _ = afield_mount::fs::drain_requests(&self.supervisor.mount);
                 return Ok(None);
             }
             Handler::WorkingDirectory => self.working_directory(notification, tid, pid, arguments)?,
@@ -214,7 +214,7 @@ impl SyscallSupervisor {
             Handler::Readiness => self.watch_readiness(call)?,
             Handler::Segment => {
                 let go_on = || self.answer(notification.id, Answer::Continue);
-                self.doors.segments.number(go_on);
+                self.supervisor.segments.number(go_on);
                 Verdict::Later
             }
             Handler::Splice => {

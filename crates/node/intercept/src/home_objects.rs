@@ -26,7 +26,7 @@ impl SyscallSupervisor {
     /// Returns whether a descriptor refers to a pipe, socket or other non-seekable file that is open at home.
     fn is_stream(&self, tid: i32, number: u64) -> bool {
         let handle = self.home_handle(tid, number as u32);
-        handle.is_some_and(|handle| !self.doors.mount.files.handles.is_seekable(handle))
+        handle.is_some_and(|handle| !self.supervisor.mount.files.handles.is_seekable(handle))
     }
 
     /// Checks for a free descriptor slot before forwarding `accept`, because an accepted connection cannot be
@@ -55,7 +55,7 @@ impl SyscallSupervisor {
             && u32::from_ne_bytes(events) & libc::EPOLLET as u32 != 0
             && let Some(handle) = self.home_handle(tid, number)
         {
-            self.doors.mount.files.handles.want_edges(handle);
+            self.supervisor.mount.files.handles.want_edges(handle);
         }
         Ok(EXECUTE)
     }
@@ -83,14 +83,14 @@ impl SyscallSupervisor {
             return Ok(EXECUTE);
         };
         let header = homecoming_header(call.notification, call.pid, call.arguments);
-        let decide = move |doors: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
+        let decide = move |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
             // Unless it is a pipe, the node's kernel gives the right error.
             call.then = ReplyAction::Execute;
             if reply.result < 0 {
-                return crate::calls::complete_call(doors, call, &Reply { result: 0, ..reply });
+                return crate::calls::complete_call(supervisor, call, &Reply { result: 0, ..reply });
             }
             // This fails only when the session ends.
-            let _ = doors.request_homecoming(call, &header);
+            let _ = supervisor.request_homecoming(call, &header);
         };
         let (query, then) = (
             (0, libc::F_GETPIPE_SZ as u64, 0),
@@ -121,7 +121,11 @@ impl SyscallSupervisor {
             .is_some_and(|file| file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR);
         if is_writable {
             // Non-seekable objects were rejected above.
-            mapped::note(&self.doors.mount, call.pid, self.home_handle(tid, number as u32));
+            mapped::note(
+                &self.supervisor.mount,
+                call.pid,
+                self.home_handle(tid, number as u32),
+            );
         }
         if let Some(verdict) = self.map_at_home(call) {
             return verdict;
@@ -136,12 +140,12 @@ impl SyscallSupervisor {
     /// Handles a shared writable `mmap` of a file open at home: asks home for the file's seals, and fails
     /// with `EPERM` if they forbid writing.
     fn map_unless_sealed(&mut self, call: &InterceptedCall, handle: u64) -> Result<Verdict, i32> {
-        let decide = |doors: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
+        let decide = |supervisor: &Arc<SupervisorState>, mut call: Call, reply: Reply| {
             let seals = reply.result.max(0) as i32;
             let is_sealed = seals & (libc::F_SEAL_WRITE | libc::F_SEAL_FUTURE_WRITE) != 0;
             let result = if is_sealed { -i64::from(libc::EPERM) } else { 0 };
             call.then = ReplyAction::Execute;
-            crate::calls::complete_call(doors, call, &Reply { result, ..reply });
+            crate::calls::complete_call(supervisor, call, &Reply { result, ..reply });
         };
         let (query, then) = (
             (0, libc::F_GET_SEALS as u64, 0),
@@ -167,7 +171,7 @@ impl SyscallSupervisor {
         }
         match self.home_handle(call.tid, number as u32) {
             Some(handle) if command as i32 == libc::F_GETFL => {
-                let at_home = u64::from(self.doors.mount.files.handles.home_flags(handle));
+                let at_home = u64::from(self.supervisor.mount.files.handles.home_flags(handle));
                 if at_home == 0 {
                     return Ok(EXECUTE);
                 }
@@ -178,7 +182,7 @@ impl SyscallSupervisor {
             }
             Some(handle) if command as i32 == libc::F_SETFL => {
                 let settable = (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME) as u32;
-                self.doors
+                self.supervisor
                     .mount
                     .files
                     .handles

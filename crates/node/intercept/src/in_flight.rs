@@ -139,16 +139,20 @@ impl DescriptorsInFlight {
         Some(InstalledDescriptor { number, in_socket })
     }
 
-    /// Calls `look` with the number and `/proc` link target of each descriptor that the session holds,
+    /// Calls `inspect` with the number and `/proc` link target of each descriptor that the session holds,
     /// skipping the ids in `but`. Stops at the first error.
-    pub fn check<E>(&self, but: &[u64], mut look: impl FnMut(u32, &[u8]) -> Result<(), E>) -> Result<(), E> {
+    pub fn check<E>(
+        &self,
+        but: &[u64],
+        mut inspect: impl FnMut(u32, &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         for (promise, place) in &self.waiting().places {
             if let Holder::Here(file) = place
                 && !but.contains(promise)
             {
                 let number = file.as_raw_fd() as u32;
                 let link = std::fs::read_link(format!("/proc/thread-self/fd/{number}")).unwrap_or_default();
-                look(number, link.as_os_str().as_encoded_bytes())?;
+                inspect(number, link.as_os_str().as_encoded_bytes())?;
             }
         }
         Ok(())

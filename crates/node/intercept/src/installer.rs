@@ -181,27 +181,27 @@ impl Installer {
     /// Registers a seccomp listener with init and returns its id.
     pub fn add_listener(&self, listener: OwnedFd) -> io::Result<u32> {
         let number = self.listener_next.fetch_add(1, Ordering::Relaxed);
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: ADD_LISTENER,
             listener: number,
             ..InitRequest::default()
         };
         let channel = lock(&self.channel);
         let channel = channel.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        sockets::send_with(channel, wish.as_bytes(), listener.as_fd())?;
+        sockets::send_with(channel, request.as_bytes(), listener.as_fd())?;
         Ok(number)
     }
 
     /// Unregisters a seccomp listener that has no blocked calls left.
     pub fn remove_listener(&self, number: u32) {
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: REMOVE_LISTENER,
             listener: number,
             ..InitRequest::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
             // If init is gone, there is nothing to remove.
-            let _ = channel.write_all(wish.as_bytes());
+            let _ = channel.write_all(request.as_bytes());
         }
     }
 
@@ -211,7 +211,7 @@ impl Installer {
     /// # Errors
     /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process is gone.
     pub fn install(&self, listener: &Listener, notification: u64, gift: NewDescriptor) -> io::Result<i32> {
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: INSTALL,
             listener: listener.number(),
             notification,
@@ -220,7 +220,7 @@ impl Installer {
             flags: gift.flags & PRESERVED_FLAGS,
             answers: u32::from(gift.answers),
         };
-        self.ask(wish)
+        self.ask(request)
     }
 
     /// Sets `O_DIRECT` on the open file behind a guest's descriptor.
@@ -297,14 +297,14 @@ impl Installer {
 
     /// Asks init to close a held descriptor that will never be received.
     pub fn drop_held(&self, promise: u64) {
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: DROP_HELD,
             handle: promise,
             ..InitRequest::default()
         };
         if let Some(channel) = &mut *lock(&self.channel) {
             // If init is gone, so is the descriptor.
-            let _ = channel.write_all(wish.as_bytes());
+            let _ = channel.write_all(request.as_bytes());
         }
     }
 
@@ -322,7 +322,7 @@ impl Installer {
         flags: u32,
     ) -> io::Result<i32> {
         let kept = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC;
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: OPEN,
             listener: listener.number(),
             notification,
@@ -331,7 +331,7 @@ impl Installer {
             flags: flags & kept as u32,
             answers: sought.path.len() as u32,
         };
-        self.ask_with(wish, sought.path)
+        self.ask_with(request, sought.path)
     }
 
     /// Redirects the `targets` descriptors to a home object, and returns how many were replaced. Blocks on
@@ -340,7 +340,7 @@ impl Installer {
     /// # Errors
     /// The object cannot be opened.
     pub fn replace(&self, gift: NewDescriptor, targets: &[Target]) -> io::Result<usize> {
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: REPLACE,
             handle: gift.handle,
             offset: gift.offset.unwrap_or(-1),
@@ -348,19 +348,19 @@ impl Installer {
             answers: targets.len() as u32,
             ..InitRequest::default()
         };
-        self.ask_with(wish, targets.as_bytes())
+        self.ask_with(request, targets.as_bytes())
             .map(|count| count as usize)
     }
 
     /// Returns a `NETLINK_SOCK_DIAG` socket for the sandbox's network namespace. Blocks on init.
     pub fn open_sock_diag(&self) -> io::Result<OwnedFd> {
-        let wish = InitRequest {
+        let request = InitRequest {
             opcode: OPEN_SOCK_DIAG,
             ..InitRequest::default()
         };
         let mut channel = lock(&self.channel);
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        channel.write_all(wish.as_bytes())?;
+        channel.write_all(request.as_bytes())?;
         let mut answer = [0; 4];
         let received = sockets::receive_with(channel, &mut answer)?;
         channel.read_exact(&mut answer[received.count..])?;
@@ -369,14 +369,14 @@ impl Installer {
             .ok_or_else(|| io::Error::from_raw_os_error(-i32::from_ne_bytes(answer)))
     }
 
-    fn ask(&self, wish: InitRequest) -> io::Result<i32> {
-        self.ask_with(wish, &[])
+    fn ask(&self, request: InitRequest) -> io::Result<i32> {
+        self.ask_with(request, &[])
     }
 
-    fn ask_with(&self, wish: InitRequest, path: &[u8]) -> io::Result<i32> {
+    fn ask_with(&self, request: InitRequest, path: &[u8]) -> io::Result<i32> {
         let mut channel = lock(&self.channel);
         let channel = channel.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        channel.write_all(wish.as_bytes())?;
+        channel.write_all(request.as_bytes())?;
         channel.write_all(path)?;
         let mut answer = [0; 4];
         channel.read_exact(&mut answer)?;
@@ -421,16 +421,16 @@ impl Helper {
     /// # Errors
     /// The session is gone.
     pub fn serve(&mut self, hidden: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
-        let mut wish = InitRequest::default();
-        let received = sockets::receive_with(&self.channel, wish.as_mut_bytes())?;
+        let mut request = InitRequest::default();
+        let received = sockets::receive_with(&self.channel, request.as_mut_bytes())?;
         if received.count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.channel
-            .read_exact(&mut wish.as_mut_bytes()[received.count..])?;
-        match (wish.opcode, received.descriptor) {
+            .read_exact(&mut request.as_mut_bytes()[received.count..])?;
+        match (request.opcode, received.descriptor) {
             (INSTALL, _) => {
-                let result = self.install(&wish, hidden);
+                let result = self.install(&request, hidden);
                 let (answer, file) = match result {
                     Ok((number, file)) => (number, Some(file)),
                     Err(error) => (-errno(&error), None),
@@ -440,44 +440,44 @@ impl Helper {
                 drop(file);
             }
             (SET_DIRECT, _) => {
-                let result = seccomp::set_direct(wish.notification as i32, wish.listener as i32);
+                let result = seccomp::set_direct(request.notification as i32, request.listener as i32);
                 let answer = result.map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
             (IDENTIFY_FILE, _) => {
-                let start = PROBE_OFFSET + wish.handle as i64;
-                let result = seccomp::test_lock(wish.notification as i32, wish.listener as i32, start);
+                let start = PROBE_OFFSET + request.handle as i64;
+                let result = seccomp::test_lock(request.notification as i32, request.listener as i32, start);
                 let answer = result.map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
             (HOLD, _) => {
-                let result = seccomp::descriptor_of(wish.notification as i32, wish.listener as i32);
+                let result = seccomp::descriptor_of(request.notification as i32, request.listener as i32);
                 let answer = result.map_or_else(
                     |error| -errno(&error),
                     |file| {
-                        self.kept.insert(wish.handle, file);
+                        self.kept.insert(request.handle, file);
                         0
                     },
                 );
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
             (INSTALL_HELD, _) => {
-                let answer = self.install_held(&wish).unwrap_or_else(|error| -errno(&error));
+                let answer = self.install_held(&request).unwrap_or_else(|error| -errno(&error));
                 self.channel.write_all(&answer.to_ne_bytes())?;
-                if wish.offset == 0 {
-                    self.kept.remove(&wish.handle);
+                if request.offset == 0 {
+                    self.kept.remove(&request.handle);
                 }
             }
             (OPEN, _) => {
-                let mut path = vec![0; wish.answers as usize];
+                let mut path = vec![0; request.answers as usize];
                 self.channel.read_exact(&mut path)?;
-                let answer = self.open(&wish, &path).unwrap_or_else(|error| -errno(&error));
+                let answer = self.open(&request, &path).unwrap_or_else(|error| -errno(&error));
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
             (REPLACE, _) => {
-                let mut targets = vec![Target::default(); wish.answers as usize];
+                let mut targets = vec![Target::default(); request.answers as usize];
                 self.channel.read_exact(targets.as_mut_bytes())?;
-                let (answer, file) = match open_object(&wish, hidden) {
+                let (answer, file) = match open_object(&request, hidden) {
                     Ok(file) => (self.replace(&targets, &file), Some(file)),
                     Err(error) => (-errno(&error), None),
                 };
@@ -485,11 +485,11 @@ impl Helper {
                 drop(file);
             }
             (DROP_HELD, _) => {
-                self.kept.remove(&wish.handle);
+                self.kept.remove(&request.handle);
             }
             (WRITE_OUT, _) => {
                 let answer = self
-                    .write_out(wish.handle.into(), roots)
+                    .write_out(request.handle.into(), roots)
                     .map_or_else(|error| -errno(&error), |()| 0);
                 self.channel.write_all(&answer.to_ne_bytes())?;
             }
@@ -499,10 +499,10 @@ impl Helper {
             },
             (ADD_LISTENER, Some(listener)) => {
                 self.listeners
-                    .insert(wish.listener, Listener::new(listener, wish.listener));
+                    .insert(request.listener, Listener::new(listener, request.listener));
             }
             (REMOVE_LISTENER, _) => {
-                self.listeners.remove(&wish.listener);
+                self.listeners.remove(&request.listener);
             }
             _ => {}
         }
@@ -537,22 +537,22 @@ impl Helper {
         replaced.count() as i32
     }
 
-    fn install_held(&self, wish: &InitRequest) -> io::Result<i32> {
+    fn install_held(&self, request: &InitRequest) -> io::Result<i32> {
         let listener = self
             .listeners
-            .get(&wish.listener)
+            .get(&request.listener)
             .ok_or(io::ErrorKind::NotFound)?;
-        let file = self.kept.get(&wish.handle).ok_or(io::ErrorKind::NotFound)?;
+        let file = self.kept.get(&request.handle).ok_or(io::ErrorKind::NotFound)?;
         let only_path = rustix::fs::fcntl_getfl(file)?.contains(OFlags::PATH);
-        give(listener, wish, file, only_path)
+        give(listener, request, file, only_path)
     }
 
-    fn open(&self, wish: &InitRequest, path: &[u8]) -> io::Result<i32> {
+    fn open(&self, request: &InitRequest, path: &[u8]) -> io::Result<i32> {
         let listener = self
             .listeners
-            .get(&wish.listener)
+            .get(&request.listener)
             .ok_or(io::ErrorKind::NotFound)?;
-        let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
+        let flags = OFlags::from_bits_retain(request.flags) | OFlags::CLOEXEC;
         let only_path = flags.contains(OFlags::PATH);
         // Avoid files whose `open` blocks or has side effects, such as FIFOs and devices.
         let flags = flags
@@ -570,20 +570,21 @@ impl Helper {
             ResolveFlags::NO_SYMLINKS,
         )?;
         let status = rustix::fs::fstat(&file)?;
-        if status.st_ino != wish.handle || wish.offset >= 0 && status.st_dev != wish.offset as u64 {
+        if status.st_ino != request.handle || request.offset >= 0 && status.st_dev != request.offset as u64 {
             return Err(io::Error::from_raw_os_error(libc::ESTALE));
         }
-        give(listener, wish, &file, only_path)
+        give(listener, request, &file, only_path)
     }
 
-    fn install(&self, wish: &InitRequest, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {
+    fn install(&self, request: &InitRequest, hidden: &OwnedFd) -> io::Result<(i32, OwnedFd)> {
         let listener = self
             .listeners
-            .get(&wish.listener)
+            .get(&request.listener)
             .ok_or(io::ErrorKind::NotFound)?;
-        let file = open_object(wish, hidden)?;
-        let cloexec = wish.flags & libc::O_CLOEXEC as u32 != 0;
-        let number = listener.add_descriptor(wish.notification, file.as_fd(), cloexec, wish.answers != 0)?;
+        let file = open_object(request, hidden)?;
+        let cloexec = request.flags & libc::O_CLOEXEC as u32 != 0;
+        let number =
+            listener.add_descriptor(request.notification, file.as_fd(), cloexec, request.answers != 0)?;
         Ok((number, file))
     }
 }
@@ -600,22 +601,22 @@ pub fn open_sock_diag() -> io::Result<OwnedFd> {
 
 /// Opens the FUSE file that represents a file or socket open at home. `hidden` is the directory of such
 /// files.
-fn open_object(wish: &InitRequest, hidden: &OwnedFd) -> io::Result<OwnedFd> {
-    let flags = OFlags::from_bits_retain(wish.flags) | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(hidden, wish.handle.to_string(), flags, Mode::empty())?;
-    if wish.offset >= 0 {
-        rustix::fs::seek(&file, SeekFrom::Start(wish.offset as u64))?;
+fn open_object(request: &InitRequest, hidden: &OwnedFd) -> io::Result<OwnedFd> {
+    let flags = OFlags::from_bits_retain(request.flags) | OFlags::CLOEXEC;
+    let file = rustix::fs::openat(hidden, request.handle.to_string(), flags, Mode::empty())?;
+    if request.offset >= 0 {
+        rustix::fs::seek(&file, SeekFrom::Start(request.offset as u64))?;
     }
     Ok(file)
 }
 
 /// Installs a file in a blocked process. Seccomp cannot install `O_PATH` descriptors, so those are delivered
 /// inside a socket.
-fn give(listener: &Listener, wish: &InitRequest, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
-    let cloexec = wish.flags & libc::O_CLOEXEC as u32 != 0;
+fn give(listener: &Listener, request: &InitRequest, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
+    let cloexec = request.flags & libc::O_CLOEXEC as u32 != 0;
     if only_path {
         let socket = sockets::socket_with_descriptor(file.as_fd())?;
-        return listener.add_descriptor(wish.notification, socket.as_fd(), cloexec, false);
+        return listener.add_descriptor(request.notification, socket.as_fd(), cloexec, false);
     }
-    listener.add_descriptor(wish.notification, file.as_fd(), cloexec, false)
+    listener.add_descriptor(request.notification, file.as_fd(), cloexec, false)
 }

@@ -53,8 +53,8 @@ impl SyscallSupervisor {
         threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
         if let Some(limit) = file_limit_of(call)? {
             // Set the limit at home first, and on the node only if that succeeds.
-            let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
-                finish(doors, call, reply, limit)
+            let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
+                finish(supervisor, call, reply, limit)
             };
             return self
                 .forward_on(call, ReplyAction::Continue(Box::new(go_on)))
@@ -70,19 +70,25 @@ impl SyscallSupervisor {
     /// rather than home's.
     fn is_limit_of_guest(&self, arguments: &[u64; 6]) -> bool {
         let at_home = syscalls::HOME_LIMITS.contains(&(arguments[1] as u32));
-        !at_home && self.doors.mount.guests.process(arguments[0] as u32).is_some()
+        !at_home
+            && self
+                .supervisor
+                .mount
+                .guests
+                .process(arguments[0] as u32)
+                .is_some()
     }
 }
 
-fn finish(doors: &Arc<SupervisorState>, call: Call, mut reply: Reply, limit: FileLimit) {
+fn finish(supervisor: &Arc<SupervisorState>, call: Call, mut reply: Reply, limit: FileLimit) {
     if reply.result != 0 {
-        return complete_call(doors, call, &reply);
+        return complete_call(supervisor, call, &reply);
     }
     if let Err(errno) = write_outputs(&call, &reply.data) {
         // The limit takes effect despite the error.
         reply.result = -i64::from(errno);
     }
-    doors.tracer.send(Order::LimitFiles {
+    supervisor.tracer.send(Order::LimitFiles {
         process: limit.process,
         soft: limit.soft,
         answer: CallAnswer {

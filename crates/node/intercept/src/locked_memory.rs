@@ -18,10 +18,10 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 impl SyscallSupervisor {
     /// Handles the `mlock` family and `mmap` with `MAP_LOCKED`.
     pub(super) fn lock_memory(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
-        if !self.doors.mount.files.home.is_privileged() || !exceeds_limit(call) {
+        if !self.supervisor.mount.files.home.is_privileged() || !exceeds_limit(call) {
             return Ok(EXECUTE);
         }
-        let then = |doors: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
+        let then = |supervisor: &Arc<SupervisorState>, mut call: Call, mut reply: Reply| {
             let has_to_stay = reply.result == -i64::from(libc::EPERM);
             if has_to_stay && let Err(error) = credentials::lift_memlock_limit(call.tid) {
                 debug!("locking memory of {}: {error}", call.pid);
@@ -31,7 +31,7 @@ impl SyscallSupervisor {
                 call.then = ReplyAction::Execute;
                 reply.result = 0;
             }
-            calls::complete_call(doors, call, &reply);
+            calls::complete_call(supervisor, call, &reply);
         };
         let then = ReplyAction::Continue(Box::new(then));
         self.migrate_home_for(call.notification, call.caller(), call.arguments, then)

@@ -16,48 +16,52 @@ pub struct SessionRef(pub Weak<SupervisorState>);
 
 impl Session for SessionRef {
     fn order(&self, order: FileOrder) {
-        let Some(doors) = self.0.upgrade() else {
+        let Some(supervisor) = self.0.upgrade() else {
             return;
         };
         // The tracer cannot reply while it waits for a call that it injected into the guest. Such a guest
         // does not return to its own code.
         let is_led = |tid: i32| {
-            doors
+            supervisor
                 .mount
                 .guests
                 .pid_of(tid)
-                .is_some_and(|pid| doors.mount.guests.is_injected(pid))
+                .is_some_and(|pid| supervisor.mount.guests.is_injected(pid))
         };
         match order {
-            FileOrder::ReplyAndStop { tid, reply } if is_led(tid) => doors.mount.files.pass_on(&reply),
-            FileOrder::ReplyInterrupted { tid, reply } if is_led(tid) => doors.mount.files.reply(&reply),
-            order => doors.tracer.send(order.into()),
+            FileOrder::ReplyAndStop { tid, reply } if is_led(tid) => supervisor.mount.files.pass_on(&reply),
+            FileOrder::ReplyInterrupted { tid, reply } if is_led(tid) => supervisor.mount.files.reply(&reply),
+            order => supervisor.tracer.send(order.into()),
         }
     }
 
     fn with_memory(&self, task: MemoryTask) {
-        if let Some(doors) = self.0.upgrade() {
-            doors.with_memory(Box::new(move |doors: &Arc<SupervisorState>| task(&doors.mount)));
+        if let Some(supervisor) = self.0.upgrade() {
+            supervisor.with_memory(Box::new(move |supervisor: &Arc<SupervisorState>| {
+                task(&supervisor.mount)
+            }));
         }
     }
 
     fn new_handle(&self) -> u64 {
-        self.0.upgrade().map_or(0, |doors| doors.installer.new_handles(1))
+        self.0
+            .upgrade()
+            .map_or(0, |supervisor| supervisor.installer.new_handles(1))
     }
 
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()> {
-        let doors = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-        doors.installer.write_out(connections)
+        let supervisor = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        supervisor.installer.write_out(connections)
     }
 
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool {
-        let doors = self.0.upgrade();
-        doors.is_some_and(|doors| circuits::intercept_operation(&doors, header, data, id))
+        let supervisor = self.0.upgrade();
+        supervisor.is_some_and(|supervisor| circuits::intercept_operation(&supervisor, header, data, id))
     }
 
     fn interrupts(&self, id: u64) -> bool {
         self.0
             .upgrade()
-            .is_some_and(|doors| circuits::interrupt(&doors, id))
+            .is_some_and(|supervisor| circuits::interrupt(&supervisor, id))
     }
 }

@@ -29,18 +29,18 @@ use crate::SupervisorState;
 use crate::forwarded::Unsent;
 
 /// Spawns a thread that serves a job's seccomp listener until no process uses the filter.
-pub fn start(doors: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
-    let door = SyscallSupervisor {
-        doors: Arc::clone(doors),
+pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
+    let syscalls = SyscallSupervisor {
+        supervisor: Arc::clone(supervisor),
         listener: Arc::new(listener),
         is_spread,
         reported: HashSet::new(),
     };
-    start_thread("notify", move || door.serve())
+    start_thread("notify", move || syscalls.serve())
 }
 
 pub(super) struct SyscallSupervisor {
-    pub(super) doors: Arc<SupervisorState>,
+    pub(super) supervisor: Arc<SupervisorState>,
     pub(super) listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     pub(super) is_spread: bool,
@@ -64,7 +64,7 @@ impl SyscallSupervisor {
     fn serve(mut self) {
         signal_checks::begin();
         loop {
-            let limit = signal_checks::run_due(&self.doors);
+            let limit = signal_checks::run_due(&self.supervisor);
             match self.listener.receive(limit) {
                 Ok(Received::Call(notification)) => self.notified(&notification),
                 Ok(Received::TimedOut) => {}
@@ -75,25 +75,25 @@ impl SyscallSupervisor {
                 }
             }
         }
-        self.doors.installer.remove_listener(self.listener.number());
+        self.supervisor.installer.remove_listener(self.listener.number());
     }
 
     fn notified(&mut self, notification: &Notification) {
         let tid = notification.tid as i32;
-        let Some(pid) = self.doors.mount.guests.pid_of(tid) else {
-            if self.doors.mount.guests.is_new_thread_injected(tid) {
+        let Some(pid) = self.supervisor.mount.guests.pid_of(tid) else {
+            if self.supervisor.mount.guests.is_new_thread_injected(tid) {
                 return self.answer(notification.id, Answer::Continue);
             }
             // The thread was killed in the meantime.
             return self.answer(notification.id, Answer::Result(-i64::from(libc::ESRCH)));
         };
-        if self.doors.mount.guests.is_injected(pid) {
+        if self.supervisor.mount.guests.is_injected(pid) {
             // The tracer injected this call while migrating the guest.
             return self.answer(notification.id, Answer::Continue);
         }
         // Any process that observes this call must also see the guest's earlier stores to mapped files.
-        if self.doors.mount.files.mapped.is_active() && notification.number as u32 != nr::MMAP {
-            mapped::flush(&self.doors.mount, Some(pid));
+        if self.supervisor.mount.files.mapped.is_active() && notification.number as u32 != nr::MMAP {
+            mapped::flush(&self.supervisor.mount, Some(pid));
         }
         let verdict = match self.decide(notification, tid, pid) {
             Ok(verdict) => verdict,
@@ -108,22 +108,22 @@ impl SyscallSupervisor {
     /// has arrived.
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
-        let doors = Arc::clone(&self.doors);
+        let supervisor = Arc::clone(&self.supervisor);
         let is_spread = self.is_spread;
         let again = Box::new(move |_: &Arc<_>| {
-            let mut door = Self {
-                doors,
+            let mut syscalls = Self {
+                supervisor,
                 listener,
                 is_spread,
                 reported: HashSet::new(),
             };
             // The notification is invalid only if the thread was killed.
-            if door.listener.is_waiting(notification.id) {
-                door.notified(&notification);
+            if syscalls.listener.is_waiting(notification.id) {
+                syscalls.notified(&notification);
             }
         });
-        let streams = &self.doors.mount.files.handles.streams;
-        streams.park(&self.doors.mount, handle, size, again);
+        let streams = &self.supervisor.mount.files.handles.streams;
+        streams.park(&self.supervisor.mount, handle, size, again);
     }
 
     pub(super) fn answer(&self, id: u64, answer: Answer) {
@@ -161,7 +161,7 @@ impl SyscallSupervisor {
                 notification: notification.id,
             };
             // A guest can use this call number itself, without the tracer having injected it.
-            return match self.doors.tracer.arrived(waiting) {
+            return match self.supervisor.tracer.arrived(waiting) {
                 true => Ok(Verdict::Later),
                 false => Err(libc::ENOSYS),
             };
@@ -178,7 +178,7 @@ impl SyscallSupervisor {
     /// Reports an unsupported system call to the user, once per call number.
     pub(super) fn report(&mut self, pid: u32, call: u32, errno: i32) {
         if self.reported.insert(call)
-            && let Err(error) = self.doors.mount.home.unsupported(pid, call, errno)
+            && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
         {
             debug!("notifying home: {error}");
         }
@@ -201,6 +201,9 @@ impl SyscallSupervisor {
         if descriptor.inode & (HANDLE | SPECIAL) == 0 {
             return None;
         }
-        Some((self.doors.mount.files.object_of(descriptor.inode)?, descriptor))
+        Some((
+            self.supervisor.mount.files.object_of(descriptor.inode)?,
+            descriptor,
+        ))
     }
 }

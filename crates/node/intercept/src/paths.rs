@@ -145,8 +145,8 @@ impl SyscallSupervisor {
             // The object is held by the deputy of the descriptor's owner.
             let what = (0, 0, size);
             let send =
-                |id| handles::send_operation(&self.doors.mount, id, owner, HandleOp::Name, handle, what);
-            return later(self.doors.begin(call, false, send));
+                |id| handles::send_operation(&self.supervisor.mount, id, owner, HandleOp::Name, handle, what);
+            return later(self.supervisor.begin(call, false, send));
         }
         // Files in the sandbox's own `/proc` must show the path by which they were opened.
         let hidden = format!("/{HIDDEN_DIRECTORY}");
@@ -178,7 +178,7 @@ impl SyscallSupervisor {
                 debug!("answering {id}: {error}");
             }
         };
-        self.doors.tracer.send(Order::Watch {
+        self.supervisor.tracer.send(Order::Watch {
             tid,
             watch: Watch::Links,
             then: Task(Box::new(go_on)),
@@ -238,13 +238,13 @@ impl SyscallSupervisor {
     /// # Errors
     /// The cached errno, if home has already reported that the file lacks this ACL.
     fn acl_query_inode(&self, tid: i32, path: &Option<Vec<u8>>, name: u64) -> Result<u64, i32> {
-        let coherent = &self.doors.mount.files.coherent;
+        let coherent = &self.supervisor.mount.files.coherent;
         let name = memory::read_string(tid, name, 255).unwrap_or_default();
         let way = path.clone().and_then(|path| GuestPath::new(libc::AT_FDCWD, path));
         let (Some(way), true) = (way, name.starts_with(b"system.posix_acl_")) else {
             return Ok(0);
         };
-        let Some(directory) = way.directory(&self.doors.mount, tid) else {
+        let Some(directory) = way.directory(&self.supervisor.mount, tid) else {
             return Ok(0);
         };
         let node = match way.split().1 {
@@ -265,7 +265,7 @@ impl SyscallSupervisor {
             true
         } else if gets {
             // The kernel shows file capabilities correctly only if the sandbox maps home's root user.
-            name == b"security.capability" && self.doors.mount.files.home.owners().is_some()
+            name == b"security.capability" && self.supervisor.mount.files.home.owners().is_some()
         } else {
             name.starts_with(b"security.")
         }
@@ -366,7 +366,7 @@ impl SyscallSupervisor {
     pub(super) fn change_owner(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
         let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
-        let owners = self.doors.mount.files.home.owners();
+        let owners = self.supervisor.mount.files.home.owners();
         if owners.is_none_or(|owners| owners.are_mapped(owner)) {
             return Ok(EXECUTE);
         }
@@ -382,7 +382,7 @@ impl SyscallSupervisor {
         (tid, pid): (i32, u32),
         arguments: [u64; 6],
     ) -> Result<Verdict, i32> {
-        if !self.doors.mount.files.home.is_privileged() {
+        if !self.supervisor.mount.files.home.is_privileged() {
             return Ok(Verdict::Answer(Answer::Continue));
         }
         match path_for_deputy(tid, arguments[0] as u32, vec![]) {
@@ -450,7 +450,7 @@ impl SyscallSupervisor {
         let (mount, node) = fuse_inode(&place("cwd")?)?;
         // After `chroot`, only home can resolve the path.
         let (_, root) = fuse_inode(&place("root")?)?;
-        let files = &self.doors.mount.files;
+        let files = &self.supervisor.mount.files;
         let leads_there =
             root == ROOT_INODE && files.mount_points.is_mount(mount) && files.coherent.leads_to(path, node);
         leads_there.then(|| [path, b"\0"].concat())
@@ -459,13 +459,13 @@ impl SyscallSupervisor {
     /// Returns the leader thread and home pid of guest `pid` if thread `tid` may inspect its descriptors,
     /// which requires the same user.
     pub(super) fn readable_guest(&self, tid: i32, pid: u32) -> Option<(i32, u32)> {
-        let (leader, owner) = self.doors.mount.guests.find_inner(pid)?;
+        let (leader, owner) = self.supervisor.mount.guests.find_inner(pid)?;
         let user = |tid: i32| {
             std::fs::metadata(format!("/proc/{tid}"))
                 .ok()
                 .map(|data| data.uid())
         };
-        (self.doors.mount.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?)
+        (self.supervisor.mount.guests.pid_of(tid) == Some(owner) || user(tid)? == user(leader)?)
             .then_some((leader, owner))
     }
 }

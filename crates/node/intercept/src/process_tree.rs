@@ -224,7 +224,7 @@ impl ProcessTree {
         if is_child && family.is_local {
             family.children.push(Child { pid, end: None });
         }
-        family.signalled.retain(|told| *told != pid);
+        family.signalled.retain(|signalled| *signalled != pid);
         let born = ProcessEntry::new(is_child.then_some(maker), family.user, here);
         self.families.insert(pid, born);
     }
@@ -240,8 +240,8 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of `pid` as orphans. The guest has exited, or will before any other guest hears
-    /// from home again.
+    /// Marks the children of `pid` as orphans. The guest has exited, or will before any other guest receives
+    /// another message from home.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -271,7 +271,7 @@ impl ProcessTree {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
         };
-        let place = family.signalled.iter().position(|told| *told == child);
+        let place = family.signalled.iter().position(|signalled| *signalled == child);
         place.and_then(|place| family.signalled.remove(place)).is_some()
     }
 
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn children_are_found_in_the_order_of_their_birth_and_once() {
+    fn children_are_found_once_in_creation_order() {
         let mut register = family(&[2, 3, 4]);
         assert!(matches!(
             ask(&mut register, 1, 1, LOOK),
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_a_child_that_another_thread_has_got_hears_that_there_is_none() {
+    fn wait_finds_no_child_after_another_thread_reaps_it() {
         let mut register = family(&[2]);
         for id in 1..=3 {
             let keeps = Wait {
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn use_of_resources_is_handed_on() {
+    fn resource_usage_propagates_to_the_parent() {
         let mut register = family(&[2]);
         register.add_child(2, 3, true, true);
         register.ended(3, 0, used(5));
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_once_whoever_is_asked() {
+    fn exit_is_reported_once_by_node_or_home() {
         let mut register = family(&[2, 3]);
         register.ended(2, 0, used(1));
         register.defer_to_home(1);
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn home_is_asked_for_good() {
+    fn deferring_waits_to_home_is_permanent() {
         let mut register = family(&[2, 3]);
         register.add_child(2, 4, true, true);
         assert!(matches!(ask(&mut register, 1, 1, ANY), WaitOutcome::Later));
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn core_dumps_are_home_s_to_tell_of() {
+    fn core_dumps_are_reported_by_home() {
         let mut register = family(&[2]);
         assert!(matches!(ask(&mut register, 1, 1, ANY), WaitOutcome::Later));
         let ended = register.ended(2, libc::SIGSEGV | 0x80, used(1));

@@ -21,20 +21,20 @@ impl SyscallSupervisor {
         let (tid, pid) = call.caller();
         // The node learns of a deputy's exit before any other message from home can reveal it.
         if call.number == nr::GETPPID
-            && let Some(parent) = self.doors.families.lock().living_parent_of(pid)
+            && let Some(parent) = self.supervisor.families.lock().living_parent_of(pid)
         {
             return Ok(Some(Verdict::Answer(Answer::Result(parent.into()))));
         }
         let Some((question, place)) = FactQuery::of(call.number, &call.arguments, pid) else {
             return Ok(None);
         };
-        let Some(said) = self.doors.mount.facts.get(pid, question) else {
+        let Some(cached) = self.supervisor.mount.facts.get(pid, question) else {
             return Ok(None);
         };
         if let Some(place) = place {
-            memory::write(tid, place, &said.data).map_err(|error| errno(&error))?;
+            memory::write(tid, place, &cached.data).map_err(|error| errno(&error))?;
         }
-        Ok(Some(Verdict::Answer(Answer::Result(said.result))))
+        Ok(Some(Verdict::Answer(Answer::Result(cached.result))))
     }
 
     /// Handles the `prctl` options that the node's kernel cannot handle alone.
@@ -42,7 +42,7 @@ impl SyscallSupervisor {
         match call.arguments[0] as i32 {
             libc::PR_SET_CHILD_SUBREAPER => {
                 // A subreaper may adopt children that the node does not track.
-                waits::defer_to_home(&self.doors, call.pid);
+                waits::defer_to_home(&self.supervisor, call.pid);
                 Ok(None)
             }
             libc::PR_SET_PDEATHSIG => {
@@ -60,14 +60,14 @@ impl SyscallSupervisor {
     /// Handles `prctl(PR_SET_NAME)`, giving the deputy the name of the guest's main thread.
     fn set_name(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let (tid, pid) = call.caller();
-        if self.doors.mount.guests.leader_of(pid) == Some(tid) {
+        if self.supervisor.mount.guests.leader_of(pid) == Some(tid) {
             let place = call.arguments[1];
             let name = memory::read_string(tid, place, NAME_BYTES_MAX).or_else(|_| {
                 let mut name = vec![0; NAME_BYTES_MAX];
                 memory::read(tid, place, &mut name).map(|()| name)
             });
             let name = name.map_err(|error| errno(&error))?;
-            if let Err(error) = self.doors.mount.home.name(pid, name) {
+            if let Err(error) = self.supervisor.mount.home.name(pid, name) {
                 debug!("notifying home: {error}");
             }
         }

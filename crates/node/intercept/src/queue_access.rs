@@ -43,7 +43,8 @@ impl SyscallSupervisor {
         const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
         let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();
         let name = name.filter(|name| !name.contains(&b'/'))?;
-        let queue = rustix::fs::statat(self.doors.queues.as_ref()?, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let queue =
+            rustix::fs::statat(self.supervisor.queues.as_ref()?, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
             return Some(true);
         }

@@ -28,7 +28,7 @@ impl SyscallSupervisor {
                 .map_or(0, |word| i32::from_ne_bytes(*word))
         };
         let (number, how) = (word(8) as u32, word(12));
-        let handles = &self.doors.mount.files.handles;
+        let handles = &self.supervisor.mount.files.handles;
         let handle = match how {
             libc::SIGEV_THREAD => self.home_handle(call.tid, number),
             _ => None,
@@ -52,7 +52,7 @@ impl SyscallSupervisor {
         );
         replaced.map_err(|error| errno(&error))?;
         // The C library's helper thread may already be blocked at home. Restart its call on the new socket.
-        self.doors
+        self.supervisor
             .interrupt_calls(|waiting| waiting.object == Some(handle));
         Ok(EXECUTE)
     }

@@ -29,7 +29,7 @@ impl SyscallSupervisor {
         }
         let file = look_up(call.tid, number as u32)?;
         // Memory files and devices of the node reach only the guest's descendants, which stay with it.
-        if !self.doors.mount.files.mount_points.is_mount(file.mount) {
+        if !self.supervisor.mount.files.mount_points.is_mount(file.mount) {
             return None;
         }
         let path = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).ok()?;

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_positive_and_have_a_place() {
+    fn ids_are_positive_and_have_a_valid_slot() {
         for random in [0, 1, u32::MAX, 0x8000_7fff, 0x1234_5678] {
             let number = number(random);
             assert!(number >= FIRST && i32::try_from(number).is_ok(), "{number}");

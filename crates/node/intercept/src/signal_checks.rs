@@ -47,17 +47,17 @@ pub fn defer(id: u64) -> bool {
 }
 
 /// Runs the signal checks that are due. Returns the time until the next check.
-pub fn run_due(doors: &SupervisorState) -> Option<Duration> {
+pub fn run_due(supervisor: &SupervisorState) -> Option<Duration> {
     CALLS.with_borrow_mut(|calls| {
         let calls = calls.as_mut()?;
         loop {
             let Call { id, begun } = calls.front()?;
-            if doors.has_call(*id) {
+            if supervisor.has_call(*id) {
                 let left = CHECK_DELAY.saturating_sub(begun.elapsed());
                 if !left.is_zero() {
                     return Some(left);
                 }
-                doors.check_signals(*id);
+                supervisor.check_signals(*id);
             }
             calls.pop_front();
         }

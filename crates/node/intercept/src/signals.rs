@@ -35,7 +35,7 @@ impl SyscallSupervisor {
     /// `/proc/PID/stat`.
     pub(super) fn has_executed(&self, pid: u32) -> bool {
         const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
-        let leader = self.doors.mount.guests.leader_of(pid);
+        let leader = self.supervisor.mount.guests.leader_of(pid);
         let stat =
             leader.and_then(|leader| afield_link::machine::read_proc(format!("/proc/{leader}/stat")).ok());
         // The command name is in parentheses and may contain any character.
@@ -70,15 +70,19 @@ impl SyscallSupervisor {
         let [handler, flags] = [0, 8].map(word);
         let wanted = SigchldDisposition::new(handler, flags);
         if signal as i32 != libc::SIGCHLD {
-            let told = self.doors.mount.home.ignores(pid, signal as u32, wanted.ignored);
-            return told.map_err(|_| libc::EIO).and(Ok(EXECUTE));
+            let sent = self
+                .supervisor
+                .mount
+                .home
+                .ignores(pid, signal as u32, wanted.ignored);
+            return sent.map_err(|_| libc::EIO).and(Ok(EXECUTE));
         }
-        let known = match self.doors.mount.guests.lock().process_mut(pid) {
+        let known = match self.supervisor.mount.guests.lock().process_mut(pid) {
             Some(process) => std::mem::replace(&mut process.sigchld, wanted),
             None => return Ok(EXECUTE),
         };
         if !wanted.keeps_zombies() {
-            waits::defer_to_home(&self.doors, pid);
+            waits::defer_to_home(&self.supervisor, pid);
         }
         match known == wanted {
             true => Ok(EXECUTE),
@@ -99,7 +103,7 @@ impl SyscallSupervisor {
         // `close` returns before home has hung the terminal up. A signal through home cannot overtake the `SIGHUP`.
         let follows_hangup = call.arguments[0] as u32 != call.pid
             && self
-                .doors
+                .supervisor
                 .mount
                 .guests
                 .lock()
@@ -120,8 +124,8 @@ impl SyscallSupervisor {
     fn signals_guest(&self, notification: &Notification, arguments: &[u64; 6]) -> bool {
         let (target, signal) = (arguments[0] as i32, arguments[1] as i32);
         // A migrating guest gets its signals through home.
-        let is_here = self.doors.mount.guests.process(target as u32) == Some(true)
-            && !self.doors.mount.guests.is_departing(target as u32);
+        let is_here = self.supervisor.mount.guests.process(target as u32) == Some(true)
+            && !self.supervisor.mount.guests.is_departing(target as u32);
         if target <= 0 || must_be_sent_by_home(signal) || !is_here {
             return false;
         }
@@ -146,7 +150,7 @@ impl SyscallSupervisor {
         if target as i32 <= 0 || arguments[0] as i32 <= 0 {
             return Err(libc::EINVAL);
         }
-        match self.doors.mount.guests.find_inner(target) {
+        match self.supervisor.mount.guests.find_inner(target) {
             Some((_, owner)) if number != nr::TKILL && owner != arguments[0] as u32 => Err(libc::ESRCH),
             Some((_, owner)) if owner == pid || !must_be_sent_by_home(signal) => {
                 self.expect_queued(notification, owner);
@@ -175,7 +179,7 @@ impl SyscallSupervisor {
         if memory::read(notification.tid as i32, address, &mut info).is_ok() {
             // The kernel overwrites `si_signo`.
             info[..4].copy_from_slice(&(signal as i32).to_ne_bytes());
-            self.doors.tracer.expect_signal(target, &info);
+            self.supervisor.tracer.expect_signal(target, &info);
         }
     }
 
@@ -185,7 +189,7 @@ impl SyscallSupervisor {
         // The signal becomes pending only some time after this answer.
         self.answer(notification, Answer::Continue);
         let waiting = {
-            let register = self.doors.mount.guests.lock();
+            let register = self.supervisor.mount.guests.lock();
             let threads = register
                 .process(target)
                 .map(|process| process.threads.as_slice())
@@ -196,8 +200,8 @@ impl SyscallSupervisor {
                 .find(|tid| register.thread(*tid).is_some_and(|thread| thread.call.is_some()))
         };
         if let Some(tid) = waiting {
-            self.doors.note_timer(target);
-            self.doors.tracer.send(Order::CheckSignals { tid });
+            self.supervisor.note_timer(target);
+            self.supervisor.tracer.send(Order::CheckSignals { tid });
         }
     }
 }

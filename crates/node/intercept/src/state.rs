@@ -59,8 +59,8 @@ impl SupervisorState {
         has_cpu_limit: bool,
         memory: Sender<MemoryTask>,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|doors| {
-            let mount = Arc::new(mount(Box::new(SessionRef(Weak::clone(doors)))));
+        Arc::new_cyclic(|supervisor| {
+            let mount = Arc::new(mount(Box::new(SessionRef(Weak::clone(supervisor)))));
             Self {
                 tracer: Arc::new(Handle::new(Arc::clone(&mount), orders)),
                 mount,

@@ -13,7 +13,7 @@ const WHICH_PROCESS: [u32; 2] = [0, 1];
 /// Returns whether a call applies to one non-leader thread, which only the node's kernel knows. In
 /// process-wide calls, rewrites a thread id argument to its process's pid.
 pub(super) fn targets_single_thread(
-    door: &SyscallSupervisor,
+    syscalls: &SyscallSupervisor,
     number: u32,
     arguments: &mut [u64; 6],
     tid: i32,
@@ -24,7 +24,7 @@ pub(super) fn targets_single_thread(
         nr::IOPRIO_GET | nr::IOPRIO_SET if arguments[0] as u32 == WHICH_PROCESS[1] => 1,
         _ => return false,
     };
-    let guests = &door.doors.mount.guests;
+    let guests = &syscalls.supervisor.mount.guests;
     let named @ 0.. = arguments[place] as i32 else {
         return false;
     };
@@ -47,7 +47,7 @@ pub(super) fn targets_single_thread(
 /// For a `SIGKILL` sent to a guest, returns a continuation that kills it as soon as home confirms. Home's own
 /// kill order arrives later, and the guest must not react to other signals in between.
 pub(super) fn after_killing(
-    door: &SyscallSupervisor,
+    syscalls: &SyscallSupervisor,
     number: u32,
     arguments: &[u64; 6],
 ) -> Option<ReplyAction> {
@@ -55,14 +55,14 @@ pub(super) fn after_killing(
     if number != nr::KILL || arguments[1] as i32 != libc::SIGKILL {
         return None;
     }
-    door.doors.mount.guests.leader_of(target)?;
-    Some(ReplyAction::Continue(Box::new(move |doors, call, reply| {
+    syscalls.supervisor.mount.guests.leader_of(target)?;
+    Some(ReplyAction::Continue(Box::new(move |supervisor, call, reply| {
         if reply.result == 0
-            && let Some(leader) = doors.mount.guests.leader_of(target)
+            && let Some(leader) = supervisor.mount.guests.leader_of(target)
         {
             // The guest may already be gone.
             let _ = signals::kill(leader, libc::SIGKILL);
         }
-        calls::complete_call(doors, call, &reply);
+        calls::complete_call(supervisor, call, &reply);
     })))
 }

@@ -67,7 +67,7 @@ impl SyscallSupervisor {
                 return Err(libc::EINVAL);
             }
             let descriptor = look_up(call.tid, number as u32).ok_or(libc::EBADF)?;
-            let process = self.doors.mount.guests.pid_of_pidfd(&descriptor);
+            let process = self.supervisor.mount.guests.pid_of_pidfd(&descriptor);
             call.arguments[0] = libc::P_PID.into();
             call.arguments[1] = u64::from(process.ok_or(libc::EBADF)?);
         }
@@ -76,21 +76,24 @@ impl SyscallSupervisor {
 
     /// Handles a wait call of a guest whose children the node tracks.
     pub(super) fn wait(&self, call: Call, wait: Wait, payload: Vec<u8>) -> Result<Verdict, i32> {
-        let (pid, doors) = (call.pid, &self.doors);
-        later(doors.begin(call, true, |id| {
-            let order = doors.families.in_order();
-            let asked = doors.families.lock().wait(pid, PendingWait { id, wait, payload });
+        let (pid, supervisor) = (call.pid, &self.supervisor);
+        later(supervisor.begin(call, true, |id| {
+            let order = supervisor.families.in_order();
+            let asked = supervisor
+                .families
+                .lock()
+                .wait(pid, PendingWait { id, wait, payload });
             let task = match asked {
-                WaitOutcome::Transient(found) => answer(doors, pid, id, found),
+                WaitOutcome::Transient(found) => answer(supervisor, pid, id, found),
                 WaitOutcome::Later => None,
                 WaitOutcome::Home(left) => {
-                    ask_home(doors, &left);
+                    ask_home(supervisor, &left);
                     None
                 }
             };
             drop(order);
             if let Some(task) = task {
-                task(doors);
+                task(supervisor);
             }
             Ok(())
         }))
@@ -99,52 +102,52 @@ impl SyscallSupervisor {
 
 /// Forwards a guest's blocked and future wait calls to home. Must not be called by the thread that reads from
 /// home.
-pub fn defer_to_home(doors: &SupervisorState, pid: u32) {
-    let _order = doors.families.in_order();
-    let left = doors.families.lock().defer_to_home(pid);
-    ask_home(doors, &left);
+pub fn defer_to_home(supervisor: &SupervisorState, pid: u32) {
+    let _order = supervisor.families.in_order();
+    let left = supervisor.families.lock().defer_to_home(pid);
+    ask_home(supervisor, &left);
 }
 
 /// Forwards the wait calls of a guest and its parent to home from now on, because the guest's uid, which is
 /// reported with its exit, may change.
-pub(super) fn change_user(doors: &SupervisorState, pid: u32) {
-    let _order = doors.families.in_order();
-    let left = doors.families.lock().change_user(pid);
-    ask_home(doors, &left);
+pub(super) fn change_user(supervisor: &SupervisorState, pid: u32) {
+    let _order = supervisor.families.in_order();
+    let left = supervisor.families.lock().change_user(pid);
+    ask_home(supervisor, &left);
 }
 
 /// Has a worker thread forward wait calls to home, for callers that must not send to home themselves.
-pub fn forward_later(doors: &SupervisorState, left: Vec<PendingWait>) {
+pub fn forward_later(supervisor: &SupervisorState, left: Vec<PendingWait>) {
     if left.is_empty() {
         return;
     }
-    doors.with_memory(Box::new(move |doors| {
-        let _order = doors.families.in_order();
-        ask_home(doors, &left);
+    supervisor.with_memory(Box::new(move |supervisor| {
+        let _order = supervisor.families.in_order();
+        ask_home(supervisor, &left);
     }));
 }
 
 /// Forwards wait calls to home. Errors are only logged, since they mean that the link and the session are
 /// ending.
-fn ask_home(doors: &SupervisorState, left: &[PendingWait]) {
+fn ask_home(supervisor: &SupervisorState, left: &[PendingWait]) {
     for PendingWait { id, payload, .. } in left {
-        if let Err(error) = doors.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
+        if let Err(error) = supervisor.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
             debug!("asking home about children: {error}");
         }
-        doors.cancel_if_wanted(*id);
+        supervisor.cancel_if_wanted(*id);
     }
 }
 
 /// Updates the process tree for a signal from home. Returns false if it duplicates a `SIGCHLD` that the node
 /// has already sent.
-pub fn record_signal(doors: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
+pub fn record_signal(supervisor: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let word = |at: usize| {
         siginfo[at..]
             .first_chunk()
             .map_or(0, |word| i32::from_ne_bytes(*word))
     };
     let of_child = word(info::SIGNAL) == libc::SIGCHLD && word(info::CODE) > 0;
-    let mut register = doors.families.lock();
+    let mut register = supervisor.families.lock();
     let left = match word(info::CODE) {
         libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED if of_child => {
             if register.take_signalled(pid, word(info::PID) as u32) {
@@ -163,20 +166,20 @@ pub fn record_signal(doors: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTE
         _ => register.defer_all_to_home(),
     };
     drop(register);
-    forward_later(doors, left);
+    forward_later(supervisor, left);
     true
 }
 
 /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
-pub(crate) fn kill(doors: &SupervisorState, pid: u32) -> bool {
+pub(crate) fn kill(supervisor: &SupervisorState, pid: u32) -> bool {
     // Other guests may be killed by the same signal and must not observe this exit first.
     let left = {
-        let mut families = doors.families.lock();
+        let mut families = supervisor.families.lock();
         families.orphan_children_of(pid);
         families.defer_all_to_home()
     };
-    forward_later(doors, left);
-    let leader = doors.mount.guests.leader_of(pid);
+    forward_later(supervisor, left);
+    let leader = supervisor.mount.guests.leader_of(pid);
     if let Some(leader) = leader
         && let Err(error) = signals::kill(leader, libc::SIGKILL)
     {
@@ -187,10 +190,10 @@ pub(crate) fn kill(doors: &SupervisorState, pid: u32) -> bool {
 
 /// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that is
 /// `None`.
-pub fn record_fork(doors: &SupervisorState, maker: u32, pid: u32, exit_signal: Option<i32>) {
+pub fn record_fork(supervisor: &SupervisorState, maker: u32, pid: u32, exit_signal: Option<i32>) {
     let keeps = |child: &Process| child.sigchld.keeps_zombies();
-    let keeps = doors.mount.guests.lock().process(pid).is_some_and(keeps);
-    let mut register = doors.families.lock();
+    let keeps = supervisor.mount.guests.lock().process(pid).is_some_and(keeps);
+    let mut register = supervisor.families.lock();
     let left = match exit_signal {
         Some(libc::SIGCHLD) => None,
         Some(_) => Some(maker),
@@ -201,47 +204,49 @@ pub fn record_fork(doors: &SupervisorState, maker: u32, pid: u32, exit_signal: O
         .unwrap_or_default();
     register.add_child(maker, pid, exit_signal.is_some(), keeps);
     drop(register);
-    forward_later(doors, left);
+    forward_later(supervisor, left);
 }
 
 /// Reports a guest's exit to home and then to its parent.
-pub fn ended(doors: &SupervisorState, pid: u32, status: i32, usage: Usage) {
-    let _order = doors.families.in_order();
+pub fn ended(supervisor: &SupervisorState, pid: u32, status: i32, usage: Usage) {
+    let _order = supervisor.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
-    let ended = doors.families.lock().ended(pid, status, usage);
-    doors.mount.files.coherent.report_opened(&doors.mount);
-    if let Err(error) = doors.mount.home.exit(pid, status, usage) {
+    let ended = supervisor.families.lock().ended(pid, status, usage);
+    supervisor.mount.files.coherent.report_opened(&supervisor.mount);
+    if let Err(error) = supervisor.mount.home.exit(pid, status, usage) {
         debug!("notifying home: {error}");
     }
-    ask_home(doors, &ended.to_forward);
+    ask_home(supervisor, &ended.to_forward);
     let Some((parent, end)) = ended.parent else {
         return;
     };
     // `SIGCHLD` must be pending before any wait call returns.
-    doors.tracer.signal(parent, &siginfo(&end, usage));
+    supervisor.tracer.signal(parent, &siginfo(&end, usage));
     for (id, found) in ended.answers {
-        if let Some(task) = answer(doors, parent, id, found) {
-            doors.with_memory(task);
+        if let Some(task) = answer(supervisor, parent, id, found) {
+            supervisor.with_memory(task);
         }
     }
 }
 
 /// Interrupts a wait call that is blocked on the node, because its thread has a signal.
-pub fn interrupt(doors: &Arc<SupervisorState>, id: u64) {
-    let Some(call) = doors.take_call(id) else { return };
+pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) {
+    let Some(call) = supervisor.take_call(id) else {
+        return;
+    };
     let reply = reply(-i64::from(libc::EINTR), Vec::new());
-    if let Some(task) = finish(doors, call, reply) {
-        task(doors);
+    if let Some(task) = finish(supervisor, call, reply) {
+        task(supervisor);
     }
 }
 
 /// Completes `PR_SET_PDEATHSIG` after home's reply. The tracer starts watching the parent thread before the
 /// guest resumes.
-pub(super) fn watch_parent(doors: &Arc<SupervisorState>, call: Call, reply: Reply) {
-    if let Some(process) = doors.mount.guests.lock().process_mut(call.pid) {
+pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply: Reply) {
+    if let Some(process) = supervisor.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;
     }
-    doors.tracer.send(Order::WatchParent {
+    supervisor.tracer.send(Order::WatchParent {
         pid: call.pid,
         answer: CallAnswer {
             tid: call.tid,
@@ -254,19 +259,19 @@ pub(super) fn watch_parent(doors: &Arc<SupervisorState>, call: Call, reply: Repl
 
 /// Answers a wait call, notifying home of a reaped child. Work that accesses guest memory is returned as a
 /// task.
-fn answer(doors: &SupervisorState, pid: u32, id: u64, found: WaitResult) -> Option<MemoryTask> {
+fn answer(supervisor: &SupervisorState, pid: u32, id: u64, found: WaitResult) -> Option<MemoryTask> {
     if let WaitResult::Ended(end, true) = found
-        && let Err(error) = doors.mount.home.reap(pid, end.pid)
+        && let Err(error) = supervisor.mount.home.reap(pid, end.pid)
     {
         debug!("notifying home: {error}");
     }
-    let mut call = doors.take_call(id)?;
+    let mut call = supervisor.take_call(id)?;
     let reply = result(&mut call, found);
-    finish(doors, call, reply)
+    finish(supervisor, call, reply)
 }
 
-fn finish(doors: &SupervisorState, call: Call, reply: Reply) -> Option<MemoryTask> {
-    calls::finish(doors, call, reply).unwrap_or_else(|error| {
+fn finish(supervisor: &SupervisorState, call: Call, reply: Reply) -> Option<MemoryTask> {
+    calls::finish(supervisor, call, reply).unwrap_or_else(|error| {
         debug!("answering a wait: {error}");
         None
     })

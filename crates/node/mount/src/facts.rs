@@ -117,9 +117,9 @@ impl Facts {
     /// Returns the cached result of a query for guest `pid`.
     pub fn get(&self, pid: u32, question: FactQuery) -> Option<CachedResult> {
         let state = self.lock();
-        let said = state.of.get(&pid)?;
-        let (_, said) = said.iter().find(|(known, _)| *known == question)?;
-        Some(said.clone())
+        let cached = state.of.get(&pid)?;
+        let (_, cached) = cached.iter().find(|(known, _)| *known == question)?;
+        Some(cached.clone())
     }
 
     /// Classifies a system call that is about to be forwarded, and clears the cache if the call may change
@@ -178,8 +178,10 @@ impl Facts {
     /// Snapshots the entries that a child of `pid` inherits. Call before sending the fork request to home.
     pub fn to_inherit(&self, pid: u32) -> Inheritance {
         let state = self.lock();
-        let said = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
-        let inherited = said.iter().filter(|(question, _)| *question != FactQuery::Parent);
+        let cached = state.of.get(&pid).map_or(&[][..], Vec::as_slice);
+        let inherited = cached
+            .iter()
+            .filter(|(question, _)| *question != FactQuery::Parent);
         Inheritance {
             generation: state.generation,
             results: inherited.cloned().collect(),
@@ -215,11 +217,11 @@ mod tests {
     }
 
     fn group(facts: &Facts, pid: u32) -> Option<i64> {
-        facts.get(pid, FactQuery::Group).map(|said| said.result)
+        facts.get(pid, FactQuery::Group).map(|cached| cached.result)
     }
 
     #[test]
-    fn answers_hold_until_something_may_have_changed() {
+    fn facts_are_cached_until_invalidated() {
         let facts = Facts::default();
         ask(&facts, 1, 7, || {});
         assert_eq!((group(&facts, 1), group(&facts, 2)), (Some(7), None));
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn children_have_what_their_parent_had_when_home_forked() {
+    fn children_inherit_facts_as_of_the_home_fork() {
         let facts = Facts::default();
         let early = facts.to_inherit(1);
         ask(&facts, 1, 7, || {});
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn only_questions_about_the_caller_are_kept() {
+    fn only_queries_about_the_caller_are_cached() {
         let limit = u64::from(libc::RLIMIT_NPROC);
         let of = |number, arguments| FactQuery::of(number, &arguments, 9).map(|(question, _)| question);
         assert_eq!(of(nr::GETPGID, [9, 0, 0, 0, 0, 0]), Some(FactQuery::Group));

@@ -116,8 +116,8 @@ impl SharedBuffer {
 
     /// Returns the whole buffer as the destination for a system call.
     pub fn as_destination(&self) -> RawSliceMut<'_> {
-        let room = self.leases.area.slice_mut(self.first * SLOT_BYTES, self.length);
-        room.unwrap_or_else(|| (&mut [][..]).into())
+        let buffer = self.leases.area.slice_mut(self.first * SLOT_BYTES, self.length);
+        buffer.unwrap_or_else(|| (&mut [][..]).into())
     }
 
     /// Returns the first `count` bytes of the buffer.
@@ -137,7 +137,7 @@ impl SharedBuffer {
             .area
             .slice_mut(self.first * SLOT_BYTES + start, length)
         {
-            Some(room) => memory::read_to(tid, address, &room),
+            Some(buffer) => memory::read_to(tid, address, &buffer),
             None => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_do_not_overlap_and_come_back() {
+    fn slots_are_disjoint_and_reused() {
         let file = Area::create().unwrap();
         let leases = SharedBuffers::new(file.as_fd()).unwrap();
         assert!(leases.allocate(LENGTH_MIN - 1).is_none());

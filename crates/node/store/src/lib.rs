@@ -86,13 +86,13 @@ impl Store {
                 return Err(StoreError::Shared(path.clone()));
             }
         }
-        let room = Quota::open(&policy.directory, policy.most_bytes).map_err(|source| {
+        let store_quota = Quota::open(&policy.directory, policy.most_bytes).map_err(|source| {
             let path = policy.directory.clone();
             StoreError::Directory { path, source }
         })?;
         Ok(Self {
             directory,
-            quota: room,
+            quota: store_quota,
             next: AtomicU64::new(0),
         })
     }
@@ -134,9 +134,9 @@ impl Store {
         if missing.is_empty() {
             return Ok(0);
         }
-        let mut room = self.quota.lock()?;
+        let mut quota = self.quota.lock()?;
         for (path, piece) in &missing {
-            room.reserve(piece.len() as u64)?;
+            quota.reserve(piece.len() as u64)?;
             self.write(path, piece)?;
         }
         Ok(missing.len())

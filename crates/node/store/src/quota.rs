@@ -57,7 +57,7 @@ impl Quota {
         rustix::io::retry_on_intr(|| flock(&self.total, FlockOperation::LockExclusive))?;
         let mut bytes = [0; 8];
         let mut locked = QuotaGuard {
-            room: self,
+            quota: self,
             bytes: 0,
             _turn: turn,
         };
@@ -75,7 +75,7 @@ impl Quota {
 /// A guard that grants exclusive access for adding data to the disk cache.
 #[derive(Debug)]
 pub struct QuotaGuard<'a> {
-    room: &'a Quota,
+    quota: &'a Quota,
     bytes: u64,
     _turn: MutexGuard<'a, ()>,
 }
@@ -99,7 +99,7 @@ impl QuotaGuard<'_> {
     }
 
     fn evict_for(&mut self, bytes: u64) -> io::Result<()> {
-        let most = self.room.most_bytes;
+        let most = self.quota.most_bytes;
         if self.bytes.saturating_add(bytes) <= most {
             return Ok(());
         }
@@ -125,14 +125,14 @@ impl QuotaGuard<'_> {
     }
 
     fn save(&self) -> io::Result<()> {
-        self.room.total.write_all_at(&self.bytes.to_le_bytes(), 0)
+        self.quota.total.write_all_at(&self.bytes.to_le_bytes(), 0)
     }
 
     /// Lists all cached chunks. Also removes temporary files, which must be stale because only the lock
     /// holder writes.
     fn all(&self) -> io::Result<Vec<StoredPiece>> {
         let mut all = Vec::new();
-        for home in folders(&self.room.directory)? {
+        for home in folders(&self.quota.directory)? {
             for folder in folders(&home)? {
                 for entry in fs::read_dir(folder)? {
                     let entry = entry?;
@@ -163,7 +163,7 @@ impl QuotaGuard<'_> {
 impl Drop for QuotaGuard<'_> {
     fn drop(&mut self) {
         // Unlocking an open file cannot fail; if it did, closing the file would release the lock.
-        let _ = flock(&self.room.total, FlockOperation::Unlock);
+        let _ = flock(&self.quota.total, FlockOperation::Unlock);
     }
 }
 

@@ -41,7 +41,7 @@ fn keep(store: &Store, piece: &[u8]) -> Hash {
 }
 
 #[test]
-fn what_is_kept_is_found_by_another_session() {
+fn chunks_are_shared_between_sessions() {
     let place = TempDirectory::new();
     let wanted = keep(&place.store("a", 1 << 20), &piece(1));
     let other = place.store("a", 1 << 20);
@@ -59,7 +59,7 @@ fn a_home_does_not_see_what_another_has_sent() {
 }
 
 #[test]
-fn nobody_else_can_read_it() {
+fn store_is_private_to_its_owner() {
     let place = TempDirectory::new();
     let store = place.store("a", 1 << 20);
     let path = store.path(&keep(&store, &piece(1)));
@@ -111,7 +111,7 @@ fn bytes_in(directory: &Path) -> u64 {
 }
 
 #[test]
-fn what_was_not_used_goes_first_and_the_bound_holds() {
+fn eviction_drops_unused_chunks_first() {
     let place = TempDirectory::new();
     let store = place.store("a", 100_000);
     let hashes: Vec<Hash> = (0..100).map(|number| keep(&store, &piece(number))).collect();
@@ -156,7 +156,7 @@ fn the_bound_holds_after_a_session_has_ended_while_it_wrote() {
 }
 
 #[test]
-fn a_wrong_total_is_put_right() {
+fn wrong_total_is_corrected() {
     let place = TempDirectory::new();
     let store = place.store("a", 10_000);
     for total in [u64::MAX, 0, 5] {

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_gets_what_was_for_the_group() {
+    fn child_receives_group_signals() {
         let start = Instant::now();
         let after = |milliseconds| start + Duration::from_millis(milliseconds);
         let mut lately = RecentSignals::default();

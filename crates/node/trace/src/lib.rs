@@ -695,8 +695,8 @@ impl Tracer {
     }
 
     /// Logs a failure to notify home. It needs no handling, since the session ends with the link.
-    fn log_send_error(&self, told: Result<(), CallError>) {
-        if let Err(error) = told {
+    fn log_send_error(&self, sent: Result<(), CallError>) {
+        if let Err(error) = sent {
             debug!("notifying home: {error}");
         }
     }

@@ -84,14 +84,14 @@ impl Tracer {
         }
         let heir = self.surviving_thread(pid, tid);
         let register = self.mount.guests.lock();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for (child, process) in self.processes.iter_mut().filter(|(_, process)| is_its(process)) {
             process.parent_thread = heir;
             if heir.is_some() && register.process(*child).is_some_and(|child| child.death_signal) {
-                told.push(*child);
+                reported.push(*child);
             }
         }
-        told
+        reported
     }
 
     /// Returns another thread of process `pid` that is not exiting.
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_says_is_found_behind_any_name() {
+    fn parsing_tolerates_any_process_name() {
         let stat =
             "7 (a) b) S 1 7 7 0 -1 4194564 99 0 0 0 1 2 3 4 20 0 1 0 77 8 9 10 11 12 13 14 15 256 0 0 0";
         assert_eq!(parse_flags_and_pending(stat), Some((4_194_564, 256)));

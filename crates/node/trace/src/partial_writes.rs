@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_not_written_again() {
+    fn restart_skips_written_bytes() {
         let mut rest = PartialWrite {
             registers: ptrace::zeroed_registers(),
             done: 0,

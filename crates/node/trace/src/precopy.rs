@@ -88,8 +88,8 @@ fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result
         let numbers: Vec<u32> = kind.into_iter().chain(first..end).collect();
         let length = (size_of::<u64>() + size_of_val(numbers.as_slice())) as u64;
         let expected = [length.as_bytes(), numbers.as_bytes()].concat();
-        let room = length.next_multiple_of(8);
-        let message = [0, 0, vector, 1, control, room, 0, byte, 1, 0u64];
+        let capacity = length.next_multiple_of(8);
+        let message = [0, 0, vector, 1, control, capacity, 0, byte, 1, 0u64];
         memory::write(leader, place, message.as_bytes()).map_err(failed)?;
         let arguments = [renewal.channel.into(), place, libc::MSG_DONTWAIT as u64, 0, 0, 0];
         let received = restore.call(libc::SYS_recvmsg as u64, arguments);

@@ -154,7 +154,7 @@ impl Tracer {
     /// Injects the next system call needed to replace a temporary socket with the `O_PATH` descriptor queued
     /// in it.
     fn inject_extraction_step(&mut self, tid: i32, taking: Extraction) -> io::Result<()> {
-        let room = Scratch::of(&taking.registers);
+        let scratch = Scratch::of(&taking.registers);
         let cloexec = if taking.received.cloexec {
             libc::O_CLOEXEC
         } else {
@@ -162,9 +162,9 @@ impl Tracer {
         };
         let (number, arguments) = match taking.step {
             Step::Receive { socket } => {
-                room.prepare(tid)?;
+                scratch.prepare(tid)?;
                 let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
-                (libc::SYS_recvmsg, [u64::from(socket), room.0, flags as u64])
+                (libc::SYS_recvmsg, [u64::from(socket), scratch.0, flags as u64])
             }
             Step::Place { socket, spare } => (
                 libc::SYS_dup3,

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_found_in_what_is_read() {
+    fn markers_are_found_in_read_data() {
         let siginfos = SignalInfos::default();
         let truth = with(&[(0, libc::SIGCHLD), (8, libc::CLD_KILLED), (16, 4711), (24, 9)]);
         let value = siginfos.store(7, libc::SIGCHLD, &truth);

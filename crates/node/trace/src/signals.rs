@@ -145,17 +145,17 @@ static PROBE_THREADS: AtomicUsize = AtomicUsize::new(0);
 /// home that the calling thread must deliver. A helper thread therefore does the read. A timeout means that
 /// the process is in `execve` and not waiting for signals.
 fn awaits_signals(leader: i32) -> bool {
-    let mut looker = PROBE_THREAD.lock().unwrap_or_else(PoisonError::into_inner);
-    if looker.is_none() {
-        *looker = start_probe_thread();
+    let mut prober = PROBE_THREAD.lock().unwrap_or_else(PoisonError::into_inner);
+    if prober.is_none() {
+        *prober = start_probe_thread();
     }
-    let (tell, told) = channel();
-    let asked = looker
+    let (tell, receiver) = channel();
+    let asked = prober
         .as_ref()
-        .is_some_and(|looker| looker.send((leader, tell)).is_ok());
-    let waits = told.recv_timeout(PROBE_TIMEOUT);
+        .is_some_and(|prober| prober.send((leader, tell)).is_ok());
+    let waits = receiver.recv_timeout(PROBE_TIMEOUT);
     if asked && waits.is_err() {
-        *looker = None;
+        *prober = None;
     }
     waits.unwrap_or(false)
 }
@@ -165,7 +165,7 @@ fn start_probe_thread() -> Option<Sender<ProbeRequest>> {
         return None;
     }
     let (sender, looks) = channel::<ProbeRequest>();
-    let look = move || {
+    let inspect = move || {
         for (leader, tell) in looks {
             let waits = match call_now(leader) {
                 Call::Blocked(Some(call)) => call.number as i64 == libc::SYS_rt_sigtimedwait,
@@ -177,7 +177,7 @@ fn start_probe_thread() -> Option<Sender<ProbeRequest>> {
         PROBE_THREADS.fetch_sub(1, Ordering::Relaxed);
     };
     PROBE_THREADS.fetch_add(1, Ordering::Relaxed);
-    match session::start("looks", look) {
+    match session::start("looks", inspect) {
         Ok(()) => Some(sender),
         Err(error) => {
             PROBE_THREADS.fetch_sub(1, Ordering::Relaxed);

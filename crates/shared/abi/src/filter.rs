@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_have_room_to_grow() {
+    fn filters_are_well_below_the_size_limit() {
         for options in options() {
             let length = build(&options).len();
             assert!(length < INSTRUCTIONS_MAX / 4, "{length} instructions");

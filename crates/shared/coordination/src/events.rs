@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_a_message_is_later() {
+    fn event_order_respects_causality() {
         let (mut one, mut other) = (Clock::at(7), Clock::default());
         let sent = one.tick();
         other.observe(sent);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_events_go_first() {
+    fn oldest_events_are_evicted_first() {
         let mut log = EventLog::starting_at(100);
         for pid in 0..EVENTS_MAX as u32 + 5 {
             log.record(0, Kind::Start, pid, "é".repeat(400));

@@ -315,25 +315,25 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_hears_of_ends_and_of_lost_machines() {
+    fn watchers_see_exits_and_lost_machines() {
         let mut names = Names::default();
         names.watch(&"db".into(), Connection(9), Ticket(1), None);
-        let told = |names: &mut Names| match names.poll() {
+        let reported = |names: &mut Names| match names.poll() {
             Some((Connection(9), Ticket(1), Change::Added(service))) => service.id as i64,
             Some((Connection(9), Ticket(1), Change::Removed(service))) => -(service.id as i64),
             other => panic!("{other:?}"),
         };
         names.publish(service(1, "db", ""));
         names.publish(service(2, "web", ""));
-        assert_eq!(told(&mut names), 1);
+        assert_eq!(reported(&mut names), 1);
         names.mark_unreachable(Connection(1));
         names.mark_unreachable(Connection(1));
-        assert_eq!(told(&mut names), -1);
+        assert_eq!(reported(&mut names), -1);
         assert_eq!(first(&mut names, ""), Err(Missing::Service));
         names.mark_reachable(Connection(1));
-        assert_eq!(told(&mut names), 1);
+        assert_eq!(reported(&mut names), 1);
         assert_eq!(names.disconnect(Connection(1)).len(), 1);
-        assert_eq!(told(&mut names), -1);
+        assert_eq!(reported(&mut names), -1);
         assert!(names.poll().is_none());
     }
 }

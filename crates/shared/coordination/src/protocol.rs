@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_survive() {
+    fn words_round_trip() {
         let odd = "a b=c%\n\té\u{7f}";
         let text = LineWriter::new("lock")
             .word(odd)
@@ -279,15 +279,22 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_are_cut_and_put_together() {
+    fn long_messages_are_split_and_reassembled() {
         let mut assembler = Assembler::default();
-        let room = PACKET_BYTES_MAX - "send x\n".len();
-        for length in [0, 1, room, room + 1, 3 * PACKET_BYTES_MAX, MESSAGE_BYTES_MAX] {
+        let capacity = PACKET_BYTES_MAX - "send x\n".len();
+        for length in [
+            0,
+            1,
+            capacity,
+            capacity + 1,
+            3 * PACKET_BYTES_MAX,
+            MESSAGE_BYTES_MAX,
+        ] {
             let body: Vec<u8> = (0..length).map(|at| at as u8).collect();
             let (mut packet, with_it) = first_packet("send x", &body);
             packet.extend_from_slice(&body[..with_it]);
             let mut whole = assembler.packet(&packet).unwrap();
-            assert_eq!(whole.is_some(), length <= room);
+            assert_eq!(whole.is_some(), length <= capacity);
             for packet in body[with_it..].chunks(PACKET_BYTES_MAX) {
                 assert!(whole.is_none());
                 whole = assembler.packet(packet).unwrap();

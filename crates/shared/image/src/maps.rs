@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_are_told_from_other_lines() {
+    fn header_lines_are_recognized() {
         for line in ["Size:                 16 kB", "VmFlags: rd mr", "Rss:  0 kB", ""] {
             assert!(parse_head(line.as_bytes()).is_none(), "{line}");
         }
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_without_files_is_known() {
+    fn anonymous_memory_is_recognized() {
         let is_memory = |line| matches!(shown(line), Ok(Backing::File(MappedFile { memory: true, .. })));
         let is_refused = |line| shown(line).is_err();
         assert!(matches!(

@@ -156,9 +156,9 @@ impl Pages {
     /// Overwrites `piece` with the next chunk, which holds at most `most_bytes` of memory but at least one
     /// page. Returns false at the end. Reusing a recently used buffer is fastest.
     pub fn next(&mut self, most_bytes: usize, piece: &mut Vec<u8>) -> io::Result<bool> {
-        let room = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
+        let capacity = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
         while let Some(file) = self.files.last_mut() {
-            if file.next(self.tid, room, piece)? {
+            if file.next(self.tid, capacity, piece)? {
                 return Ok(true);
             }
             self.files.pop();
@@ -166,14 +166,14 @@ impl Pages {
         loop {
             let mut taken: Vec<(Span, bool)> = Vec::new();
             let mut length = 0;
-            while length < room && taken.len() < PIECES_MAX {
+            while length < capacity && taken.len() < PIECES_MAX {
                 if self.found.is_empty() && !self.scan_next()? {
                     break;
                 }
                 let Some((span, zeros_are_new)) = self.found.pop() else {
                     continue;
                 };
-                let end = span.end.min(span.start + (room - length));
+                let end = span.end.min(span.start + (capacity - length));
                 if end < span.end {
                     self.found.push((Span { start: end, ..span }, zeros_are_new));
                 }
@@ -200,7 +200,7 @@ impl Pages {
                 found.push(wanted.span);
                 wanted.span.end
             }
-            look => scan(&self.pagemap, wanted.span, look, &mut found)?,
+            selection => scan(&self.pagemap, wanted.span, selection, &mut found)?,
         };
         self.found = found
             .into_iter()
@@ -276,8 +276,8 @@ fn is_zero(page: &[u8]) -> bool {
 }
 
 /// Finds written pages of private memory. Returns the address at which the scan stopped.
-fn scan(pagemap: &File, span: Span, look: PageSelection, found: &mut Vec<Span>) -> io::Result<u64> {
-    let (flags, all) = match look {
+fn scan(pagemap: &File, span: Span, selection: PageSelection, found: &mut Vec<Span>) -> io::Result<u64> {
+    let (flags, all) = match selection {
         PageSelection::All | PageSelection::Present => (0, 0),
         PageSelection::Tracked => (0, pagemap::TRACKED),
         // The kernel skips mappings that it cannot write-protect.
@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_taken_apart() {
+    fn chunks_are_parsed() {
         let page = |byte| vec![byte; PAGE_BYTES as usize];
         let mut bytes = [page(1), page(2), page(0), page(3)].concat();
         let mut kept = ChunkBuilder::default();

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_has_come_together_one_run_stays() {
+    fn merged_mappings_reuse_the_largest_run() {
         // Two separate runs have merged; the larger is reused.
         let former = mappings(&[(1, 4), (6, 8), (20, 25), (25, 30)]);
         let later = mappings(&[(1, 8), (21, 24), (26, 33)]);

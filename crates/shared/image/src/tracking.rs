@@ -68,13 +68,13 @@ impl Tracking {
     /// Returns the pages written since the previous round, or all pages in the first. The process may run
     /// during the first round; during later ones only if none of its system calls is filling memory.
     pub fn round(&mut self) -> io::Result<Pages> {
-        let look = match std::mem::replace(&mut self.begun, true) {
+        let wanted_pages = match std::mem::replace(&mut self.begun, true) {
             true => PageSelection::Written,
             false => PageSelection::Tracked,
         };
         let wanted = |&span: &Span| ScanRange {
             span,
-            selection: look,
+            selection: wanted_pages,
             skip_zero_pages: false,
         };
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)

@@ -14,7 +14,7 @@ memory same, file changed, shared seen again, hidden; handled 0 then 2; ticks 1;
 ";
 
 #[test]
-fn a_program_runs_on_elsewhere() {
+fn program_resumes_after_a_move() {
     let directory = Directory::new("plain");
     let program = directory.build("plain.c");
     let running = Running::start(&directory, &mut Command::new(program));
@@ -34,7 +34,7 @@ late thread: right
 ";
 
 #[test]
-fn threads_keep_what_they_have() {
+fn thread_state_is_preserved() {
     let directory = Directory::new("threads");
     let program = directory.build("threads.c");
     let running = Running::start(&directory, &mut Command::new(program));
@@ -67,7 +67,7 @@ print(json.dumps(results, sort_keys=True), re.sub('a+', 'b', 'caat'), len(open(_
 ";
 
 #[test]
-fn python_goes_on_computing() {
+fn python_resumes_computing() {
     let directory = Directory::new("python");
     let python = || {
         let mut command = Command::new("/usr/bin/python3");
@@ -81,7 +81,7 @@ fn python_goes_on_computing() {
 }
 
 #[test]
-fn a_process_that_is_not_moved_goes_on_where_it_is() {
+fn unmoved_process_resumes_in_place() {
     let directory = Directory::new("stays");
     let program = directory.build("threads.c");
     let running = Running::start(&directory, &mut Command::new(program));

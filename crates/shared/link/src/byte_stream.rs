@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_but_a_read_that_may_waits() {
+    fn only_blocking_reads_wait() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let left = PlainStream::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap()).unwrap();
         let right = Arc::new(PlainStream::new(listener.accept().unwrap().0).unwrap());

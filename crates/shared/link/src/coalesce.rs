@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_made_longer_and_goes_once_before_the_next() {
+    fn held_frame_is_extended_and_flushed_before_the_next() {
         let hold = hold();
         let mut sent: Vec<Vec<u8>> = Vec::new();
         assert!(!hold.extend(|_| true));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_held_that_nobody_would_let_go() {
+    fn frames_are_not_held_without_a_flusher() {
         let refused = Coalescer::default().hold(frame(b"a"), |_| ());
         assert_eq!(refused.unwrap_err().payload, b"a");
         let hold = hold();
@@ -193,10 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_by_itself_and_the_thread_ends() {
+    fn held_frame_is_flushed_and_the_thread_exits() {
         let hold = Arc::new(Coalescer::default());
-        let (said, heard) = channel();
-        hold.start_flusher(move |frame| said.send(frame.payload)).unwrap();
+        let (sender, heard) = channel();
+        hold.start_flusher(move |frame| sender.send(frame.payload))
+            .unwrap();
         for payload in [b"a", b"b"] {
             hold.hold(frame(payload), |_| ()).unwrap();
             assert_eq!(heard.recv().unwrap(), payload);

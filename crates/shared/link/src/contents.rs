@@ -74,7 +74,7 @@ struct Head {
 
 /// Appends a content description to a reply.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
-    let (form, told) = match contents.info {
+    let (form, info) = match contents.info {
         ContentInfo::Nothing => (0, &[][..]),
         ContentInfo::Hashes(hashes) => (1, hashes.as_flattened()),
         ContentInfo::Inline(data) => (2, data),
@@ -91,7 +91,7 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     };
     reply.extend_from_slice(head.as_bytes());
     reply.extend_from_slice(path);
-    reply.extend_from_slice(told);
+    reply.extend_from_slice(info);
 }
 
 /// Decodes a content description that spans all of `bytes`.
@@ -109,7 +109,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     if !is_path || size > FILE_BYTES_MAX {
         return Err(malformed());
     }
-    let told = match head.form {
+    let content_info = match head.form {
         0 if rest.is_empty() => ContentInfo::Nothing,
         1 => {
             let hashes = <[Hash]>::ref_from_bytes(rest).map_err(|_| malformed())?;
@@ -124,7 +124,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     Ok(Contents {
         size,
         path,
-        info: told,
+        info: content_info,
     })
 }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_heard() {
+    fn encoding_round_trips() {
         let hashes = [hash(b"a"), hash(b"b")];
         for contents in [
             Contents {
@@ -170,44 +170,44 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
-        let said = |contents: Contents<'_>| {
+    fn malformed_input_is_rejected() {
+        let is_rejected = |contents: Contents<'_>| {
             let mut reply = Vec::new();
             append(&mut reply, &contents);
             decode(&reply).is_err()
         };
-        let told = ContentInfo::Nothing;
+        let content_info = ContentInfo::Nothing;
         for path in [&b"x"[..], b"/x\0"] {
-            assert!(said(Contents {
+            assert!(is_rejected(Contents {
                 size: 1,
                 path,
-                info: told
+                info: content_info
             }));
         }
         let path = b"";
-        assert!(said(Contents {
+        assert!(is_rejected(Contents {
             size: FILE_BYTES_MAX + 1,
             path,
-            info: told
+            info: content_info
         }));
         // The hash count differs from the chunk count.
         let hashes = [hash(b"")];
         for size in [0, CHUNK_BYTES as u64 + 1] {
-            let told = ContentInfo::Hashes(&hashes);
-            assert!(said(Contents {
+            let content_info = ContentInfo::Hashes(&hashes);
+            assert!(is_rejected(Contents {
                 size,
                 path,
-                info: told
+                info: content_info
             }));
         }
         let long = vec![7; INLINE_BYTES_MAX + 1];
         let size = long.len() as u64;
-        assert!(said(Contents {
+        assert!(is_rejected(Contents {
             size,
             path,
             info: ContentInfo::Inline(&long)
         }));
-        assert!(said(Contents {
+        assert!(is_rejected(Contents {
             size: 2,
             path,
             info: ContentInfo::Inline(b"abc")

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lingers_holds_up_nobody() {
+    fn lingering_close_does_not_block() {
         use std::io::Write;
         let time = std::time::Duration::from_secs(100);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_and_what_makes_no_sense_too() {
+    fn oversized_and_malformed_messages_are_rejected() {
         let (home, node) = FdChannel::pair().unwrap();
         let any = std::io::stdin();
         let given = (0..10_000)

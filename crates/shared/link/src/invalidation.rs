@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_heard() {
+    fn encoding_round_trips() {
         let changes = [
             Change::Name {
                 directory: 1,
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_input_is_rejected() {
         let name = |name: &'static [u8]| {
             let mut payload = Vec::new();
             append(&mut payload, Change::Name { directory: 1, name }).unwrap();

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn others_count_where_all_is_shared() {
+    fn foreign_load_counts_only_without_a_cpu_limit() {
         let (all, allowed) = (8.0, 8.0);
         let whole = Cpus { all, allowed };
         assert_eq!(
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_says_what_it_has() {
+    fn local_resources_are_reported() {
         let (total, available) = memory();
         assert!(total >= available && available > 0);
         assert!(CpuTimes::now().is_some());

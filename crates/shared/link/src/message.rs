@@ -301,11 +301,11 @@ pub fn encode_receive_request(wanted: &ReceiveRequest) -> Vec<u8> {
     for handle in &wanted.handles {
         bytes.extend_from_slice(&handle.to_le_bytes());
     }
-    for room in &wanted.buffers {
+    for sizes in &wanted.buffers {
         let lengths = Lengths {
-            name: U32::new(room.name.map_or(NONE, |name| name as u32)),
-            control: U32::new(room.control as u32),
-            data: U32::new(room.data as u32),
+            name: U32::new(sizes.name.map_or(NONE, |name| name as u32)),
+            control: U32::new(sizes.control as u32),
+            data: U32::new(sizes.data as u32),
         };
         bytes.extend_from_slice(lengths.as_bytes());
     }
@@ -317,11 +317,11 @@ pub fn decode_receive_request(bytes: &[u8]) -> Result<ReceiveRequest, WireError>
     let (head, rest) = wire::split::<ReceiveRequestHeader>(bytes, "message")?;
     let (handles, mut rest) = decode_handles(rest, head.handles.get())?;
     let count = bounded(head.messages.get(), MESSAGES_MAX)?;
-    let mut rooms = Vec::with_capacity(count);
+    let mut buffer_sizes = Vec::with_capacity(count);
     let mut total = 0;
     for _ in 0..count {
         let (lengths, after) = wire::split::<Lengths>(rest, "message")?;
-        let room = BufferSizes {
+        let sizes = BufferSizes {
             name: match lengths.name.get() {
                 NONE => None,
                 length => Some(bounded(length, NAME_BYTES_MAX)?),
@@ -329,18 +329,18 @@ pub fn decode_receive_request(bytes: &[u8]) -> Result<ReceiveRequest, WireError>
             control: bounded(lengths.control.get(), CONTROL_BYTES_MAX)?,
             data: bounded(lengths.data.get(), DATA_BYTES_MAX)?,
         };
-        total += room.data + room.control;
+        total += sizes.data + sizes.control;
         if total > DATA_BYTES_MAX + CONTROL_BYTES_MAX {
             return Err(MALFORMED);
         }
-        rooms.push(room);
+        buffer_sizes.push(sizes);
         rest = after;
     }
     if !rest.is_empty() || head.flags.get() > 3 {
         return Err(MALFORMED);
     }
     Ok(ReceiveRequest {
-        buffers: rooms,
+        buffers: buffer_sizes,
         handles,
         timeout: (head.flags.get() & 1 != 0).then(|| (head.seconds.get(), head.nanoseconds.get())),
         is_recvmmsg: head.flags.get() & 2 != 0,
@@ -433,14 +433,14 @@ pub fn decode_incoming<'a>(
     }
     let count = bounded(head.messages.get(), wanted.buffers.len())?;
     let mut messages = Vec::with_capacity(count);
-    for room in &wanted.buffers[..count] {
+    for sizes in &wanted.buffers[..count] {
         let (head, after) = wire::split::<IncomingHead>(rest, "message")?;
         let (name, after) = take(
             after,
-            bounded(head.lengths.name.get(), room.name.unwrap_or_default())?,
+            bounded(head.lengths.name.get(), sizes.name.unwrap_or_default())?,
         )?;
-        let (control, after) = take(after, bounded(head.lengths.control.get(), room.control)?)?;
-        let (data, after) = take(after, bounded(head.lengths.data.get(), room.data)?)?;
+        let (control, after) = take(after, bounded(head.lengths.control.get(), sizes.control)?)?;
+        let (data, after) = take(after, bounded(head.lengths.data.get(), sizes.data)?)?;
         messages.push(Incoming {
             name_length: head.name_length.get(),
             name,
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_asked_for_is_refused() {
+    fn unrequested_data_is_rejected() {
         let wanted = ReceiveRequest {
             buffers: vec![
                 BufferSizes {

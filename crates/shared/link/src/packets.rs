@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_keep_their_boundaries_and_silence_ends_it() {
+    fn packets_keep_boundaries_and_silence_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let far = listener.accept().unwrap().0;

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_heard_and_nothing_else() {
+    fn encoding_round_trips_and_rejects_invalid_input() {
         let one = PostOpAttributes {
             inode: 7,
             flags: ENTRIES_WATCHED,

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     struct Peer {
-        said: Vec<u8>,
+        written: Vec<u8>,
         answers: VecDeque<u8>,
     }
 
@@ -226,7 +226,7 @@ mod tests {
 
     impl Write for Peer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.said.write(bytes)
+            self.written.write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -236,21 +236,21 @@ mod tests {
 
     fn asked(answer: &[u8]) -> (Result<(), PreambleError>, Peer) {
         let mut peer = Peer {
-            said: Vec::new(),
+            written: Vec::new(),
             answers: answer.iter().copied().collect(),
         };
         (exchange(&mut peer, SessionId([7; 16])), peer)
     }
 
     #[test]
-    fn whom_it_is_for_and_what_is_answered() {
+    fn preamble_and_reply_are_exchanged() {
         let mut bytes = Answer::Accepted.encode();
         bytes.extend_from_slice(b"rest");
         let (result, peer) = asked(&bytes);
         result.unwrap();
         assert_eq!(peer.answers, b"rest");
-        let said = Preamble::decode(peer.said.as_slice().try_into().unwrap()).unwrap();
-        assert_eq!(said, Preamble::new(SessionId([7; 16])));
+        let written = Preamble::decode(peer.written.as_slice().try_into().unwrap()).unwrap();
+        assert_eq!(written, Preamble::new(SessionId([7; 16])));
         let (result, _) = asked(&Answer::Unknown.encode());
         assert!(matches!(result, Err(PreambleError::Unknown)));
         let (result, _) = asked(&Answer::Refused("no\x1b[31m room".to_owned()).encode());
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_else_answers_is_named_as_such() {
+    fn foreign_protocols_are_identified() {
         let (result, _) = asked(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         assert!(matches!(result, Err(PreambleError::Unrecognized)));
         let mut other = Answer::Refused("too old".to_owned()).encode();

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_is_heard() {
+    fn encoding_round_trips() {
         let items = [
             answer(
                 PrefetchedRequest::Name {
@@ -318,19 +318,25 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
-        let said = |item: Item<'_>| {
+    fn malformed_input_is_rejected() {
+        let is_rejected = |item: Item<'_>| {
             let mut payload = Vec::new();
             append(&mut payload, &item);
             decode(&payload).is_err()
         };
         for name in [&b""[..], b"a/b", b"a\0b", b".", b"..", &[b'x'; 256]] {
             let directory = 1;
-            assert!(said(answer(PrefetchedRequest::Name { directory, name }, Ok(b""))));
+            assert!(is_rejected(answer(
+                PrefetchedRequest::Name { directory, name },
+                Ok(b"")
+            )));
         }
-        assert!(said(answer(PrefetchedRequest::Link { inode: 1 }, Err(4096))));
+        assert!(is_rejected(answer(
+            PrefetchedRequest::Link { inode: 1 },
+            Err(4096)
+        )));
         for (first, end) in [(1, 1), (2, 1), (0, CHUNK_MAX + 1)] {
-            assert!(said(Item::Chunks { inode: 1, first, end }));
+            assert!(is_rejected(Item::Chunks { inode: 1, first, end }));
         }
         // An error with a body, an unexpected name, an unknown tag.
         for (at, value) in [(13, 1), (17, 1), (0, 9)] {

@@ -66,13 +66,13 @@ impl SharedReader {
     /// once reading has stopped.
     pub fn next<T>(&self, mut each: impl FnMut(Result<Frame, LinkError>) -> Next<T>) -> Option<T> {
         // A thread returning from other work has consumed no wakeup: new arrivals woke other threads.
-        let mut told = false;
+        let mut signalled = false;
         loop {
             while let Some(reader) = self.try_lock_reader() {
                 if self.stopped.load(Ordering::SeqCst) {
                     return self.stop(reader);
                 }
-                match self.read(reader, told, &mut each) {
+                match self.read(reader, signalled, &mut each) {
                     Next::More => {}
                     Next::Leave(what) => return Some(what),
                     Next::Stop => return None,
@@ -80,22 +80,22 @@ impl SharedReader {
                 if !self.missed.swap(false, Ordering::SeqCst) {
                     break;
                 }
-                told = true;
+                signalled = true;
             }
             self.wait();
-            told = true;
+            signalled = true;
         }
     }
 
-    /// Handles all available frames while holding the reader. `told` means that new data was signalled, so an
+    /// Handles all available frames while holding the reader. `signalled` means that new data was signalled, so an
     /// earlier short read no longer proves that the socket is empty.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,
-        told: bool,
+        signalled: bool,
         each: &mut impl FnMut(Result<Frame, LinkError>) -> Next<T>,
     ) -> Next<T> {
-        let mut trusts = !told;
+        let mut trusts = !signalled;
         loop {
             trusts &= !self.closing.load(Ordering::SeqCst);
             let next = match reader.read_frame_now(trusts) {
@@ -187,7 +187,7 @@ mod tests {
     use crate::stream::{Socket, split};
 
     #[test]
-    fn what_comes_while_one_is_away_is_taken_by_another() {
+    fn another_thread_reads_while_one_is_busy() {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (reader, _keep) = split(Socket::Unix(right)).unwrap();

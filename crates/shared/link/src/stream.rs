@@ -629,7 +629,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_has_answered_the_last_has_taken_all() {
+    fn reply_to_the_last_frame_acknowledges_all() {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let _peer = split(Socket::Unix(right)).unwrap();
@@ -659,7 +659,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_came_before_the_end_is_read_though_nothing_can_be_sent() {
+    fn input_is_readable_after_sending_fails() {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, peer) = split(Socket::Unix(left)).unwrap();
         let (mut reader, writer) = split(Socket::Unix(right)).unwrap();
@@ -726,7 +726,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn news_go_around_frames_of_a_socketpair() {
+    fn piggybacked_updates_surround_socketpair_frames() {
         let (left, right) = UnixStream::pair().unwrap();
         let (_, writer) = split(Socket::Unix(left)).unwrap();
         let (mut reader, _keep) = split(Socket::Unix(right)).unwrap();

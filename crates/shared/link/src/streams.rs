@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_records_are_rejected() {
         let mut payload = Vec::new();
         encode(&mut payload, head(1, 1 << 10), b"");
         assert!(decode(&payload).is_err());

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_outside_is_given() {
+    fn out_of_bounds_slices_are_rejected() {
         let file = Area::create().unwrap();
         let area = Area::map(file.as_fd()).unwrap();
         assert_eq!(area.slice(AREA_BYTES - 1, 1).map(|data| data.length()), Some(1));

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn who_only_waits_comes_home_when_that_has_cost_as_much_as_the_move() {
+    fn waiting_job_returns_once_waits_outweigh_the_move() {
         let after = Simulation::new().advance(100, waits(4, 1, 5), TRIP, &SMALL);
         assert_eq!(after, Some(Duration::from_millis(500)));
         let large = MigrationSize {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn who_computes_stays_however_often_it_waits_beside() {
+    fn cpu_bound_job_stays_despite_waits() {
         // Eight concurrent compilers, each of which waits a little.
         assert_eq!(
             Simulation::new().advance(1000, waits(10, 10, 600), TRIP, &SMALL),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_leaves_with_its_counts_is_no_reason() {
+    fn departing_process_does_not_trigger_a_return() {
         let mut job = Simulation::new();
         assert_eq!(job.advance(1, waits(1000, 0, 5000), TRIP, &SMALL), None);
         job.done = JobCounters::default();
@@ -293,14 +293,14 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_a_program_is_no_reason() {
+    fn program_startup_does_not_trigger_a_return() {
         let mut job = Simulation::new();
         assert_eq!(job.advance(6, waits(0, 5, 5), TRIP, &SMALL), None);
         assert_eq!(job.advance(1000, waits(0, 0, 100), TRIP, &SMALL), None);
     }
 
     #[test]
-    fn who_has_mostly_waited_is_better_off_at_home() {
+    fn mostly_waiting_job_prefers_home() {
         let second = Duration::from_secs(1);
         assert_eq!(waits(45, 5, 50).lost(second, TRIP), Some(second.mul_f64(0.9)));
         // In order: CPU-bound, mostly asleep, cold cache, short-lived, and a nearby node.
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_does_both_in_turn_does_not_go_back_and_forth() {
+    fn alternating_job_does_not_oscillate() {
         let mut job = Simulation::new();
         let mut returns = Vec::new();
         for _ in 0..500 {

@@ -489,8 +489,8 @@ impl Planner {
     /// Returns the total number of free CPUs on all nodes.
     pub fn free_cpus(&self, now: Duration) -> u32 {
         let usual = self.usual_busy();
-        let room = |machine: &Machine| machine.idle_cpus(now, usual).max(0.0) as u32;
-        self.nodes.iter().map(room).sum()
+        let idle_cpus = |machine: &Machine| machine.idle_cpus(now, usual).max(0.0) as u32;
+        self.nodes.iter().map(idle_cpus).sum()
     }
 
     fn machine(&mut self, site: Site) -> &mut Machine {
@@ -526,16 +526,16 @@ impl Planner {
             let Some((load, _)) = &machine.report else {
                 continue;
             };
-            let room = machine.idle_cpus(now, usual);
+            let idle_cpus = machine.idle_cpus(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed || machine.cpu < cpu || room < FREE_CPU_MIN || memory < estimate.memory {
+            if load.closed || machine.cpu < cpu || idle_cpus < FREE_CPU_MIN || memory < estimate.memory {
                 continue;
             }
             let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
-            let compute = compute_seconds(estimate.cpu, home_speed, load) / room.min(1.0);
+            let compute = compute_seconds(estimate.cpu, home_speed, load) / idle_cpus.min(1.0);
             // Penalize busy machines, whose CPUs share caches and memory. Add jitter so that different homes
             // do not all choose the same node.
-            let crowded = 0.05 * (1.0 - room / f64::from(load.cpus.max(1)));
+            let crowded = 0.05 * (1.0 - idle_cpus / f64::from(load.cpus.max(1)));
             let jitter = 0.01 * self.random.fraction();
             let seconds = start
                 + communication_seconds(estimate.waits, estimate.bytes, load)
@@ -743,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_waits_for_its_children_takes_no_cpu() {
+    fn waiting_parent_uses_no_cpu() {
         let (mut planner, node) = planner(Pins::default());
         let tools: Vec<Placement> = (0..2)
             .map(|_| planner.place(program("compiler a"), Duration::ZERO))
@@ -796,7 +796,7 @@ mod tests {
 
     /// An out-of-range value in a node's load report must not break the planner.
     #[test]
-    fn a_part_of_a_cpu_that_cannot_be_does_no_harm() {
+    fn invalid_cpu_fraction_is_tolerated() {
         for part in [f64::NAN, 0.0, -1.0, f64::INFINITY] {
             let (mut planner, node) = planner(Pins {
                 go: vec!["compiler".into()],
@@ -822,7 +822,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_free_again_when_its_program_has_ended() {
+    fn slot_is_freed_on_program_exit() {
         let (mut planner, node) = planner(Pins {
             go: vec!["compiler".to_owned()],
             ..Pins::default()

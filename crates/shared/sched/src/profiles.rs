@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_past_counts() {
+    fn most_specific_profile_wins() {
         let mut profiles = Profiles::default();
         assert_eq!(profiles.estimate(&program("cc -c a.c")).runs, 0);
         profiles.learn(&program("cc -c a.c"), &run(2000));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_teaches_before_it_ends() {
+    fn running_programs_update_profiles() {
         let mut profiles = Profiles::default();
         profiles.learn_at_least(&program("cc1 a.c"), Duration::from_millis(50));
         assert_eq!(profiles.estimate(&program("cc1 b.c")).cpu.as_millis(), 100);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn retained_state_is_bounded() {
         let mut profiles = Profiles::default();
         for number in 0..2 * PROFILES_MAX {
             profiles.learn(&program(&format!("tool{number} x")), &run(1));

@@ -163,7 +163,7 @@ mod tests {
     use std::sync::Barrier;
 
     #[test]
-    fn home_prefers_its_own_and_nodes_never_take_it() {
+    fn home_prefers_home_only_jobs_and_nodes_skip_them() {
         let queues = RunQueues::default();
         assert!(queues.is_empty());
         for (line, priority, job) in [
@@ -191,7 +191,7 @@ mod tests {
 
     /// Each job is taken exactly once, by an eligible machine, however the threads interleave.
     #[test]
-    fn machines_take_side_by_side() {
+    fn machines_dequeue_concurrently() {
         const JOBS: u64 = 1000;
         let queues = RunQueues::default();
         let start = Barrier::new(5);

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_begins_at_home_until_that_is_forgotten() {
+    fn start_at_home_preference_expires() {
         let (tar, other) = (program("tar -xf a.tar"), program("tar -xf b.tar"));
         let lost = Duration::from_secs(3);
         let mut starts = HomeStarts::default();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn retained_state_is_bounded() {
         let mut starts = HomeStarts::default();
         for number in 0..=STARTS_MAX {
             starts.note(&program(&format!("tool{number}")), "far", Duration::ZERO);

@@ -218,7 +218,7 @@ fn slow_machines_are_used_to_the_end_of_a_build() {
 /// External load takes most of home's CPU half of the time. Programs starved there must not appear to need no
 /// CPU.
 #[test]
-fn a_home_that_gets_little_of_its_machine_does_not_keep_all() {
+fn throttled_home_offloads_work() {
     let ratio = mean(true);
     assert!(ratio < 1.2, "{ratio}");
 }

@@ -80,13 +80,13 @@ fn time_on(machine: &Machine, job: &Job) -> f64 {
     START + job.cpu / machine.speed + job.waits * machine.round_trip
 }
 
-struct World {
+struct Simulation {
     machines: Vec<Machine>,
     jobs: Vec<Job>,
     seed: u64,
 }
 
-impl World {
+impl Simulation {
     /// Generates jobs and nodes. Nodes have 1 to 16 CPUs and vary by a factor of 4 in speed and 100 in
     /// latency.
     fn new(seed: u64, nodes: usize, bursts: usize) -> Self {
@@ -254,8 +254,8 @@ impl World {
 /// Returns the planner's relative excess over the omniscient scheduler, in mean turnaround time and in
 /// makespan.
 fn loss(seed: u64, nodes: usize, bursts: usize) -> (f64, f64) {
-    let (mean, last) = World::new(seed, nodes, bursts).run(true);
-    let (best_mean, best_last) = World::new(seed, nodes, bursts).run(false);
+    let (mean, last) = Simulation::new(seed, nodes, bursts).run(true);
+    let (best_mean, best_last) = Simulation::new(seed, nodes, bursts).run(false);
     (mean / best_mean - 1.0, last / best_last - 1.0)
 }
 
@@ -279,7 +279,7 @@ fn check(nodes: usize, bursts: usize, seeds: u64) {
 }
 
 #[test]
-fn the_planner_is_close_to_one_that_knows_everything() {
+fn planner_is_close_to_an_oracle() {
     check(100, 4, 3);
 }
 

@@ -284,14 +284,14 @@ mod tests {
     }
 
     #[test]
-    fn one_sees_ones_own_writes_and_does_not_go_back() {
+    fn reads_see_own_writes_and_are_monotonic() {
         refused(&[vec![write(1), read(0)]], "overwritten");
         refused(&[vec![write(1), write(2)], vec![read(2), read(1)]], "overwritten");
         check(&[vec![write(1)], vec![write(2)], vec![read(2), read(1)]]).unwrap();
     }
 
     #[test]
-    fn who_saw_one_write_knows_of_what_came_before_it() {
+    fn observing_a_write_implies_its_predecessors() {
         let writer = vec![write(1), Write("y".into(), 2)];
         refused(&[writer, vec![Read("y".into(), 2), read(0)]], "overwritten");
     }
@@ -304,19 +304,19 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_several_have_written_may_be_of_any() {
+    fn duplicate_value_may_come_from_any_writer() {
         let remove = || Write("n".into(), 0);
-        let look = |value| Read("n".into(), value);
+        let read = |value| Read("n".into(), value);
         let make = |value| Write("n".into(), value);
         check(&[
             vec![make(1), remove(), make(2), Send(1), remove()],
-            vec![Receive(1), look(0)],
+            vec![Receive(1), read(0)],
         ])
         .unwrap();
         refused(
             &[
                 vec![make(1), remove(), make(2), Send(1)],
-                vec![Receive(1), look(0)],
+                vec![Receive(1), read(0)],
             ],
             "overwritten",
         );
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forged_is_found() {
+    fn forged_history_is_detected() {
         let processes = [
             vec![write(1), Send(1), Receive(2), read(2)],
             vec![Receive(1), read(1), write(2), Send(2)],

@@ -174,7 +174,7 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn a_small_screen_has_it_all() {
+    fn small_screen_shows_all_sections() {
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
         let mut model = Model::default();
         let began = Instant::now();

@@ -129,8 +129,8 @@ impl Client {
 
     /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.
     pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Disconnected> {
-        if let Some(said) = self.postponed.take() {
-            return Ok(Some(said));
+        if let Some(received) = self.postponed.take() {
+            return Ok(Some(received));
         }
         if !self.is_sending
             && let Some(packet) = self.packets.pop_front()
@@ -196,8 +196,8 @@ impl Client {
     }
 
     /// Defers a request, so that [`next`](Self::next) returns it again.
-    pub fn postpone(&mut self, said: (String, Vec<u8>)) {
-        self.postponed = Some(said);
+    pub fn postpone(&mut self, message: (String, Vec<u8>)) {
+        self.postponed = Some(message);
     }
 
     /// Returns whether home has handled everything that the client has written.
@@ -346,8 +346,8 @@ mod tests {
         client.take_back(vec![b"first".to_vec()], &[]);
         assert!(!client.is_quiet());
         for message in ["first", "later"] {
-            let said = client.next(&mut buffer).unwrap();
-            assert_eq!(said, Some(("send".to_owned(), message.into())));
+            let received = client.next(&mut buffer).unwrap();
+            assert_eq!(received, Some(("send".to_owned(), message.into())));
             assert_eq!(client.next(&mut buffer).unwrap(), None);
             assert_eq!(client.answer("sent", None), ReplyOutcome::ResumeReading);
         }
@@ -359,8 +359,8 @@ mod tests {
         let (mut client, peer) = connect(Role::Server);
         client.skip_next = true;
         for message in [1, 2] {
-            let told = client.answer("message number=7", Some(Arc::new(vec![message])));
-            assert_eq!(told, ReplyOutcome::Sent);
+            let sent = client.answer("message number=7", Some(Arc::new(vec![message])));
+            assert_eq!(sent, ReplyOutcome::Sent);
         }
         let mut buffer = [0; 8];
         let (count, _) = rustix::net::recv(&peer, &mut buffer[..], RecvFlags::DONTWAIT).unwrap();
@@ -369,15 +369,15 @@ mod tests {
 
     /// However early the disconnect is noticed, the unread message must remain available to other receivers.
     #[test]
-    fn a_receiver_that_ends_has_not_done_with_what_it_has_not_read() {
+    fn unread_messages_are_not_acknowledged_on_exit() {
         let mut buffer = [0; 8];
         for _ in 0..1000 {
             let (mut client, peer) = connect(Role::Receiver);
-            let told = client.answer("message number=7", Some(Arc::new(vec![1])));
-            assert_eq!(told, ReplyOutcome::Sent);
+            let sent = client.answer("message number=7", Some(Arc::new(vec![1])));
+            assert_eq!(sent, ReplyOutcome::Sent);
             let end = std::thread::spawn(move || drop(peer));
-            while let Ok(said) = client.next(&mut buffer) {
-                assert_eq!(said, None);
+            while let Ok(message) = client.next(&mut buffer) {
+                assert_eq!(message, None);
             }
             assert_eq!(client.last_request(), None);
             end.join().unwrap();

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_takes_the_room_of_others() {
+    fn one_source_cannot_evict_the_others() {
         let journal = Journal::new().unwrap();
         let is_readable = || !ready_for(journal.as_fd(), PollFlags::IN).is_empty();
         let pass = |session, event| {

@@ -258,13 +258,13 @@ impl Service {
         }
         let due = self.hub.deadline();
         let due = due.map(|due| due.saturating_sub(self.started.elapsed()) + Duration::from_millis(1));
-        let look = (!self.clients.is_empty())
+        let next_poll = (!self.clients.is_empty())
             .then(|| REACHABILITY_INTERVAL.saturating_sub(self.last_checked.elapsed()));
         let closed = self
             .closed_until
             .map(|until| until.saturating_duration_since(Instant::now()));
         due.into_iter()
-            .chain(look)
+            .chain(next_poll)
             .chain(closed)
             .chain(self.circuits_due())
             .min()
@@ -330,13 +330,13 @@ impl Service {
                 self.ready_clients.push(number);
                 return;
             }
-            let Ok(said) = client.next(&mut self.buffer) else {
+            let Ok(message) = client.next(&mut self.buffer) else {
                 if self.circuits.defer_close(number) {
                     return;
                 }
                 break;
             };
-            let Some((line, body)) = said else { return };
+            let Some((line, body)) = message else { return };
             if self
                 .circuits
                 .defer_request(number, client.mailbox.as_deref(), &line)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::wire::presentable;
 
-use super::super::migration::told;
+use super::super::migration::flatten_reply;
 use super::super::session::Session;
 use super::{CircuitEvent, CircuitMessage};
 
@@ -128,8 +128,8 @@ impl PeerRoutes {
 
 /// Makes the node of `from` connect to the node of `to`.
 fn connect_nodes(number: u64, from: &Session, to: &Session) -> Result<(), String> {
-    let key = told(&from.name, from.node.introduce())?;
-    let (at, other) = told(&to.name, to.node.listen(number, key))?;
-    let reached = told(&from.name, from.node.reach(number, at, other));
+    let key = flatten_reply(&from.name, from.node.introduce())?;
+    let (at, other) = flatten_reply(&to.name, to.node.listen(number, key))?;
+    let reached = flatten_reply(&from.name, from.node.reach(number, at, other));
     reached.map_err(|why| presentable(&why))
 }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_never_come_back() {
+    fn tokens_are_never_reused() {
         let directory = std::env::temp_dir().join(format!("afield-fencing-{}", std::process::id()));
         let (mut one, mut other) = (Tokens::new(&directory), Tokens::new(&directory));
         assert_eq!(one.reserve().unwrap(), 1..1025);

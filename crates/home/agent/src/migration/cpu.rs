@@ -18,7 +18,7 @@ use afield_link::wire::presentable;
 use afield_proto::place::Place;
 use afield_sched::CpuMatch;
 
-use super::{Destination, RetryPolicy, Why};
+use super::{Destination, RetryPolicy, ReturnReason};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Session, SessionError};
@@ -145,7 +145,7 @@ impl Session {
         // The program has not run yet, so it has not adapted to the node's CPU.
         let Err(why) = agent.migrate(
             pid,
-            Destination::Home(Why::Call(&presentable(flag)), None),
+            Destination::Home(ReturnReason::Call(&presentable(flag)), None),
             true,
             (RetryPolicy::for_each(), &mut |_| Ok(())),
         ) else {
@@ -187,7 +187,7 @@ impl Agent {
         let count = |cpu: &Cpu| (cpu.features & missing).names().count();
         let mut result = Err("no connected machine has these features".to_owned());
         if count(&local_cpu()) > 0 {
-            let why = Why::Call("an instruction that the node's CPU lacks");
+            let why = ReturnReason::Call("an instruction that the node's CPU lacks");
             result = self.bring_home(pid, why, (RetryPolicy::for_one(), &mut |_| Ok(())));
         }
         let mut nodes: Vec<(Place, Arc<Session>)> = Vec::new();

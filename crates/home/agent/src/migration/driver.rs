@@ -151,7 +151,7 @@ pub(super) struct Driver<'a, 'b> {
     pub(super) pid: u32,
     /// Whether to migrate even if the target's CPU lacks features that the process may use.
     pub(super) force: bool,
-    pub(super) patience: RetryPolicy,
+    pub(super) retry_policy: RetryPolicy,
     pub(super) watcher: &'a mut Watcher<'b>,
     pub(super) movers: &'a ActiveMigrations,
 }
@@ -166,7 +166,7 @@ impl<'a> Driver<'a, '_> {
     ) -> Result<Moved, Refusal> {
         let mut reserved = Vec::new();
         self.drive(source, target, &mut reserved).inspect_err(|refusal| {
-            if !refusal.is_temporary || self.patience.is_over() {
+            if !refusal.is_temporary || self.retry_policy.is_over() {
                 target.give_up(refusal);
             }
             undo(source, target);
@@ -195,7 +195,9 @@ impl<'a> Driver<'a, '_> {
             };
             pause += begun.elapsed();
             match failure {
-                Failure::Busy(refusal) if precopy.is_some() => self.patience.wait(refusal, self.watcher)?,
+                Failure::Busy(refusal) if precopy.is_some() => {
+                    self.retry_policy.wait(refusal, self.watcher)?
+                }
                 Failure::Changed(why) if precopy.is_some() => {
                     debug!("the pre-copy of process {} is discarded: {why}", self.pid);
                     undo(source, target);

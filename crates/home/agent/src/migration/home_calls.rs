@@ -19,7 +19,7 @@ use afield_home_sys::thread::lock;
 use afield_image::ThreadId;
 use afield_link::wire::CallHeader;
 
-use super::{Destination, FailedCall, RetryPolicy, Watcher, Why, debugging};
+use super::{Destination, FailedCall, RetryPolicy, ReturnReason, Watcher, debugging};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 use crate::{Agent, listener};
@@ -166,7 +166,13 @@ impl Session {
             let sessions = agent.sessions();
             pid != guest.pid && sessions.iter().any(|session| session.deputy(pid).is_some())
         };
-        let bring = |pid| agent.bring_home(pid, Why::Call(name), (RetryPolicy::for_each(), &mut |_| Ok(())));
+        let bring = |pid| {
+            agent.bring_home(
+                pid,
+                ReturnReason::Call(name),
+                (RetryPolicy::for_each(), &mut |_| Ok(())),
+            )
+        };
         let brought = match other.filter(|other| is_afield(other.pid())) {
             Some(PtracePeer::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
             Some(PtracePeer::Tracer(pid, thread)) => {
@@ -185,7 +191,7 @@ impl Session {
                     let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
                     let brought = agent.migrate(
                         pid,
-                        Destination::Home(Why::Call(name), Some(&mut trace)),
+                        Destination::Home(ReturnReason::Call(name), Some(&mut trace)),
                         false,
                         how,
                     );
@@ -199,7 +205,7 @@ impl Session {
                 let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
                 agent.migrate(
                     guest.pid,
-                    Destination::Home(Why::Call(name), Some(&mut bring_tracer)),
+                    Destination::Home(ReturnReason::Call(name), Some(&mut bring_tracer)),
                     false,
                     how,
                 )
@@ -251,7 +257,7 @@ impl Session {
         let work = move || {
             if let Err(why) = agent.migrate(
                 pid,
-                Destination::Home(Why::Call("a core dump"), None),
+                Destination::Home(ReturnReason::Call("a core dump"), None),
                 true,
                 (RetryPolicy::for_each(), &mut |_| Ok(())),
             ) {

@@ -12,7 +12,7 @@ use afield_link::migration::CHUNKS_IN_FLIGHT_MAX;
 use afield_link::stream::Writer;
 use afield_rpc::endpoint::{Pending, Remote};
 
-use super::told;
+use super::flatten_reply;
 use crate::session::{Session, SessionError};
 
 /// Number of memory chunks sent per acknowledgement request.
@@ -72,11 +72,11 @@ impl<'a> MemoryReader<'a> {
         let Some(answer) = self.pending.pop_front() else {
             return Ok(None);
         };
-        let length = told(&session.name, answer.wait())?;
+        let length = flatten_reply(&session.name, answer.wait())?;
         if length == 0 {
             // Drain the other outstanding requests, which return no data either.
             for answer in self.pending.drain(..) {
-                told(&session.name, answer.wait())?;
+                flatten_reply(&session.name, answer.wait())?;
             }
             return Ok(None);
         }
@@ -132,7 +132,7 @@ impl<'a> MemoryWriter<'a> {
         if self.pending.len() == CHUNKS_IN_FLIGHT_MAX / GROUP
             && let Some(first) = self.pending.pop_front()
         {
-            told(&self.session.name, first.wait())?;
+            flatten_reply(&self.session.name, first.wait())?;
         }
         Ok(())
     }
@@ -149,7 +149,7 @@ impl<'a> MemoryWriter<'a> {
     pub(super) fn finish(&mut self) -> Result<(), String> {
         self.request_ack()?;
         for answer in self.pending.drain(..) {
-            told(&self.session.name, answer.wait())?;
+            flatten_reply(&self.session.name, answer.wait())?;
         }
         Ok(())
     }

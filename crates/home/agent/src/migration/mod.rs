@@ -44,7 +44,7 @@ use crate::Agent;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
-pub(super) use guest::deputy::News;
+pub(super) use guest::deputy::BufferedMessages;
 pub(super) use home::{BeforeResume, FailedCall};
 pub(super) use retry::RetryPolicy;
 
@@ -59,7 +59,7 @@ pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
 
 /// The reason for migrating a guest home.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Why<'a> {
+pub(crate) enum ReturnReason<'a> {
     /// The migration was explicitly requested.
     Asked,
     /// The guest's node is about to shut down.
@@ -72,10 +72,10 @@ pub(crate) enum Why<'a> {
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
-impl<'a> Why<'a> {
-    fn guardian(self, agent: &'a Agent) -> Option<(&'a Agent, &'a ReturnSupervisor)> {
+impl<'a> ReturnReason<'a> {
+    fn spread_supervisor(self, agent: &'a Agent) -> Option<(&'a Agent, &'a ReturnSupervisor)> {
         match self {
-            Self::Waits(_, guardian) => Some((agent, guardian?)),
+            Self::Waits(_, spread_supervisor) => Some((agent, spread_supervisor?)),
             _ => None,
         }
     }
@@ -95,11 +95,11 @@ impl<'a> Why<'a> {
     }
 }
 
-/// Where a process is to go.
+/// The destination of a migration.
 pub(crate) enum Destination<'a, 'b> {
     /// A node: how to reach it, its name as the user gave it, and the environment for ssh.
     Node(&'a Place, &'a str, &'a [Vec<u8>]),
-    Home(Why<'a>, Option<&'a mut BeforeResume<'b>>),
+    Home(ReturnReason<'a>, Option<&'a mut BeforeResume<'b>>),
 }
 
 impl Agent {
@@ -118,7 +118,7 @@ impl Agent {
     pub(crate) fn bring_home(
         self: &Arc<Self>,
         pid: u32,
-        why: Why<'_>,
+        why: ReturnReason<'_>,
         how: (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
         self.migrate(pid, Destination::Home(why, None), false, how)
@@ -131,12 +131,12 @@ impl Agent {
         pid: u32,
         mut to: Destination<'_, '_>,
         force: bool,
-        (patience, watcher): (RetryPolicy, &mut Watcher<'_>),
+        (retry_policy, watcher): (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
         let mut driver = Driver {
             pid,
             force,
-            patience,
+            retry_policy,
             watcher,
             movers: &self.movers,
         };
@@ -144,7 +144,7 @@ impl Agent {
             // A call cannot do without its move, so it waits for another one to end.
             let reserved = self
                 .movers
-                .begin(pid, matches!(to, Destination::Home(Why::Call(_), _)));
+                .begin(pid, matches!(to, Destination::Home(ReturnReason::Call(_), _)));
             let result = reserved.and_then(|_reserved| match &mut to {
                 Destination::Node(place, name, environment) => {
                     self.drive_to_node(&mut driver, (*place, *name), environment)
@@ -153,7 +153,7 @@ impl Agent {
             });
             match result {
                 Ok(moved) => return Ok(moved),
-                Err(refusal) => driver.patience.wait(refusal, driver.watcher)?,
+                Err(refusal) => driver.retry_policy.wait(refusal, driver.watcher)?,
             }
         }
     }
@@ -189,7 +189,7 @@ impl Agent {
     fn drive_home(
         &self,
         driver: &mut Driver<'_, '_>,
-        why: Why<'_>,
+        why: ReturnReason<'_>,
         hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, Refusal> {
         let (deputy, source) = self.find_guest(driver.pid).ok_or_else(|| {
@@ -223,7 +223,10 @@ impl DeputyEntry {
 }
 
 /// Flattens a node's RPC result into a value or a printable error.
-pub(crate) fn told<T>(node: &str, result: Result<Result<T, String>, CallError>) -> Result<T, String> {
+pub(crate) fn flatten_reply<T>(
+    node: &str,
+    result: Result<Result<T, String>, CallError>,
+) -> Result<T, String> {
     match result {
         Ok(result) => result.map_err(|why| presentable(&why)),
         Err(error) => Err(format!("node {node}: {error}")),

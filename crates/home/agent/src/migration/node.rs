@@ -11,9 +11,9 @@ use afield_link::wire::plain_error;
 use rustix::fs::{CWD, Mode, OFlags};
 
 use super::driver::{Failure, Sink, Snapshot, Target};
+use super::flatten_reply;
 use super::memory::MemoryWriter;
 use super::removed::leads_to;
-use super::told;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -78,7 +78,7 @@ impl Target for Node<'_> {
             return Err(NO_PATH.to_owned());
         }
         self.copies.push(guest.spawn.pid);
-        told(self.name(), self.session.node.prepare(guest))
+        flatten_reply(self.name(), self.session.node.prepare(guest))
     }
 
     fn create(
@@ -89,7 +89,7 @@ impl Target for Node<'_> {
         let (session, directory) = (self.session, self.fill_in(&mut guest)?);
         if self.copies.contains(&deputy.pid) {
             return match directory {
-                None => told(&session.name, session.node.renew(guest)).map_err(Failure::Changed),
+                None => flatten_reply(&session.name, session.node.renew(guest)).map_err(Failure::Changed),
                 Some(_) => Err(Failure::Changed(NO_PATH.to_owned())),
             };
         }
@@ -100,7 +100,7 @@ impl Target for Node<'_> {
                 .begin_start(deputy.pid, directory, &guest.spawn.directory);
             begun.map_err(|errno| format!("its working directory: {}", plain_error(errno)))?;
         }
-        Ok(told(&session.name, session.node.arrive(guest))?)
+        Ok(flatten_reply(&session.name, session.node.arrive(guest))?)
     }
 
     fn write(
@@ -114,7 +114,7 @@ impl Target for Node<'_> {
     }
 
     fn complete(&mut self, pid: u32) -> Result<(), Refusal> {
-        Ok(told(self.name(), self.session.node.complete(pid))?)
+        Ok(flatten_reply(self.name(), self.session.node.complete(pid))?)
     }
 
     fn run(&mut self, pids: &[u32]) {

@@ -79,22 +79,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_passes_is_waited_for() {
-        let mut told = 0;
+    fn only_transient_failures_are_retried() {
+        let mut reported = 0;
         let mut watcher = |_| {
-            told += 1;
+            reported += 1;
             Ok(())
         };
         let busy = || Refusal::temporary("busy");
-        let mut patience = RetryPolicy::for_one();
-        assert_eq!(patience.wait(busy(), &mut watcher), Ok(()));
+        let mut retry_policy = RetryPolicy::for_one();
+        assert_eq!(retry_policy.wait(busy(), &mut watcher), Ok(()));
         let lasting = Refusal::new("never");
-        assert_eq!(patience.wait(lasting.clone(), &mut watcher), Err(lasting));
+        assert_eq!(retry_policy.wait(lasting.clone(), &mut watcher), Err(lasting));
         assert_eq!(RetryPolicy::none().wait(busy(), &mut watcher), Err(busy()));
-        assert_eq!(told, 1);
+        assert_eq!(reported, 1);
         let mut over = RetryPolicy {
             until: Instant::now(),
-            ..patience
+            ..retry_policy
         };
         let refusal = over.wait(busy(), &mut |_| Ok(())).unwrap_err();
         assert_eq!(refusal.why, "gave up after 30 s: busy");

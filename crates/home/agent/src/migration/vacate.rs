@@ -17,7 +17,7 @@ use afield_proto::reports::Progress;
 use afield_rpc::Answer;
 use tracing::debug;
 
-use super::{HOME, RetryPolicy, Why};
+use super::{HOME, RetryPolicy, ReturnReason};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
@@ -125,11 +125,11 @@ impl Agent {
                 let best = refuges
                     .iter_mut()
                     .max_by(|one, other| one.free_cpus.total_cmp(&other.free_cpus));
-                let patience = || match round {
+                let retry_policy = || match round {
                     0 => RetryPolicy::none(),
                     _ => RetryPolicy::for_each(),
                 };
-                match self.evacuate(deputy.pid, best, patience) {
+                match self.evacuate(deputy.pid, best, retry_policy) {
                     Ok(to) => {
                         has_changed = true;
                         *outcome.moved.entry(to).or_default() += 1;
@@ -154,27 +154,27 @@ impl Agent {
         self: &Arc<Self>,
         pid: u32,
         refuge: Option<&mut Destination>,
-        patience: impl Fn() -> RetryPolicy,
+        retry_policy: impl Fn() -> RetryPolicy,
     ) -> Result<String, String> {
         let Some(refuge) = refuge else {
-            return self.rescue_home(pid, patience());
+            return self.rescue_home(pid, retry_policy());
         };
         let to = (&refuge.place, refuge.name.as_str());
-        match self.move_guest(pid, to, &[], (patience(), &mut |_| Ok(()))) {
+        match self.move_guest(pid, to, &[], (retry_policy(), &mut |_| Ok(()))) {
             Ok(moved) => {
                 refuge.free_cpus -= 1.0;
                 Ok(moved.to)
             }
             Err(why) => {
                 debug!("cannot move process {pid} to {}: {why}", refuge.name);
-                self.rescue_home(pid, patience())
+                self.rescue_home(pid, retry_policy())
             }
         }
     }
 
     /// Migrates a guest home. Does not wait while it is [paused](super) for home's clocks to catch up,
     /// because other guests have to leave the node too.
-    fn rescue_home(self: &Arc<Self>, pid: u32, patience: RetryPolicy) -> Result<String, String> {
+    fn rescue_home(self: &Arc<Self>, pid: u32, retry_policy: RetryPolicy) -> Result<String, String> {
         let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
         let work = move || {
             let mut is_copied = false;
@@ -185,7 +185,7 @@ impl Agent {
                 is_copied = matches!(progress, Progress::Copying(_));
                 Ok(())
             };
-            let _ = sender.send(agent.bring_home(pid, Why::Drained, (patience, &mut watcher)));
+            let _ = sender.send(agent.bring_home(pid, ReturnReason::Drained, (retry_policy, &mut watcher)));
         };
         spawn("rescue", work).map_err(|error| error.to_string())?;
         loop {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn users_read_what_has_become_of_their_processes() {
+    fn summary_lists_each_process_outcome() {
         let outcome = Outcome {
             moved: BTreeMap::from([("b".to_owned(), 2), (HOME.to_owned(), 1)]),
             stay: vec![(7, "it has locked a file".to_owned())],

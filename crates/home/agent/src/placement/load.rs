@@ -38,9 +38,9 @@ impl Agent {
             .collect();
         let count = nodes.len();
         let work = Arc::new((nodes, environment, AtomicUsize::new(0)));
-        let (said, heard) = mpsc::channel();
+        let (sender, heard) = mpsc::channel();
         for _ in 0..count.min(CONCURRENT_QUERIES_MAX) {
-            let (agent, work, said) = (Arc::clone(self), Arc::clone(&work), said.clone());
+            let (agent, work, sender) = (Arc::clone(self), Arc::clone(&work), sender.clone());
             let ask = move || {
                 let (nodes, environment, next) = &*work;
                 // Results after the deadline would be discarded.
@@ -48,13 +48,13 @@ impl Agent {
                     && let index = next.fetch_add(1, Ordering::Relaxed)
                     && let Some((place, name)) = nodes.get(index)
                 {
-                    let _ = said.send((index, agent.ask_node(place, name, environment)));
+                    let _ = sender.send((index, agent.ask_node(place, name, environment)));
                 }
             };
             // If spawning fails, the other threads do the work more slowly.
             let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(ask);
         }
-        drop(said);
+        drop(sender);
         while let Ok((index, state)) = heard.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {
             states[index] = state;

@@ -15,7 +15,7 @@ use afield_link::machine::CpuTimes;
 use afield_proto::channel::{self, ChannelError};
 use afield_proto::messages::Answer;
 use afield_proto::place::Place;
-use afield_proto::queue::{Change, Position, Queued, Turn, Wish};
+use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_sched::{QueueKind, RunQueues};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -43,9 +43,9 @@ const WAITING_MAX: usize = 4096;
 #[derive(Debug)]
 struct Job {
     pid: u32,
-    wish: Wish,
+    request: QueueRequest,
     since_ms: u64,
-    turn: Mutex<Option<Turn>>,
+    turn: Mutex<Option<QueueStatus>>,
 }
 
 /// A dispatched job, tracked until its first process exits.
@@ -79,21 +79,21 @@ impl Agent {
     pub(crate) fn queue(
         self: &Arc<Self>,
         pid: u32,
-        wish: Wish,
+        request: QueueRequest,
         socket: &UnixStream,
     ) -> Result<(), ChannelError> {
-        let line = match wish.nodes.is_empty() {
+        let line = match request.nodes.is_empty() {
             true => QueueKind::Home,
             false => QueueKind::Any,
         };
         let waiting = &self.job_queue;
         if waiting.queues.list(line, |_, _| ()).len() >= WAITING_MAX {
-            return send_status(socket, Turn::Removed);
+            return send_status(socket, QueueStatus::Removed);
         }
-        let priority = wish.priority;
+        let priority = request.priority;
         let job = Arc::new(Job {
             pid,
-            wish,
+            request,
             since_ms: now_ms(),
             turn: Mutex::default(),
         });
@@ -115,24 +115,24 @@ impl Agent {
         line: QueueKind,
         socket: &UnixStream,
     ) -> Result<(), ChannelError> {
-        let mut said = None;
+        let mut last_status = None;
         loop {
             self.dispatch();
             let turn = lock(&job.turn).clone().unwrap_or_else(|| {
                 let order = self.job_queue.queues.list(line, |other, _| other.pid);
                 let before = order.iter().position(|pid| *pid == job.pid).unwrap_or(0);
-                Turn::Waits(Position {
+                QueueStatus::Waits(Position {
                     before: before as u32,
                     length: order.len() as u32,
-                    trouble: self.job_queue.trouble_of(&job.wish),
+                    trouble: self.job_queue.trouble_of(&job.request),
                 })
             });
-            if said.as_ref() != Some(&turn) {
+            if last_status.as_ref() != Some(&turn) {
                 send_status(socket, turn.clone())?;
-                if !matches!(turn, Turn::Waits(..)) {
+                if !matches!(turn, QueueStatus::Waits(..)) {
                     return Ok(());
                 }
-                said = Some(turn);
+                last_status = Some(turn);
             }
             if has_gone(socket) {
                 return Ok(());
@@ -156,10 +156,10 @@ impl Agent {
         let mut nodes: Vec<(Place, String)> = Vec::new();
         let mut environment = Vec::new();
         for job in waiting.queues.list(QueueKind::Any, |job, _| Arc::clone(job)) {
-            for (place, name) in &job.wish.nodes {
+            for (place, name) in &job.request.nodes {
                 if nodes.iter().all(|(other, _)| other != place) {
                     nodes.push((place.clone(), name.clone()));
-                    environment.clone_from(&job.wish.environment);
+                    environment.clone_from(&job.request.environment);
                 }
             }
         }
@@ -168,13 +168,13 @@ impl Agent {
             false => self.ask_nodes(nodes.clone(), environment, NODES_TIME_MAX),
         };
         // Fill the fastest nodes first, but never hold a job back for them while others have capacity.
-        let mut rooms: Vec<(f64, f64, (Place, String))> = Vec::new();
+        let mut candidates: Vec<(f64, f64, (Place, String))> = Vec::new();
         let mut closed = Vec::new();
         for (node, state) in nodes.into_iter().zip(states) {
             match state.load {
                 Ok(load) if load.openness == Availability::Open => {
                     let ours = load.guests.max(dispatcher.begun_at(Some(&node.0)));
-                    rooms.push((
+                    candidates.push((
                         load.speed,
                         f64::from(load.cpus) - load.taken_by_others() - f64::from(ours),
                         node,
@@ -189,25 +189,25 @@ impl Agent {
             }
         }
         *lock(&waiting.closed) = closed;
-        rooms.sort_by(|(one, ..), (other, ..)| other.total_cmp(one));
-        for (_, mut room, node) in rooms {
-            let may_go = |job: &Arc<Job>| job.wish.nodes.iter().any(|(place, _)| *place == node.0);
-            while room >= CPU_PART_MIN
+        candidates.sort_by(|(one, ..), (other, ..)| other.total_cmp(one));
+        for (_, mut idle_cpus, node) in candidates {
+            let may_go = |job: &Arc<Job>| job.request.nodes.iter().any(|(place, _)| *place == node.0);
+            while idle_cpus >= CPU_PART_MIN
                 && let Some(job) = waiting.queues.take_for_node(may_go)
             {
                 dispatcher.begin(&job, Some(node.clone()));
-                room -= 1.0;
+                idle_cpus -= 1.0;
             }
         }
-        let mut room = dispatcher.free_cpus_at_home();
+        let mut idle_cpus = dispatcher.free_cpus_at_home();
         if dispatcher.begun_at(None) == 0 && self.longest_wait() >= STARVATION_TIMEOUT {
-            room = room.max(1.0);
+            idle_cpus = idle_cpus.max(1.0);
         }
-        while room >= CPU_PART_MIN
-            && let Some(job) = waiting.queues.take_for_home(|job| job.wish.may_run_at_home)
+        while idle_cpus >= CPU_PART_MIN
+            && let Some(job) = waiting.queues.take_for_home(|job| job.request.may_run_at_home)
         {
             dispatcher.begin(&job, None);
-            room -= 1.0;
+            idle_cpus -= 1.0;
         }
         dispatcher.last_polled = Some(Instant::now());
         drop(dispatcher);
@@ -217,7 +217,7 @@ impl Agent {
     /// Returns how long the next job eligible for home has been queued.
     fn longest_wait(&self) -> Duration {
         let queues = &self.job_queue.queues;
-        let since = |line| queues.list(line, |job, _| (job.wish.may_run_at_home, job.since_ms));
+        let since = |line| queues.list(line, |job, _| (job.request.may_run_at_home, job.since_ms));
         let mut jobs = since(QueueKind::Home).into_iter().chain(since(QueueKind::Any));
         let next = jobs.find(|(home_helps, _)| *home_helps);
         next.map_or(Duration::ZERO, |(_, since_ms)| {
@@ -235,7 +235,7 @@ impl Agent {
             Change::Remove => {
                 let removed = queues.remove(|job| job.pid == pid);
                 for job in &removed {
-                    *lock(&job.turn) = Some(Turn::Removed);
+                    *lock(&job.turn) = Some(QueueStatus::Removed);
                 }
                 !removed.is_empty()
             }
@@ -246,7 +246,7 @@ impl Agent {
                 pid: job.pid,
                 priority,
                 needs_home,
-                command: job.wish.command.clone(),
+                command: job.request.command.clone(),
                 since_ms: job.since_ms,
             }
         };
@@ -258,8 +258,8 @@ impl Agent {
 
 impl JobQueue {
     /// Returns why a job cannot start anywhere, regardless of free capacity.
-    fn trouble_of(&self, wish: &Wish) -> Option<String> {
-        if wish.may_run_at_home || wish.nodes.is_empty() {
+    fn trouble_of(&self, request: &QueueRequest) -> Option<String> {
+        if request.may_run_at_home || request.nodes.is_empty() {
             return None;
         }
         let closed = lock(&self.closed);
@@ -267,7 +267,7 @@ impl JobQueue {
             let found = closed.iter().find(|(other, _)| other == place);
             found.map(|(_, why)| why.clone())
         };
-        let all: Option<Vec<String>> = wish.nodes.iter().map(why).collect();
+        let all: Option<Vec<String>> = request.nodes.iter().map(why).collect();
         all.map(|all| all.join("; "))
     }
 
@@ -300,7 +300,7 @@ impl Dispatcher {
             let place = node.as_ref().map(|(place, _)| place.clone());
             self.begun.push(DispatchedJob { process, place });
         }
-        *lock(&job.turn) = Some(Turn::Begin(node));
+        *lock(&job.turn) = Some(QueueStatus::Begin(node));
     }
 
     /// Estimates the number of free CPUs at home from the normal-priority CPU time since the last sample and
@@ -326,7 +326,7 @@ impl Dispatcher {
     }
 }
 
-fn send_status(socket: &UnixStream, turn: Turn) -> Result<(), ChannelError> {
+fn send_status(socket: &UnixStream, turn: QueueStatus) -> Result<(), ChannelError> {
     channel::send_control(socket.as_fd(), 0, &Answer::Turn(turn), None)
 }
 
@@ -353,8 +353,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_hears_why_no_machine_takes_it() {
-        let wish = |home_helps| Wish {
+    fn job_reports_why_it_cannot_be_placed() {
+        let request = |home_helps| QueueRequest {
             priority: 0,
             command: "true".to_owned(),
             nodes: vec![(Place::Embedded, "one".to_owned())],
@@ -362,10 +362,10 @@ mod tests {
             environment: Vec::new(),
         };
         let waiting = JobQueue::default();
-        assert_eq!(waiting.trouble_of(&wish(false)), None);
+        assert_eq!(waiting.trouble_of(&request(false)), None);
         lock(&waiting.closed).push((Place::Embedded, "node one is shutting down".to_owned()));
-        let trouble = waiting.trouble_of(&wish(false));
+        let trouble = waiting.trouble_of(&request(false));
         assert_eq!(trouble.as_deref(), Some("node one is shutting down"));
-        assert_eq!(waiting.trouble_of(&wish(true)), None);
+        assert_eq!(waiting.trouble_of(&request(true)), None);
     }
 }

@@ -13,7 +13,7 @@ use afield_home_sys::thread::{lock, spawn};
 use afield_link::rendezvous::Mapped;
 use afield_link::wire::CallHeader;
 
-use crate::migration::{RetryPolicy, Why};
+use crate::migration::{RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 
@@ -67,7 +67,11 @@ impl Session {
             .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
         let session = Arc::clone(self);
         let work = move || {
-            let moved = agent.bring_home(pid, Why::Call(name), (RetryPolicy::for_one(), &mut |_| Ok(())));
+            let moved = agent.bring_home(
+                pid,
+                ReturnReason::Call(name),
+                (RetryPolicy::for_one(), &mut |_| Ok(())),
+            );
             if moved.is_err()
                 && session.pending.remove(id).is_some()
                 && let Err(error) = refuse(&session)

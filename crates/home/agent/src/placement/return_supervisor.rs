@@ -148,8 +148,8 @@ impl ReturnSupervisor {
                     pid,
                     command: command.to_owned(),
                 };
-                let told = channel::send_control(self.channel.as_fd(), 0, &returned, Some(listener.as_fd()));
-                if let Err(error) = told {
+                let sent = channel::send_control(self.channel.as_fd(), 0, &returned, Some(listener.as_fd()));
+                if let Err(error) = sent {
                     tracing::warn!(pid, "its programs stay at home: {error}");
                 }
             }

@@ -23,7 +23,7 @@ use afield_supervisor::local_starts;
 
 use super::return_supervisor::ReturnSupervisor;
 use super::spread::Supervisor;
-use crate::migration::{RetryPolicy, Watcher, Why};
+use crate::migration::{RetryPolicy, ReturnReason, Watcher};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::stats::explain::Job;
@@ -336,7 +336,7 @@ impl<'a> JobMonitor<'a> {
                 tracing::debug!(pid = guest.pid, "{progress:?}");
                 Ok(())
             };
-            let why = Why::Waits(loss, self.sent.return_supervisor.as_ref());
+            let why = ReturnReason::Waits(loss, self.sent.return_supervisor.as_ref());
             let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut watcher);
             let brought = self.agent.bring_home(guest.pid, why, how);
             match (brought, supervisor) {
@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_count_that_becomes_lower_takes_nothing_away() {
+    fn counter_reset_does_not_reduce_totals() {
         let counted = |home_trips, lack_trips| JobCounters {
             home_trips,
             miss_trips: lack_trips,
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn makers_come_with_their_ancestors() {
+    fn spawners_include_their_ancestors() {
         let job = Job::new(1, None);
         let guest = |pid, parent, made| {
             let (channel, _) = UnixStream::pair().unwrap();

@@ -231,8 +231,8 @@ impl Agent {
             }
             if !guarded.is_empty()
                 && let Some(started) = proc::start_time(above)
-                && let Some(guardian) = guarded.get(&(above, started))
-                && let Some(supervisor) = supervisors.get(guardian)
+                && let Some(spread_supervisor) = guarded.get(&(above, started))
+                && let Some(supervisor) = supervisors.get(spread_supervisor)
             {
                 return Some(Arc::clone(supervisor));
             }

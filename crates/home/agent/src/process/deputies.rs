@@ -21,7 +21,7 @@ use super::group_signals::pending;
 use super::spares::Owner;
 use crate::files::prefetch;
 use crate::files::write_protection::WriteGuard;
-use crate::migration::News;
+use crate::migration::BufferedMessages;
 use crate::now_ms;
 use crate::stats::explain::Job;
 
@@ -139,7 +139,7 @@ pub struct EntryStatus {
     /// node's session.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
-    pub buffered_messages: Option<News>,
+    pub buffered_messages: Option<BufferedMessages>,
     /// The guest's most recent migrations, oldest first, and the total number of migrations.
     pub moves: (VecDeque<Moved>, u32),
 }

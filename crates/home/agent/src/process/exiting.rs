@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_waited_for_is_gone_after_that() {
+    fn awaited_deputy_is_gone_afterwards() {
         let exiting = Exiting::default();
         exiting.expect_reap(1, 2);
         exiting.reaped(2);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_stopped_deputy() {
+    fn stopped_deputy_is_not_awaited() {
         let exiting = Exiting::default();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         process::kill(child.id(), libc::SIGSTOP).unwrap();

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_somebody_sets_is_told_once() {
+    fn limit_change_is_reported_once() {
         let facts = Facts::default();
         let mut child = waiting();
         let resource = libc::RLIMIT_NPROC;
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_s_end_is_told() {
+    fn parent_exit_is_reported() {
         let facts = Facts::default();
         let mut parent = Command::new("sh")
             .args(["-c", "sleep 60 & echo $!; read x; kill $!"])
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_watched_is_doubted() {
+    fn unwatchable_facts_are_invalidated() {
         let facts = Facts::default();
         facts.watch_call(u32::MAX >> 1, nr::GETPPID, [0; 6]);
         assert!(says(&facts) && !says(&facts));

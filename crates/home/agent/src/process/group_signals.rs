@@ -38,12 +38,12 @@ impl Session {
         }
         if code == BY_THE_KERNEL {
             for other in self.with_the_same_pending(deputy, signal) {
-                let is_told = {
+                let is_reported = {
                     let mut status = lock(&other.status);
                     // For a migrating guest, the signal is buffered when its deputy reports it.
                     status.buffered_messages.is_none() && status.early_signals.insert(signal)
                 };
-                if is_told {
+                if is_reported {
                     self.node.signal(other.pid, info.clone())?;
                 }
             }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_pending_is_seen_unless_its_process_is_stopped() {
+    fn pending_signals_are_seen_unless_stopped() {
         let script = "import signal, sys\nsignal.pthread_sigmask(signal.SIG_BLOCK, [2])\nprint(flush=True)\nsys.stdin.read()";
         let mut child = Command::new("python3")
             .args(["-c", script])

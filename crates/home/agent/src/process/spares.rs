@@ -171,8 +171,10 @@ impl Session {
             let of_owner = &mut status.spares;
             of_owner.window = of_owner.window.max(WINDOW);
             let wanted = if depth == 0 { of_owner.window } else { 1 };
-            let room = SPARES_MAX.saturating_sub(spares.len()) as u32;
-            let missing = wanted.saturating_sub(own.len() as u32 + of_owner.asked).min(room);
+            let capacity = SPARES_MAX.saturating_sub(spares.len()) as u32;
+            let missing = wanted
+                .saturating_sub(own.len() as u32 + of_owner.asked)
+                .min(capacity);
             of_owner.asked += missing;
             (missing, of_owner.round, of_owner.deep)
         };
@@ -408,7 +410,7 @@ mod tests {
     use crate::stats::explain::Job;
 
     #[test]
-    fn spares_go_with_those_below_them() {
+    fn spares_are_removed_with_their_descendants() {
         let job = Job::new(1, None);
         let spare = |(pid, parent)| {
             let (channel, _) = UnixStream::pair().unwrap();

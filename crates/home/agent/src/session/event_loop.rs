@@ -241,9 +241,9 @@ impl Session {
             FromDeputy::Ready {
                 handle,
                 events,
-                sequence: look,
+                sequence: inspect,
             } => {
-                self.node.ready(pid, handle, events, look)?;
+                self.node.ready(pid, handle, events, inspect)?;
             }
             FromDeputy::Shared(result) => self.keep_shared(deputy, id, result, descriptor)?,
             FromDeputy::ReadAhead(course) => self.begin_stream(deputy, id, course, descriptor)?,

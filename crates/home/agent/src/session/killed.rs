@@ -17,7 +17,7 @@ const KILLED_MAX: usize = 1024;
 pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
 
 impl KilledDeputies {
-    /// Records a deputy that has exited, unless it was told to exit or has no parent deputy.
+    /// Records a deputy that has exited, unless its exit was requested or it has no parent deputy.
     pub fn record(&self, entry: &DeputyEntry) {
         let status = lock(&entry.status);
         if let Some(parent) = entry.parent.filter(|_| !status.ending) {

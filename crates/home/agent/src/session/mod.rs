@@ -229,14 +229,14 @@ impl Session {
         runtime: RuntimeDir,
         connection: Connection,
         embedded: Option<Embedded>,
-        (coherence, generosity): (Option<&Arc<Coherence>>, PrefetchBudget),
+        (coherence, budget): (Option<&Arc<Coherence>>, PrefetchBudget),
         journal: Arc<Journal>,
     ) -> Result<Self, SessionError> {
         let Connection {
             reader,
             writer,
             welcome,
-            announced_mounts: told,
+            announced_mounts: reported,
         } = connection;
         let calls = Endpoint::new(
             writer.clone(),
@@ -251,10 +251,10 @@ impl Session {
             // For a remote node, file contents travel in frames, whose buffers are worth reusing.
             afield_link::sys::keep_freed_memory();
         }
-        let siblings = generosity != PrefetchBudget::NONE;
-        let generosity = match embedded {
+        let siblings = budget != PrefetchBudget::NONE;
+        let budget = match embedded {
             Some(_) => PrefetchBudget::NONE,
-            None => generosity,
+            None => budget,
         };
         let (embedded_pid, area, fd_channel) = match embedded {
             Some(Embedded {
@@ -270,8 +270,8 @@ impl Session {
                 fd_channel.clone(),
             )
             .with_content_cache(tells_contents)
-            .with_prefetch(generosity, siblings);
-        files.update_mounts(told.separate_devices(welcome.file_systems), told.names());
+            .with_prefetch(budget, siblings);
+        files.update_mounts(reported.separate_devices(welcome.file_systems), reported.names());
         let streams = Arc::new(Streams::new(fd_channel)?);
         for source in streams.event_fds() {
             poller.add_streams(source)?;
@@ -297,7 +297,7 @@ impl Session {
             node: NodeClient::new(calls.remote(0)),
             calls,
             turns: SharedReader::new(reader)?,
-            mounts: AnnouncedMounts::new(told),
+            mounts: AnnouncedMounts::new(reported),
             files,
             poller,
             deputies: DeputyTable::default(),

@@ -83,9 +83,9 @@ impl PendingRequests {
         lock(&self.outstanding).remove(&id)
     }
 
-    /// Calls `look` with the request `id` while the table is locked.
-    pub fn with<T>(&self, id: u64, look: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
-        look(lock(&self.outstanding).get_mut(&id))
+    /// Calls `inspect` with the request `id` while the table is locked.
+    pub fn with<T>(&self, id: u64, inspect: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
+        inspect(lock(&self.outstanding).get_mut(&id))
     }
 
     /// Removes and returns all requests that wait for the deputy `entry`.

@@ -620,7 +620,7 @@ impl Session {
     /// there.
     pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
         if self.verbose_root(pid).is_some() {
-            // If the deputy's channel has failed, its session hears of that.
+            // The session detects a failure of the deputy's channel separately.
             let _ = self.notice_once(pid, format!("process {pid} cannot come home for {what}: {why}"));
         }
     }

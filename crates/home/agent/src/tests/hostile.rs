@@ -8,7 +8,7 @@ use super::*;
 use crate::stats::explain;
 
 #[test]
-fn a_deputy_that_does_not_read_holds_up_nobody() {
+fn stalled_deputy_does_not_block_others() {
     let mut node = Node::new();
     let stuck = node.start_job(4_000_009);
     let mut other = node.start_job(4_000_010);
@@ -188,7 +188,7 @@ fn a_hostile_node_loses_its_session() {
 /// An exiting node reports its guests' exits and then closes the link. A send failure must not discard those
 /// unread reports.
 #[test]
-fn what_a_node_said_before_its_end_counts() {
+fn messages_before_disconnect_are_processed() {
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_070);
     for error in [
@@ -217,7 +217,7 @@ fn what_a_node_said_before_its_end_counts() {
 }
 
 #[test]
-fn the_end_of_the_link_is_told() {
+fn link_closure_is_reported() {
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_060);
     let Node {
@@ -252,13 +252,13 @@ fn guests_without_deputies_are_ended() {
 
 /// A job that joins a session whose node has closed the link is notified of the failure.
 #[test]
-fn who_comes_too_late_is_told() {
+fn late_client_is_notified() {
     let coherence = Coherence::start().unwrap();
-    let generosity = PrefetchBudget {
+    let budget = PrefetchBudget {
         answers_max: 100,
         bytes_max: 100_000,
     };
-    let Node { session, .. } = Node::with((Some(&coherence), generosity));
+    let Node { session, .. } = Node::with((Some(&coherence), budget));
     let (ours, theirs) = UnixStream::pair().unwrap();
     ours.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let pid = 4_000_080;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
-use afield_export::mounts::Told;
+use afield_export::mounts::MountSnapshot;
 use afield_link::control::{
     GuestUsage, HOME_INTERFACE, HomeClient, Load, MailSocket, NODE_INTERFACE, Node as Asked, Statistics,
     dispatch_node,
@@ -55,8 +55,8 @@ enum RecordedCall {
 }
 
 impl RecordedCalls {
-    fn add(&self, said: RecordedCall) -> Result<(), String> {
-        lock(&self.0).push_back(said);
+    fn add(&self, call: RecordedCall) -> Result<(), String> {
+        lock(&self.0).push_back(call);
         Ok(())
     }
 }
@@ -116,9 +116,9 @@ impl Asked for RecordedCalls {
         self.add(RecordedCall::Other(format!("priority {pid} {nice}")))
     }
 
-    fn ready(&self, pid: u32, handle: u64, events: u32, look: u32) -> Result<(), String> {
+    fn ready(&self, pid: u32, handle: u64, events: u32, sample_number: u32) -> Result<(), String> {
         self.add(RecordedCall::Other(format!(
-            "ready {pid} {handle} {events} {look}"
+            "ready {pid} {handle} {events} {sample_number}"
         )))
     }
 
@@ -342,7 +342,7 @@ impl Node {
                 reader: home_reader,
                 writer: home_writer,
                 welcome,
-                announced_mounts: Told::default(),
+                announced_mounts: MountSnapshot::default(),
             },
             None,
             files,
@@ -398,7 +398,7 @@ impl Node {
             Inherited::Handle { handle, .. } if handle == handle_first
         ));
         answer.send(&outcome).unwrap();
-        assert!(matches!(played.next_message().1, ToDeputy::Spawned(told) if told == outcome));
+        assert!(matches!(played.next_message().1, ToDeputy::Spawned(reported) if reported == outcome));
         played
     }
 
@@ -438,8 +438,8 @@ impl Node {
     /// Returns home's next call to the node.
     fn control(&mut self) -> RecordedCall {
         loop {
-            if let Some(said) = lock(&self.heard.0).pop_front() {
-                return said;
+            if let Some(call) = lock(&self.heard.0).pop_front() {
+                return call;
             }
             let frame = self.frame();
             assert_eq!(frame.kind, Kind::Control);
@@ -633,7 +633,7 @@ fn forks_exits_and_usage() {
     node.home.exit(child.pid, 256, usage).unwrap();
     let (_, message) = parent.next_message();
     assert!(
-        matches!(message, ToDeputy::ChildUsage { pid: 4_000_004, usage: told } if told == usage),
+        matches!(message, ToDeputy::ChildUsage { pid: 4_000_004, usage: reported } if reported == usage),
         "{message:?}"
     );
     assert!(matches!(child.next_message().1, ToDeputy::Exit { status: 256 }));
@@ -654,7 +654,7 @@ fn forks_exits_and_usage() {
 
 /// When a guest reaps a child on the node, its deputy reaps the child's deputy.
 #[test]
-fn a_parent_is_told_to_wait() {
+fn parent_is_asked_to_wait() {
     let mut node = Node::new();
     let mut parent = node.start_job(4_000_010);
     let (childs, agents) = UnixStream::pair().unwrap();
@@ -694,11 +694,11 @@ fn prepare(node: &mut Node, owner: &mut MockDeputy, pid: u32) -> MockDeputy {
     childs.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let message = FromDeputy::Spare(Ok(pid));
     channel::send_control(owner.channel.as_fd(), round, &message, Some(agents.as_fd())).unwrap();
-    let said = node.control();
+    let call = node.control();
     let expected = format!("spare {} {pid}", owner.pid);
     assert!(
-        matches!(&said, RecordedCall::Other(text) if *text == expected),
-        "{said:?}"
+        matches!(&call, RecordedCall::Other(text) if *text == expected),
+        "{call:?}"
     );
     MockDeputy::new(pid, childs)
 }
@@ -723,10 +723,10 @@ fn a_spare_is_used_or_given_back() {
         ToDeputy::Activate { pid: 4_000_081 }
     ));
     parent.send_message(0, &FromDeputy::Activated { pid: first.pid });
-    let said = node.control();
+    let call = node.control();
     assert!(
-        matches!(&said, RecordedCall::Other(text) if text == "settled 4000080 4000081"),
-        "{said:?}"
+        matches!(&call, RecordedCall::Other(text) if text == "settled 4000080 4000081"),
+        "{call:?}"
     );
     assert_eq!(node.session.processes().len(), 2);
 
@@ -745,10 +745,10 @@ fn a_spare_is_used_or_given_back() {
     let child = node.session.deputy(first.pid).unwrap();
     node.session.end_spares(&child).unwrap();
     assert!(matches!(first.next_message().1, ToDeputy::EndSpares));
-    let said = node.control();
+    let call = node.control();
     assert!(
-        matches!(&said, RecordedCall::Other(text) if text == "spares_end 4000081"),
-        "{said:?}"
+        matches!(&call, RecordedCall::Other(text) if text == "spares_end 4000081"),
+        "{call:?}"
     );
     drop(below);
     node.home.forked(pid, first.pid).unwrap();
@@ -756,7 +756,7 @@ fn a_spare_is_used_or_given_back() {
 }
 
 #[test]
-fn a_fork_taken_back_keeps_its_channel_until_its_end() {
+fn cancelled_fork_keeps_its_channel_until_exit() {
     let mut node = Node::new();
     let mut parent = node.start_job(4_000_005);
     let (childs, agents) = UnixStream::pair().unwrap();
@@ -797,7 +797,7 @@ fn a_program_that_cannot_be_executed_is_not_killed() {
 }
 
 #[test]
-fn refusals_are_told_once_each() {
+fn each_refusal_is_reported_once() {
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_009);
     for why in ["one thing", "one thing", "another\x1b[2J"] {
@@ -817,7 +817,7 @@ fn refusals_are_told_once_each() {
 }
 
 #[test]
-fn unsupported_calls_are_told_once() {
+fn unsupported_calls_are_reported_once() {
     let mut node = Node::new();
     let mut deputy = node.start_job(4_000_008);
     for _ in 0..3 {

@@ -319,12 +319,14 @@ impl Attempt<'_> {
         program: Vec<u8>,
         arguments: Vec<Vec<u8>>,
     ) -> Result<std::convert::Infallible, RunError> {
-        let (mut attempts, mut world) = (1, 0);
+        let (mut attempts, mut sandbox_id) = (1, 0);
         loop {
-            match self.make_once(snapshot, world, program.clone(), arguments.clone()) {
+            match self.make_once(snapshot, sandbox_id, program.clone(), arguments.clone()) {
                 Err(RunError::SessionEnded(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
-                Err(RunError::Node { error, .. }) if error.pid_is_taken() && world + 1 < SANDBOXES_MAX => {
-                    world += 1;
+                Err(RunError::Node { error, .. })
+                    if error.pid_is_taken() && sandbox_id + 1 < SANDBOXES_MAX =>
+                {
+                    sandbox_id += 1;
                 }
                 result => return result,
             }
@@ -334,7 +336,7 @@ impl Attempt<'_> {
     fn make_once(
         &self,
         snapshot: &mut Snapshot,
-        world: u32,
+        sandbox_id: u32,
         program: Vec<u8>,
         arguments: Vec<Vec<u8>>,
     ) -> Result<std::convert::Infallible, RunError> {
@@ -348,7 +350,7 @@ impl Attempt<'_> {
             place_name: self.job.place_name.clone(),
             is_named: self.job.is_named,
             instances: self.job.instances,
-            sandbox: world,
+            sandbox: sandbox_id,
             supervisor: self.job.supervisor,
             verbose: self.job.verbose,
             stay: self.job.stay,

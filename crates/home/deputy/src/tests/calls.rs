@@ -28,7 +28,7 @@ fn calls_are_made_in_the_deputy() {
 }
 
 #[test]
-fn a_child_is_waited_for_with_what_its_guest_used() {
+fn wait_reports_guest_resource_usage() {
     let mut parent = FakeAgent::start(&[]);
     let mut child = parent.fork();
     let usage = Usage {
@@ -101,7 +101,7 @@ fn a_child_is_waited_for_with_what_its_guest_used() {
 }
 
 #[test]
-fn waitid_reports_and_leaves_alone() {
+fn waitid_reports_without_reaping() {
     let mut parent = FakeAgent::start(&[]);
     let mut child = parent.fork();
     child.send_message(&ToDeputy::Exit { status: 3 << 8 }, None);

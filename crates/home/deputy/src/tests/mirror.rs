@@ -36,7 +36,7 @@ fn answer(deputy: &mut FakeAgent, wanted: u64, path: Option<&str>) {
 }
 
 #[test]
-fn files_are_shown_where_the_guest_has_them() {
+fn files_are_mirrored_at_guest_descriptor_numbers() {
     let mut deputy = FakeAgent::start(&[]);
     // Wait until the deputy has started and closed the descriptors inherited from the test.
     deputy.simple(nr::GETPPID, [0; 6]);

@@ -201,8 +201,8 @@ impl FakeAgent {
     /// signals were announced on the eventfd.
     fn try_receive(&mut self) -> Result<DeputyFrame, ChannelError> {
         loop {
-            let said = self.try_receive_unfiltered()?;
-            match &said {
+            let received = self.try_receive_unfiltered()?;
+            match &received {
                 DeputyFrame::Message {
                     message: FromDeputy::EventCounter,
                     ..
@@ -222,9 +222,9 @@ impl FakeAgent {
                     assert!(self.take_announcement());
                     let announced = self.announced.as_ref().unwrap();
                     rustix::io::write(announced, &1u64.to_ne_bytes()).unwrap();
-                    return Ok(said);
+                    return Ok(received);
                 }
-                _ => return Ok(said),
+                _ => return Ok(received),
             }
         }
     }

@@ -195,8 +195,8 @@ fn writing_is_complete_or_interrupted() {
     drain.join().unwrap();
     // A non-blocking write transfers as much as fits.
     let id = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), libc::O_NONBLOCK, &big);
-    let (room, _) = deputy.operation_answer(id);
-    assert!(room > 0 && room < 1 << 20);
+    let (capacity, _) = deputy.operation_answer(id);
+    assert!(capacity > 0 && capacity < 1 << 20);
     let id = deputy.operate(HandleOp::Write, 1, (-1, 0, 0), libc::O_NONBLOCK, b"x");
     assert_eq!(deputy.operation_answer(id).0, -i64::from(libc::EAGAIN));
     // Interrupted before and after the first byte.
@@ -208,14 +208,14 @@ fn writing_is_complete_or_interrupted() {
     rustix::io::read(&reader, &mut page).unwrap();
     eventually("it fills the room again", || {
         let pipe = rustix::io::ioctl_fionread(&reader).unwrap();
-        pipe >= room as u64
+        pipe >= capacity as u64
     });
     deputy.cancel(id);
     assert_eq!(deputy.operation_answer(id).0, 4096);
 }
 
 #[test]
-fn a_broken_pipe_is_told_without_its_signal() {
+fn broken_pipe_is_reported_without_sigpipe() {
     let (reader, writer) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).unwrap();
     let mut deputy = FakeAgent::start(&[&writer]);
     drop(reader);
@@ -229,7 +229,7 @@ fn a_broken_pipe_is_told_without_its_signal() {
 }
 
 #[test]
-fn readiness_is_told_once() {
+fn readiness_is_reported_once() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
     let mut deputy = FakeAgent::start(&[&reader]);
     let readable = libc::POLLIN as u64;
@@ -384,7 +384,7 @@ fn a_background_process_is_stopped_by_its_terminal() {
 
 /// The kernel reports a connection error only once. After a partial write, the next write must return it.
 #[test]
-fn a_reset_is_told_after_what_was_written_before_it() {
+fn reset_is_reported_after_earlier_data() {
     use rustix::net::sockopt::{set_socket_linger, set_socket_recv_buffer_size, set_socket_send_buffer_size};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     set_socket_recv_buffer_size(&listener, 4096).unwrap();

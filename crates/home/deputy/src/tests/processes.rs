@@ -140,7 +140,7 @@ fn an_unfork_is_not_seen() {
 
 /// Once the guest has been notified of a child's exit, the child's deputy is reaped, even if it was stopped.
 #[test]
-fn children_of_whom_the_guest_has_heard_are_gone() {
+fn children_reported_to_the_guest_are_reaped() {
     let mut parent = FakeAgent::start(&[]);
     for is_stopped in [false, true] {
         let mut child = parent.fork();
@@ -204,7 +204,7 @@ fn forks_race_with_waiting_and_cancelling() {
 }
 
 #[test]
-fn it_has_the_guests_name() {
+fn deputy_takes_the_guest_name() {
     let mut deputy = FakeAgent::start(&[]);
     let long = [b"a-long-program-name\0".as_slice(), &[b'x'; 9000], b"\0"].concat();
     for (name, arguments) in [
@@ -235,7 +235,7 @@ fn it_has_the_guests_name() {
 }
 
 #[test]
-fn it_ends_with_its_agent() {
+fn deputy_exits_with_its_agent() {
     let mut deputy = FakeAgent::start(&[]);
     let (other, _) = UnixStream::pair().unwrap();
     let pid = deputy.pid;
@@ -246,7 +246,7 @@ fn it_ends_with_its_agent() {
 
 /// When a guest dies with its node, home sees its descriptors close before it learns the reason.
 #[test]
-fn a_user_is_told_why_a_job_ends_whose_guest_has_just_died() {
+fn job_end_reason_is_shown_after_guest_death() {
     for is_gone in [true, false] {
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         let mut deputy = FakeAgent::start_with(&[&writer], Some(1));
@@ -256,8 +256,8 @@ fn a_user_is_told_why_a_job_ends_whose_guest_has_just_died() {
             deputy.send_message(&ToDeputy::SessionEnded("the node is gone".to_owned()), None);
         }
         // Standard error reaches end of file even if the guest keeps running.
-        let mut told = String::new();
-        std::fs::File::from(reader).read_to_string(&mut told).unwrap();
-        assert_eq!(told, if is_gone { "afield: the node is gone\n" } else { "" });
+        let mut message = String::new();
+        std::fs::File::from(reader).read_to_string(&mut message).unwrap();
+        assert_eq!(message, if is_gone { "afield: the node is gone\n" } else { "" });
     }
 }

@@ -46,7 +46,7 @@ fn refused(errno: i32) -> i64 {
 const WRONLY: i32 = libc::O_WRONLY;
 
 #[test]
-fn a_pipe_has_what_was_in_it() {
+fn pipe_contents_are_preserved() {
     let mut deputy = FakeAgent::start(&[]);
     let request = pipe([libc::O_NONBLOCK, WRONLY], [ONE, OTHER], 1 << 20, &[b"before"]);
     assert_eq!(make(&mut deputy, &request), 0);
@@ -72,7 +72,7 @@ fn a_pipe_has_what_was_in_it() {
 }
 
 #[test]
-fn packets_of_a_pipe_stay_apart() {
+fn pipe_packet_boundaries_are_preserved() {
     let mut deputy = FakeAgent::start(&[]);
     let flags = [0, WRONLY | libc::O_DIRECT];
     let request = pipe(flags, [ONE, OTHER], 65536, &[b"one", b"another"]);
@@ -95,7 +95,7 @@ fn with(waiting: &[&[u8]]) -> PairEnd {
 }
 
 #[test]
-fn a_pair_has_what_waited_in_it() {
+fn socketpair_contents_are_preserved() {
     let mut deputy = FakeAgent::start(&[]);
     let mut ends = [with(&[b"before"]), with(&[b"back"])];
     ends[1].shut = SHUT_WRITING;
@@ -121,7 +121,7 @@ fn a_pair_has_what_waited_in_it() {
 }
 
 #[test]
-fn an_end_is_told_that_the_other_was_closed() {
+fn closed_peer_is_reported() {
     let mut deputy = FakeAgent::start(&[]);
     let mut ends = [with(&[b"last words"]), PairEnd::default()];
     assert_eq!(make(&mut deputy, &pair(libc::SOCK_STREAM, [ONE, 0], &ends)), 0);
@@ -134,7 +134,7 @@ fn an_end_is_told_that_the_other_was_closed() {
 }
 
 #[test]
-fn pairs_that_make_no_sense_are_not_made() {
+fn invalid_socketpairs_are_rejected() {
     let mut deputy = FakeAgent::start(&[]);
     let plain = [PairEnd::default(), PairEnd::default()];
     let mut broken = plain.clone();
@@ -156,7 +156,7 @@ fn pairs_that_make_no_sense_are_not_made() {
 }
 
 #[test]
-fn a_counter_has_its_count() {
+fn eventfd_count_is_preserved() {
     let mut deputy = FakeAgent::start(&[]);
     let counter = |flags, end, count| making(Kind::Eventfd as u32, [flags, 0], [end, 0], count);
     assert_eq!(make(&mut deputy, &counter(0, ONE, 7_000_000_000)), 0);
@@ -215,7 +215,7 @@ fn only_own_memory_files_are_sealed() {
 }
 
 #[test]
-fn what_makes_no_sense_is_not_made() {
+fn invalid_objects_are_rejected() {
     let mut deputy = FakeAgent::start(&[]);
     let both = [ONE, OTHER];
     let small = [0u8; 8192];
@@ -251,7 +251,7 @@ fn what_makes_no_sense_is_not_made() {
 }
 
 #[test]
-fn no_more_is_made_than_the_limit_on_descriptors_allows() {
+fn promotion_respects_the_descriptor_limit() {
     let mut deputy = FakeAgent::start(&[]);
     let limit = rustix::process::Rlimit {
         current: Some(40),

@@ -5,7 +5,7 @@ use afield_abi::syscalls::nr;
 use super::*;
 
 #[test]
-fn signals_come_before_what_is_said_later() {
+fn signals_precede_later_messages() {
     let mut deputy = FakeAgent::start(&[]);
     // Wait until the deputy has blocked all signals.
     deputy.simple(nr::GETPPID, [0; 6]);
@@ -34,7 +34,7 @@ fn a_signal_to_oneself_is_there_when_the_call_returns() {
 }
 
 #[test]
-fn it_dies_as_the_guest_did() {
+fn deputy_mirrors_guest_exit_status() {
     for status in [
         0,
         42 << 8,
@@ -51,7 +51,7 @@ fn it_dies_as_the_guest_did() {
 }
 
 #[test]
-fn it_stops_and_goes_on() {
+fn deputy_stops_and_continues() {
     let mut deputy = FakeAgent::start(&[]);
     // Leave the test's process group, which may be orphaned, for one with a parent in the same session.
     assert_eq!(deputy.simple(nr::SETPGID, [0; 6]), 0);

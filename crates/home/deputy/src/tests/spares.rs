@@ -18,7 +18,7 @@ fn signal_is_taken(pid: u32) -> bool {
 }
 
 #[test]
-fn a_spare_becomes_what_a_fork_would_be() {
+fn activated_spare_matches_a_fork() {
     let (reader, writer) = rustix::pipe::pipe().unwrap();
     let mut parent = FakeAgent::start(&[&reader, &writer]);
     let mut child = parent.prepare();

@@ -349,7 +349,7 @@ impl Bootstrap {
     /// as it may explain a failure.
     fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
         let mut line = Vec::new();
-        let mut said = 0;
+        let mut reported = 0;
         let mut polled = Instant::now();
         loop {
             let now = Instant::now();
@@ -390,8 +390,8 @@ impl Bootstrap {
                 }
                 Err(error) => return Err(error.to_string().into()),
             }
-            said += 1;
-            if said > OUTPUT_BYTES_MAX {
+            reported += 1;
+            if reported > OUTPUT_BYTES_MAX {
                 return Err("the login produced too much output".to_owned().into());
             }
         }
@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_script_can_stand_between_quotes() {
+    fn script_is_safe_to_quote() {
         assert!(!SCRIPT.contains(['\'', '!', '\\']));
         for line in SCRIPT.lines() {
             assert!(
@@ -420,9 +420,9 @@ mod tests {
     fn failures_are_explained() {
         assert!(explained("machine Linux aarch64").contains("Linux aarch64"));
         assert!(explained("nonsense").contains("unexpected"));
-        let said = shell_failed("docker exec -i box sh", "a\nNo such container: box\n").why;
+        let reported = shell_failed("docker exec -i box sh", "a\nNo such container: box\n").why;
         assert_eq!(
-            said,
+            reported,
             "`docker exec -i box sh` gave no shell: a; No such container: box"
         );
     }

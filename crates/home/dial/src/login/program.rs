@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dynamic_programs_are_known() {
+    fn dynamic_executables_are_detected() {
         let head = |path: &str| std::fs::read(path).unwrap()[..4096].to_vec();
         assert!(has_interpreter(&head("/bin/sh")));
         assert!(!has_interpreter(&head("/proc/self/exe")));

@@ -216,19 +216,19 @@ mod tests {
     }
 
     #[test]
-    fn failures_say_what_helps() {
-        let said = |words: &str| ssh_failed("h", words);
+    fn failures_include_remedies() {
+        let failure = |words: &str| ssh_failed("h", words);
         assert!(
-            said("x\nme@h: Permission denied (publickey).\n")
+            failure("x\nme@h: Permission denied (publickey).\n")
                 .why
                 .contains("ssh-add")
         );
         assert!(
-            said("Host key verification failed.\n")
+            failure("Host key verification failed.\n")
                 .why
                 .contains("`ssh h true`")
         );
-        assert!(said("Host key verification failed.\n").needs_prompt && !said("lost").needs_prompt);
-        assert_eq!(said("a\n\nb\nc\n").why, "ssh: b; c");
+        assert!(failure("Host key verification failed.\n").needs_prompt && !failure("lost").needs_prompt);
+        assert_eq!(failure("a\n\nb\nc\n").why, "ssh: b; c");
     }
 }

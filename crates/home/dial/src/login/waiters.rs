@@ -110,7 +110,7 @@ impl Logins {
         &self,
         key: (Place, u32),
         requester: Option<Arc<dyn Requester>>,
-    ) -> Result<Turn, String> {
+    ) -> Result<LoginGuard, String> {
         let waiters = {
             let mut nodes = lock(&self.nodes);
             let entry = nodes.entry(key).or_default();
@@ -125,7 +125,7 @@ impl Logins {
             })
         };
         let id = waiters.enter(requester)?;
-        Ok(Turn { waiters, id })
+        Ok(LoginGuard { waiters, id })
     }
 
     fn all(&self) -> Vec<Arc<Waiters>> {
@@ -263,12 +263,12 @@ impl Waiters {
 }
 
 /// The exclusive right to log in to a node.
-pub struct Turn {
+pub struct LoginGuard {
     waiters: Arc<Waiters>,
     id: u64,
 }
 
-impl Turn {
+impl LoginGuard {
     /// All clients that wait for this node.
     pub fn waiters(&self) -> Weak<Waiters> {
         Arc::downgrade(&self.waiters)
@@ -280,7 +280,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for LoginGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.waiters.state);
         state.waiters.remove(&self.id);

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_taken_apart() {
+    fn events_are_parsed() {
         let mut bytes = event(
             libc::FAN_CREATE,
             5,
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_input_is_rejected() {
         let good = event(libc::FAN_CREATE, 5, &[record(2, b"dir", b"name\0")]);
         for length in 1..good.len() {
             assert_eq!(next_event(&good[..length]), Err(Malformed), "{length}");

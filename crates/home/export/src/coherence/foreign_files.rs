@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_installed_is_known_by_its_place_or_its_first_bytes() {
+    fn installed_files_are_recognized_by_path_or_magic() {
         let [is_static, is_program] =
             [is_static, is_program].map(|is| move |path| is(std::fs::File::open(path).unwrap().as_fd()));
         assert!(is_program("/proc/self/exe"));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_left_alone_when_stores_would_have_shown() {
+    fn polling_stops_once_stores_would_be_visible() {
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         assert_eq!(age(seconds(30), seconds(5)), AGE_MIN);
         // Typical laptop settings.

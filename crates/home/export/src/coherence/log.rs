@@ -123,7 +123,7 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn told(log: &mut Log, end: &NextSequence) -> Vec<u64> {
+    fn drain_numbers(log: &mut Log, end: &NextSequence) -> Vec<u64> {
         let mut payload = Vec::new();
         log.take_pending(end, &mut payload);
         numbers(&payload)
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_once_and_again_to_those_who_began_before() {
+    fn changes_are_sent_once_and_replayed_for_older_requests() {
         let (mut log, end) = (Log::default(), NextSequence::default());
         let change = |log: &mut Log, node| log.push(&end, Change::Attributes { inode: node });
         assert!(!log.has_pending(&end));
@@ -156,26 +156,26 @@ mod tests {
         change(&mut log, 2);
         change(&mut log, 3);
         assert!(log.has_pending(&end));
-        assert_eq!(told(&mut log, &end), [1, 2, 3]);
-        assert_eq!(told(&mut log, &end), [0; 0]);
+        assert_eq!(drain_numbers(&mut log, &end), [1, 2, 3]);
+        assert_eq!(drain_numbers(&mut log, &end), [0; 0]);
         assert_eq!(since(&log, &end, began), [2, 3]);
         assert_eq!(since(&log, &end, end.get()), [0; 0]);
         change(&mut log, 3);
-        assert_eq!(told(&mut log, &end), [3]);
+        assert_eq!(drain_numbers(&mut log, &end), [3]);
         assert_eq!(since(&log, &end, began), [2, 3]);
     }
 
     #[test]
-    fn too_many_changes_are_everything() {
+    fn log_overflow_invalidates_everything() {
         let (mut log, end) = (Log::default(), NextSequence::default());
         let began = end.get();
         for node in 1..=ENTRIES_MAX as u64 {
             log.push(&end, Change::Attributes { inode: node });
         }
-        assert_eq!(told(&mut log, &end).len(), ENTRIES_MAX);
+        assert_eq!(drain_numbers(&mut log, &end).len(), ENTRIES_MAX);
         assert_eq!(since(&log, &end, began).len(), ENTRIES_MAX);
         log.push(&end, Change::Attributes { inode: 9 });
-        assert_eq!(told(&mut log, &end), [9]);
+        assert_eq!(drain_numbers(&mut log, &end), [9]);
         assert_eq!(since(&log, &end, began), [0]);
         let name = [b'n'; 255];
         for directory in 0..ENTRIES_MAX as u64 {
@@ -187,11 +187,11 @@ mod tests {
                 },
             );
         }
-        assert_eq!(told(&mut log, &end), [0]);
+        assert_eq!(drain_numbers(&mut log, &end), [0]);
     }
 
     #[test]
-    fn what_came_between_is_told_alone() {
+    fn between_returns_only_the_given_range() {
         let (mut log, end) = (Log::default(), NextSequence::default());
         for node in 0..4 {
             log.push(&end, Change::Attributes { inode: node });

@@ -32,7 +32,7 @@
 //! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
 //! reply that races with an invalidation. Home therefore sends the new attributes with each change
 //! ([`Now`](afield_link::invalidation::Now)), and the revalidation helper in the sandbox
-//! (`node::world::looker`) makes the kernel request them before any guest can learn of the change.
+//! (`mount::fs::revalidator`) makes the kernel request them before any guest can learn of the change.
 //!
 //! **Not watched**, and therefore not cached: FIFOs, devices and sockets; files that the agent cannot read;
 //! file systems that can change without a local event (network, FUSE, `/proc`, `/sys`); and entries of
@@ -129,12 +129,12 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lets the cache invalidation code use the descriptors and attributes of a session's inodes.
 pub trait InodeAccess: Send + Sync {
-    /// Calls `look` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
+    /// Calls `inspect` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
     /// a file.
-    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
+    fn with_descriptor(&self, node: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
-    /// Calls `look` with an already open read-only descriptor of the inode. Returns false if there is none.
-    fn with_reader(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
+    /// Calls `inspect` with an already open read-only descriptor of the inode. Returns false if there is none.
+    fn with_reader(&self, node: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool;
 
     /// Returns a regular file's current attributes, if available without opening anything.
     fn current_attributes(&self, node: u64) -> Option<Attributes>;

@@ -225,7 +225,7 @@ mod tests {
     const BOUND: &str = "26 22 8:1 /srv /srv/bound rw,relatime - ext4 /dev/sda1 rw";
 
     #[test]
-    fn what_is_mounted_changes_a_name() {
+    fn new_mount_invalidates_its_name() {
         assert_eq!(between(&[], &[]), difference(0, 0, &[], false));
         assert_eq!(between(&[], &[MEMORY]), difference(1, 0, &["/a/b"], false));
         assert_eq!(between(&[MEMORY], &[]), difference(0, 1, &["/a/b"], true));
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_names_is_everything() {
+    fn other_mount_changes_invalidate_everything() {
         for (before, now) in [
             // Remounted read-only.
             (vec![MEMORY], vec![MEMORY.replace("rw,relatime", "ro,relatime")]),

@@ -354,11 +354,11 @@ impl Piggyback for InvalidationSource {
         listener.hot_from = listener.end.get();
         // More data of the same file must not invalidate earlier data, or a mapping that needs several pages
         // would livelock. Data of other files invalidates only after a delay.
-        let is_told = |node: u64, since: Instant| match about {
+        let is_reported = |node: u64, since: Instant| match about {
             Some(about) => node != about && since.elapsed() > HOT_GRACE_PERIOD,
             None => true,
         };
-        for (node, _) in listener.hot.extract_if(|node, since| is_told(*node, *since)) {
+        for (node, _) in listener.hot.extract_if(|node, since| is_reported(*node, *since)) {
             listener.log.push(&listener.end, Change::Contents { inode: node });
         }
         for node in listener.writable_directories.take_immutable() {

@@ -20,9 +20,9 @@ use crate::test_support;
 struct TestInodes(Mutex<HashMap<u64, OwnedFd>>);
 
 impl InodeAccess for TestInodes {
-    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+    fn with_descriptor(&self, node: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let known = self.0.lock().unwrap();
-        known.get(&node).map(|file| look(file.as_fd())).is_some()
+        known.get(&node).map(|file| inspect(file.as_fd())).is_some()
     }
 
     fn with_reader(&self, _: u64, _: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
@@ -57,7 +57,7 @@ enum OwnedChange {
 }
 
 fn list(payload: &[u8]) -> Vec<OwnedChange> {
-    let told = |change: Change<'_>| match change {
+    let invalidated = |change: Change<'_>| match change {
         Change::Everything => OwnedChange::Everything,
         Change::Name { directory, name } => {
             OwnedChange::Name(directory, String::from_utf8(name.to_vec()).unwrap())
@@ -65,7 +65,12 @@ fn list(payload: &[u8]) -> Vec<OwnedChange> {
         Change::Attributes { inode: node } => OwnedChange::Attributes(node),
         Change::Contents { inode: node } => OwnedChange::Contents(node),
     };
-    decode(payload).unwrap().changes.into_iter().map(told).collect()
+    decode(payload)
+        .unwrap()
+        .changes
+        .into_iter()
+        .map(invalidated)
+        .collect()
 }
 
 impl Home {
@@ -155,7 +160,7 @@ impl Drop for Home {
 }
 
 #[test]
-fn what_others_do_to_a_file_is_told() {
+fn external_file_changes_are_reported() {
     let home = Home::new();
     home.make("file", "text");
     home.watch(2, "file");
@@ -169,10 +174,11 @@ fn what_others_do_to_a_file_is_told() {
         ("mv file moved", OwnedChange::Attributes(2)),
     ] {
         home.run_external(script);
-        let told = home.invalidations();
-        assert!(told.contains(&expected), "{script}: {told:?}");
+        let invalidated = home.invalidations();
+        assert!(invalidated.contains(&expected), "{script}: {invalidated:?}");
         assert!(
-            told.iter()
+            invalidated
+                .iter()
                 .all(|change| [OwnedChange::Contents(2), OwnedChange::Attributes(2)].contains(change))
         );
         assert_eq!(home.invalidations(), [], "{script}");
@@ -185,7 +191,7 @@ fn what_others_do_to_a_file_is_told() {
 }
 
 #[test]
-fn what_others_do_to_names_is_told() {
+fn external_name_changes_are_reported() {
     let home = Home::new();
     fs::create_dir(home.path("d")).unwrap();
     fs::create_dir(home.path("e")).unwrap();
@@ -205,15 +211,15 @@ fn what_others_do_to_names_is_told() {
         ("mkfifo d/pipe", "pipe"),
     ] {
         home.run_external(script);
-        let told = home.invalidations();
+        let invalidated = home.invalidations();
         assert!(
-            told.contains(&OwnedChange::Name(3, name.to_owned())),
-            "{script}: {told:?}"
+            invalidated.contains(&OwnedChange::Name(3, name.to_owned())),
+            "{script}: {invalidated:?}"
         );
         assert_eq!(
-            told.contains(&OwnedChange::Attributes(4)),
+            invalidated.contains(&OwnedChange::Attributes(4)),
             name == "hard",
-            "{script}: {told:?}"
+            "{script}: {invalidated:?}"
         );
     }
     // The watch follows the directory when it is renamed.
@@ -225,7 +231,7 @@ fn what_others_do_to_names_is_told() {
 }
 
 #[test]
-fn own_changes_are_for_the_others() {
+fn own_changes_notify_only_other_sessions() {
     let home = Home::new();
     home.make("file", "");
     home.watch(2, "file");
@@ -243,9 +249,9 @@ fn own_changes_are_for_the_others() {
     other.watch(20, "file");
     other.watch(30, ".");
     change(&home);
-    let told = other.invalidations();
+    let invalidated = other.invalidations();
     for expected in [OwnedChange::Contents(20), OwnedChange::Name(30, "new".to_owned())] {
-        assert!(told.contains(&expected), "{told:?}");
+        assert!(invalidated.contains(&expected), "{invalidated:?}");
     }
     assert_eq!(home.invalidations(), []);
     // With two sessions modifying files, the author is ambiguous and both are notified.
@@ -261,7 +267,7 @@ fn own_changes_are_for_the_others() {
 }
 
 #[test]
-fn one_file_as_two_nodes_is_told_to_its_changer() {
+fn change_to_aliased_inode_notifies_its_author() {
     let home = Home::new();
     home.make("file", "");
     home.watch(2, "file");
@@ -269,12 +275,14 @@ fn one_file_as_two_nodes_is_told_to_its_changer() {
     let changing = home.session.changing();
     home.make("file", "text");
     drop(changing);
-    let told = home.invalidations();
-    assert!(told.contains(&OwnedChange::Contents(2)) && told.contains(&OwnedChange::Contents(5)));
+    let invalidated = home.invalidations();
+    assert!(
+        invalidated.contains(&OwnedChange::Contents(2)) && invalidated.contains(&OwnedChange::Contents(5))
+    );
 }
 
 #[test]
-fn a_request_that_was_begun_before_a_change_is_followed_by_it() {
+fn invalidation_follows_a_racing_request() {
     let home = Home::new();
     home.make("file", "");
     home.watch(2, "file");
@@ -358,7 +366,7 @@ fn a_file_that_is_mapped_for_writing_does_not_count_as_watched() {
 }
 
 #[test]
-fn contents_of_several_hot_files_can_be_had_together() {
+fn several_hot_files_can_be_read_together() {
     let home = Home::new();
     let send = |node| {
         let mut news = PiggybackFrames::default();
@@ -373,9 +381,9 @@ fn contents_of_several_hot_files_can_be_had_together() {
         assert_eq!(send(node), (vec![], vec![]));
     }
     // Any other message invalidates the hot files immediately; data of another file does so after a delay.
-    let mut told = home.invalidations();
-    told.sort_by_key(|told| format!("{told:?}"));
-    assert_eq!(told, [OwnedChange::Contents(2), OwnedChange::Contents(3)]);
+    let mut invalidated = home.invalidations();
+    invalidated.sort_by_key(|invalidated| format!("{invalidated:?}"));
+    assert_eq!(invalidated, [OwnedChange::Contents(2), OwnedChange::Contents(3)]);
     send(2);
     std::thread::sleep(HOT_GRACE_PERIOD);
     assert_eq!(send(3), (vec![OwnedChange::Contents(2)], vec![]));
@@ -383,7 +391,7 @@ fn contents_of_several_hot_files_can_be_had_together() {
 }
 
 #[test]
-fn one_who_had_it_mapped_before_is_found() {
+fn existing_mapping_is_detected() {
     let home = Home::new();
     home.make("file", "text");
     let storer = MmapWriter::of(&home, "file");
@@ -395,7 +403,7 @@ fn one_who_had_it_mapped_before_is_found() {
 }
 
 #[test]
-fn own_writers_are_told_from_others() {
+fn own_writers_are_distinguished_from_others() {
     let home = Home::new();
     let open = fs::File::create(home.path("file")).unwrap();
     home.make("file2", "");
@@ -422,7 +430,7 @@ fn own_writers_are_told_from_others() {
 }
 
 #[test]
-fn rights_of_directories_that_are_taken_away_are_told() {
+fn revoked_directory_permissions_are_reported() {
     let home = Home::new();
     fs::create_dir(home.path("d")).unwrap();
     home.watch(3, "d");
@@ -445,7 +453,7 @@ fn rights_of_directories_that_are_taken_away_are_told() {
 }
 
 #[test]
-fn what_nobody_watches_any_more_is_not_told() {
+fn unwatched_files_are_not_reported() {
     let home = Home::new();
     home.make("file", "");
     home.make("left", "");
@@ -465,7 +473,7 @@ fn what_nobody_watches_any_more_is_not_told() {
 }
 
 #[test]
-fn a_removed_file_gives_its_mark_back() {
+fn removed_file_releases_its_mark() {
     let home = Home::new();
     home.make("file", "");
     let mark = home.watch(2, "file");
@@ -483,7 +491,7 @@ fn a_removed_file_gives_its_mark_back() {
 }
 
 #[test]
-fn an_overflow_is_everything() {
+fn overflow_invalidates_everything() {
     let home = Home::new();
     let mark = home.watch(3, ".");
     let max: usize = fs::read_to_string("/proc/sys/fs/fanotify/max_queued_events")
@@ -521,7 +529,7 @@ fn files_without_events_are_not_watched() {
 }
 
 #[test]
-fn an_idle_session_is_told_by_a_thread() {
+fn background_thread_notifies_idle_session() {
     let coherence = Coherence::start().unwrap();
     let home = Home::of(&coherence, None);
     home.make("file", "");
@@ -540,7 +548,7 @@ fn an_idle_session_is_told_by_a_thread() {
 
 /// An inode has the same file system ID and file handle through every mount.
 #[test]
-fn another_mount_of_it_changes_the_same_file() {
+fn changes_through_another_mount_are_reported() {
     let home = Home::new();
     home.make("file", "");
     fs::create_dir(home.path("mounted")).unwrap();
@@ -557,9 +565,12 @@ fn another_mount_of_it_changes_the_same_file() {
     if !status.is_ok_and(|status| status.success()) {
         return skip("cannot mount in a user namespace");
     }
-    let told = home.invalidations();
-    assert!(told.contains(&OwnedChange::Contents(2)), "{told:?}");
-    assert!(told.contains(&OwnedChange::Name(3, "new".to_owned())), "{told:?}");
+    let invalidated = home.invalidations();
+    assert!(invalidated.contains(&OwnedChange::Contents(2)), "{invalidated:?}");
+    assert!(
+        invalidated.contains(&OwnedChange::Name(3, "new".to_owned())),
+        "{invalidated:?}"
+    );
     assert!(fs::metadata(home.path("new")).unwrap().ino() > 0);
 }
 

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_say_what_reading_does() {
+    fn mount_options_determine_atime_policy() {
         let table = parse(
             b"21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
              22 21 0:5 / /a rw,noatime - tmpfs none rw\n\
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_time_of_access_is_settled() {
+    fn recent_atime_is_stable() {
         let file = std::fs::File::open(std::env::current_exe().unwrap()).unwrap();
         let mut stat = crate::files::inodes::stat_descriptor(&file).unwrap();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;

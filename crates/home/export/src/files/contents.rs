@@ -316,16 +316,16 @@ impl FileService {
             return;
         }
         let stamp = Stamp::of(&stat);
-        let said = content_info(&stamp, file, &node.sent_version);
+        let owned_info = content_info(&stamp, file, &node.sent_version);
         // The /proc link gives the file's current path.
-        let path = match &said {
+        let path = match &owned_info {
             OwnedContentInfo::Hashes(_) => {
                 rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(file), Vec::new()).ok()
             }
             _ => None,
         };
         let path = path.as_ref().map_or(&[][..], |path| path.as_c_str().to_bytes());
-        let told = match &said {
+        let sent = match &owned_info {
             OwnedContentInfo::Nothing => ContentInfo::Nothing,
             OwnedContentInfo::Hashes(hashes) => ContentInfo::Hashes(hashes),
             OwnedContentInfo::Whole(data) => ContentInfo::Inline(data),
@@ -333,13 +333,13 @@ impl FileService {
         let contents = Contents {
             size: stamp.size,
             path: if path.starts_with(SYSTEM) { path } else { &[] },
-            info: told,
+            info: sent,
         };
         contents::append(reply.buffer(), &contents);
     }
 }
 
-fn content_info(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> OwnedContentInfo {
+fn content_info(stamp: &Stamp, file: BorrowedFd<'_>, sent: &AtomicU64) -> OwnedContentInfo {
     let known = DIGESTS.get(stamp);
     if known.is_none() && stamp.size <= INLINE_BYTES_MAX as u64 {
         // The file has not been requested recently, so no node is likely to have it.
@@ -372,7 +372,7 @@ fn content_info(stamp: &Stamp, file: BorrowedFd<'_>, told: &AtomicU64) -> OwnedC
         },
     };
     let number = stamp.number();
-    if told.swap(number, Ordering::Relaxed) == number && hashes.len() > RESENT_HASHES_MAX {
+    if sent.swap(number, Ordering::Relaxed) == number && hashes.len() > RESENT_HASHES_MAX {
         return OwnedContentInfo::Nothing;
     }
     OwnedContentInfo::Hashes(hashes)
@@ -415,26 +415,26 @@ mod tests {
         }
     }
 
-    fn say(stamp: &Stamp, file: &File, told: &AtomicU64) -> OwnedContentInfo {
-        content_info(stamp, file.as_fd(), told)
+    fn say(stamp: &Stamp, file: &File, sent: &AtomicU64) -> OwnedContentInfo {
+        content_info(stamp, file.as_fd(), sent)
     }
 
     #[test]
     fn a_small_file_is_sent_whole_and_later_by_its_hash() {
         let place = Temporary::new("small", b"contents");
-        let told = AtomicU64::new(0);
+        let sent = AtomicU64::new(0);
         let file = File::open(&place.0).unwrap();
         let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
-        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Whole(data) if data == b"contents"));
+        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Whole(data) if data == b"contents"));
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
         // The hash was not cached above, because the new file could have been rewritten within the same clock
         // tick.
-        let said = say(&stamp, &file, &told);
-        assert!(!matches!(said, OwnedContentInfo::Nothing));
+        let info = say(&stamp, &file, &sent);
+        assert!(!matches!(info, OwnedContentInfo::Nothing));
         for _ in 0..2 {
-            let OwnedContentInfo::Hashes(hashes) = say(&stamp, &file, &told) else {
+            let OwnedContentInfo::Hashes(hashes) = say(&stamp, &file, &sent) else {
                 panic!("hashes were expected");
             };
             assert_eq!(*hashes, [hash(b"contents")]);
@@ -442,13 +442,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_looks_the_same_but_was_changed_is_another() {
+    fn change_with_restored_mtime_is_detected() {
         let place = Temporary::new("same", &[1; 100_000]);
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
-        let told = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
+        let sent = AtomicU64::new(0);
+        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
         let times = file.metadata().unwrap().modified().unwrap();
         std::fs::write(&place.0, [2; 100_000]).unwrap();
         File::options()
@@ -464,21 +464,21 @@ mod tests {
         assert_ne!(changed.number(), stamp.number());
         let piece = hash(&[2; CHUNK_BYTES]);
         assert!(
-            matches!(say(&changed, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes[0] == piece)
+            matches!(say(&changed, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes[0] == piece)
         );
         // A file that no longer matches a stamp is not hashed under that stamp.
         assert!(settled_hashes(&stamp, file.as_fd()).is_none());
     }
 
     #[test]
-    fn a_large_file_is_hashed_for_the_next_time_and_told_once() {
+    fn large_file_is_hashed_for_reuse_and_announced_once() {
         let size = SYNC_HASH_BYTES_MAX as usize + 100;
         let place = Temporary::new("large", &vec![3; size]);
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
-        let told = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Nothing));
+        let sent = AtomicU64::new(0);
+        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Nothing));
         let until = Instant::now() + Duration::from_secs(60);
         while DIGESTS.get(&stamp).is_none() {
             assert!(Instant::now() < until, "it is not hashed");
@@ -486,9 +486,9 @@ mod tests {
         }
         let count = size.div_ceil(CHUNK_BYTES);
         assert!(
-            matches!(say(&stamp, &file, &told), OwnedContentInfo::Hashes(hashes) if hashes.len() == count)
+            matches!(say(&stamp, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes.len() == count)
         );
-        assert!(matches!(say(&stamp, &file, &told), OwnedContentInfo::Nothing));
+        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Nothing));
         assert!(matches!(
             say(&stamp, &file, &AtomicU64::new(0)),
             OwnedContentInfo::Hashes(_)
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn cache_is_bounded() {
         let mut table = Table::default();
         let stamp = |inode| Stamp {
             device: 1,

@@ -34,10 +34,10 @@ impl FileService {
             })?;
             return Ok(());
         }
-        let mut room = self.shared_buffer(record.shared_offset, size)?;
+        let mut buffer = self.shared_buffer(record.shared_offset, size)?;
         let done = read_all(size, record.offset, |_, offset| {
-            let count = sys::read_to(file.as_fd(), &room, offset)?;
-            room = std::mem::replace(&mut room, RawSliceMut::from(&mut [][..])).after(count);
+            let count = sys::read_to(file.as_fd(), &buffer, offset)?;
+            buffer = std::mem::replace(&mut buffer, RawSliceMut::from(&mut [][..])).after(count);
             Ok(count)
         })?;
         let is_given = record.read_flags & READ_HAND_OVER != 0 && self.hand_over(record.handle, &file);
@@ -62,11 +62,11 @@ impl FileService {
 
     /// Returns a writable range of the memory shared with the node.
     fn shared_buffer(&self, place: u32, length: usize) -> Result<RawSliceMut<'_>> {
-        let room = self
+        let buffer = self
             .area
             .as_ref()
             .and_then(|area| area.slice_mut(place as usize, length));
-        room.ok_or(Errno::INVAL)
+        buffer.ok_or(Errno::INVAL)
     }
 
     /// Returns a write request's data, which is either inline or in memory shared with the node.

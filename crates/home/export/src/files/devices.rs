@@ -63,20 +63,20 @@ impl Devices {
     /// Exempts a device from inode number remapping. Used for namespaces, which are identified by inode
     /// numbers from the same range as `/proc` files.
     pub fn preserve_inode_numbers(&self, device: u64) {
-        let mut told_apart = self.separate.write().unwrap_or_else(PoisonError::into_inner);
-        if !told_apart.contains(&device) {
-            told_apart.push(device);
+        let mut separate = self.separate.write().unwrap_or_else(PoisonError::into_inner);
+        if !separate.contains(&device) {
+            separate.push(device);
         }
     }
 
     /// Returns the inode number shown to guests. It is unique as long as home's numbers are below 2^48, which
     /// holds for every local file system.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
-        let told_apart = self.separate.read().unwrap_or_else(PoisonError::into_inner);
-        if device == self.root_device || told_apart.contains(&device) {
+        let separate = self.separate.read().unwrap_or_else(PoisonError::into_inner);
+        if device == self.root_device || separate.contains(&device) {
             return inode;
         }
-        drop(told_apart);
+        drop(separate);
         inode ^ (self.device(device).index << INDEX_SHIFT)
     }
 

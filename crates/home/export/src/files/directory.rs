@@ -160,7 +160,7 @@ impl FileService {
     ) -> Result<()> {
         let record: ReadRequest = request.record()?;
         let directory = self.open_listing(record.handle, request.header.node)?;
-        let room = (record.size as usize).min(DATA_BYTES_MAX);
+        let capacity = (record.size as usize).min(DATA_BYTES_MAX);
         let mut listing = directory.listing.lock().unwrap_or_else(PoisonError::into_inner);
         listing.seek(directory.as_fd(), record.offset)?;
         let head = if plus {
@@ -187,7 +187,7 @@ impl FileService {
             let entry = Record::parse(&listing.records[listing.start..]).ok_or(Errno::IO)?;
             let name = entry.name.to_bytes();
             let bytes = entry_bytes(head, name.len());
-            if reply.body_bytes() + bytes > room {
+            if reply.body_bytes() + bytes > capacity {
                 // An empty reply would signal the end of the directory.
                 return if reply.body_bytes() > 0 {
                     Ok(())

@@ -640,14 +640,14 @@ impl InodeTable {
 }
 
 impl InodeAccess for InodeTable {
-    fn with_descriptor(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+    fn with_descriptor(&self, node: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let descriptor = self.get(node).ok().and_then(|node| node.resident());
-        descriptor.map(|descriptor| look(descriptor.as_fd())).is_some()
+        descriptor.map(|descriptor| inspect(descriptor.as_fd())).is_some()
     }
 
-    fn with_reader(&self, node: u64, look: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
+    fn with_reader(&self, node: u64, inspect: &mut dyn FnMut(BorrowedFd<'_>)) -> bool {
         let reader = self.get(node).ok().and_then(|node| lock(&node.reader).upgrade());
-        reader.map(|reader| look((*reader).as_fd())).is_some()
+        reader.map(|reader| inspect((*reader).as_fd())).is_some()
     }
 
     fn current_attributes(&self, node: u64) -> Option<Attributes> {

@@ -250,8 +250,8 @@ impl FileService {
 
     /// Sets how many replies may be sent before the node requests them. With `siblings`, a query made for
     /// some files of a directory is prefetched for all of them.
-    pub fn with_prefetch(self, generosity: PrefetchBudget, siblings: bool) -> Self {
-        let early = PrefetchState::new(generosity, siblings);
+    pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
+        let early = PrefetchState::new(budget, siblings);
         Self {
             prefetch: early,
             ..self
@@ -259,8 +259,8 @@ impl FileService {
     }
 
     /// Updates the devices that guests see as separate file systems, and the names of home's mount points.
-    pub fn update_mounts(&self, told_apart: Vec<u64>, names: &MountNames) {
-        self.devices.set_separate(told_apart);
+    pub fn update_mounts(&self, separate: Vec<u64>, names: &MountNames) {
+        self.devices.set_separate(separate);
         *self.mount_names.write().unwrap_or_else(PoisonError::into_inner) = names.clone();
     }
 

@@ -497,7 +497,7 @@ impl FileService {
         let pin = node.pin();
         let reached = self.inodes.cache_descriptor(&node, reached);
         let opened = self.opened(pin, file, flags, true);
-        let look = || {
+        let inspect = || {
             let named = match place {
                 Some((parent, _)) if self.coherence().is_some() => {
                     let parent = self.inodes.get(parent)?;
@@ -516,7 +516,7 @@ impl FileService {
                     file.locks.store(true, Ordering::Relaxed);
                 }
                 let entry =
-                    look().unwrap_or_else(|_| self.entry(node.id, &stat, Cacheability::default(), false));
+                    inspect().unwrap_or_else(|_| self.entry(node.id, &stat, Cacheability::default(), false));
                 reply.record(&entry);
                 reply.record(&open);
                 Ok(())

@@ -202,14 +202,14 @@ impl FileService {
         let Ok((old, new)) = names else {
             return [None; 3].into_iter().flatten();
         };
-        let look = |directory: u64, name: &CStr| stat_name(&*self.descriptor(directory)?, name);
+        let inspect = |directory: u64, name: &CStr| stat_name(&*self.descriptor(directory)?, name);
         if let Some(from) = &mut from
-            && !matches!(look(node, old), Err(Errno::NOENT))
+            && !matches!(inspect(node, old), Err(Errno::NOENT))
         {
             // The old name still exists: both names are links to one file, or they were exchanged.
             from.flags &= !ENTRIES_WATCHED;
         }
-        let moved = look(to, new)
+        let moved = inspect(to, new)
             .ok()
             .and_then(|stat| self.inodes.find(&Identity::of(&stat)))
             .and_then(|moved| self.post_op_attributes(moved.id, 0));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_gets_what_the_kernel_would_leave_it() {
+    fn exec_credentials_follow_kernel_rules() {
         assert_eq!(root().after_exec(false), root());
         let bounded = Rights {
             bounding: ALL & !2,

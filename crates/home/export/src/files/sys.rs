@@ -32,14 +32,14 @@ pub fn read_append(file: BorrowedFd<'_>, target: &mut Vec<u8>, size: usize, offs
     Ok(count)
 }
 
-/// Reads into the buffer `room` with `pread`. Returns the count, or 0 at end of file.
-pub fn read_to(file: BorrowedFd<'_>, room: &RawSliceMut<'_>, offset: u64) -> Result<usize> {
-    // SAFETY: the kernel writes at most `room.length()` bytes to `room`.
+/// Reads into the buffer `buffer` with `pread`. Returns the count, or 0 at end of file.
+pub fn read_to(file: BorrowedFd<'_>, buffer: &RawSliceMut<'_>, offset: u64) -> Result<usize> {
+    // SAFETY: the kernel writes at most `room.length()` bytes to `buffer`.
     let count = unsafe {
         libc::pread(
             file.as_raw_fd(),
-            room.start().cast(),
-            room.length(),
+            buffer.start().cast(),
+            buffer.length(),
             offset as i64,
         )
     };

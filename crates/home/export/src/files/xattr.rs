@@ -27,8 +27,8 @@ impl FileService {
         if record.size == 0 {
             return answer_size(reply, rustix::fs::getxattr_query(&*path, name)?);
         }
-        answer(reply, record.size, |room| {
-            rustix::fs::getxattr(&*path, name, room)
+        answer(reply, record.size, |space| {
+            rustix::fs::getxattr(&*path, name, space)
         })
     }
 
@@ -39,7 +39,7 @@ impl FileService {
         if record.size == 0 {
             return answer_size(reply, rustix::fs::listxattr_query(&*path)?);
         }
-        answer(reply, record.size, |room| rustix::fs::listxattr(&*path, room))
+        answer(reply, record.size, |space| rustix::fs::listxattr(&*path, space))
     }
 
     pub(super) fn remove_extended(&self, request: &mut Request<'_>) -> Result<()> {
@@ -60,10 +60,10 @@ fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
 
 /// Replies with the data that `read` stores in a buffer of `size` bytes.
 fn answer(reply: &mut Reply<'_>, size: u32, read: impl FnOnce(&mut [u8]) -> Result<usize>) -> Result<()> {
-    let room = (size as usize).min(EXTENDED_BYTES_MAX);
+    let space = (size as usize).min(EXTENDED_BYTES_MAX);
     let buffer = reply.buffer();
     let start = buffer.len();
-    buffer.resize(start + room, 0);
+    buffer.resize(start + space, 0);
     let count = read(&mut buffer[start..])?;
     buffer.truncate(start + count);
     Ok(())

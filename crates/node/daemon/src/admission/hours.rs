@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hours_is_refused() {
+    fn invalid_hours_are_rejected() {
         for text in [
             "",
             "1:00-2:00",

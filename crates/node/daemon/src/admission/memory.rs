@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_less_is_left_the_sooner() {
+    fn poll_interval_shrinks_with_free_memory() {
         assert_eq!(pause(u64::MAX, 1), PAUSE_MAX);
         assert_eq!(pause(0, 64), PAUSE_MIN);
         let [one, two] = [1, 2].map(|cpus| pause(256 << 20, cpus));

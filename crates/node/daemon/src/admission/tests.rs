@@ -41,7 +41,7 @@ fn lines_are_read() {
 }
 
 #[test]
-fn a_line_that_makes_no_sense_admits_nobody() {
+fn invalid_line_admits_no_home() {
     for (options, word) in [
         ("cpu=2", "unknown option `cpu`"),
         ("cpus=0", "at least 1"),
@@ -73,7 +73,7 @@ fn a_line_that_makes_no_sense_admits_nobody() {
 
 /// Parsing arbitrary text terminates and admits only keys that appear in it.
 #[test]
-fn any_text_is_read() {
+fn arbitrary_text_is_tolerated() {
     let words = [
         KEY, OTHER, " ", "\n", ",", "cpus=", "memory=", "guests=", "hours=", "1", "9", "G", "mon", "-", "/",
         "+", ":", "00:00", "24:00", "#", "SHA256:", "=", "\t", "é", "\u{0}", "\r\n",

@@ -32,7 +32,7 @@ pub(super) fn arrive(
     steps: &Receiver<Step>,
     answer: Answer<Result<(), String>>,
 ) {
-    let (doors, pid) = (&moves.doors, guest.spawn.pid);
+    let (supervisor, pid) = (&moves.supervisor, guest.spawn.pid);
     // Guest memory arrives in large frames.
     afield_link::sys::keep_freed_memory();
     let attributes = afield_sharing::pending_attributes(&guest.spawn.descriptors);
@@ -72,10 +72,10 @@ pub(super) fn arrive(
                 // Refuse now, while the guest is still intact at the source, instead of killing it later.
                 let refusal = moves
                     .memory_bytes
-                    .and_then(|most| refuse_memory(&doors.mount.guests, most));
+                    .and_then(|most| refuse_memory(&supervisor.mount.guests, most));
                 let seal = || {
                     let sealed =
-                        afield_sharing::set_attributes(doors.mount.guests.leader_of(pid)?, &attributes);
+                        afield_sharing::set_attributes(supervisor.mount.guests.leader_of(pid)?, &attributes);
                     sealed.err().map(|error| format!("sealing its memfd: {error}"))
                 };
                 if let Some(why) = refusal.or_else(seal) {
@@ -83,7 +83,7 @@ pub(super) fn arrive(
                     continue;
                 }
                 let completed = restore.take().map(|restore| {
-                    doors
+                    supervisor
                         .tracer
                         .run(move |tracer| tracer.finish_restore(pid, restore))
                         .map_err(|why| why.to_string())
@@ -92,8 +92,8 @@ pub(super) fn arrive(
                 reply(answer, &completed.and_then(|result| result));
             }
             Step::Run => {
-                poll_again(doors, pid);
-                if let Err(refusal) = doors.tracer.run(move |tracer| tracer.run_here(pid)) {
+                poll_again(supervisor, pid);
+                if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.run_here(pid)) {
                     debug!("{pid} does not run: {refusal}");
                 }
                 moves.set_priority_boost(pid, false);
@@ -117,18 +117,18 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
 /// Asks the spawner thread to create the process into which a guest is restored, waits for it, and prepares
 /// this thread to write its memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
-    let doors = &moves.doors;
+    let supervisor = &moves.supervisor;
     // The copy of an earlier move has been killed, but may still have the pid.
     let until = Instant::now() + PAUSE_TIMEOUT;
-    while doors.mount.guests.process(pid).is_some() {
+    while supervisor.mount.guests.process(pid).is_some() {
         if Instant::now() >= until {
             return Err(Refusal::new("another process on the node has its pid"));
         }
         std::thread::sleep(POLL_INTERVAL_MIN);
     }
     let (sender, started) = channel();
-    doors.tracer.note_arrival(pid, sender);
-    doors.tracer.send(Order::ExpectMoved { pid });
+    supervisor.tracer.note_arrival(pid, sender);
+    supervisor.tracer.send(Order::ExpectMoved { pid });
     // The spawner lives as long as the session.
     let _ = moves.spawner.send(task);
     started
@@ -136,7 +136,7 @@ pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> 
         .map_err(|_| Refusal::new("its process does not start"))?
         .map_err(|error| Refusal::new(error.to_string()))?;
     moves.set_priority_boost(pid, true);
-    if let Some(leader) = doors.mount.guests.leader_of(pid) {
+    if let Some(leader) = supervisor.mount.guests.leader_of(pid) {
         credentials::assume_fs_ids(leader)?;
     }
     Ok(())
@@ -144,7 +144,7 @@ pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> 
 
 /// Creates the target process and its mappings, ready to receive pages.
 fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refusal> {
-    let doors = &moves.doors;
+    let supervisor = &moves.supervisor;
     let MovedGuest {
         mut spawn,
         closed_on_execve,
@@ -179,33 +179,33 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     let files: Vec<i32> = image.files.iter().enumerate().map(&mut open).collect();
     moves.join((pid, &sharers), &mut spawn.descriptors);
     start(moves, pid, Task::Start(Box::new(spawn)))?;
-    sharing::note_writable(doors, pid, &writable);
-    note(doors, pid, (of_children, death_signal));
-    note_locks(doors, pid, &locked);
-    circuits::migration::arrive(doors, pid, mailboxes);
-    doors
+    sharing::note_writable(supervisor, pid, &writable);
+    note(supervisor, pid, (of_children, death_signal));
+    note_locks(supervisor, pid, &locked);
+    circuits::migration::arrive(supervisor, pid, mailboxes);
+    supervisor
         .tracer
         .run(move |tracer| tracer.begin_restore(pid, image, (&files, &closed_on_execve)))?
         .map_err(Refusal::new)
 }
 
 /// Records that an arriving guest may hold file locks through the descriptors listed in `locked`.
-pub(super) fn note_locks(doors: &SupervisorState, pid: u32, locked: &[u32]) {
-    let Some(leader) = doors.mount.guests.leader_of(pid) else {
+pub(super) fn note_locks(supervisor: &SupervisorState, pid: u32, locked: &[u32]) {
+    let Some(leader) = supervisor.mount.guests.leader_of(pid) else {
         return;
     };
     for number in locked {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).unwrap_or_default();
         if let Some((_, node)) = fuse_inode(&path) {
-            doors.mount.files.home.note_locks(node);
+            supervisor.mount.files.home.note_locks(node);
         }
     }
 }
 
 /// Records an arriving guest's `SIGCHLD` disposition and whether it has a parent-death signal. Assumes that
 /// it may have timers and duplicated descriptors.
-pub(super) fn note(doors: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
-    if let Some(process) = doors.mount.guests.lock().process_mut(pid) {
+pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
+    if let Some(process) = supervisor.mount.guests.lock().process_mut(pid) {
         process.sigchld = SigchldDisposition {
             ignored: of_children.0,
             flags: of_children.1,
@@ -218,8 +218,8 @@ pub(super) fn note(doors: &SupervisorState, pid: u32, (of_children, death_signal
 
 /// Makes the kernel poll again those of a guest's descriptors that are held at home. While a process arriving
 /// from home was being restored, it had no deputy to report their readiness.
-fn poll_again(doors: &SupervisorState, pid: u32) {
-    for (_, link) in doors
+fn poll_again(supervisor: &SupervisorState, pid: u32) {
+    for (_, link) in supervisor
         .mount
         .guests
         .leader_of(pid)
@@ -227,7 +227,7 @@ fn poll_again(doors: &SupervisorState, pid: u32) {
         .flat_map(super::common::descriptors_of)
     {
         if let DescriptorKind::Handle(handle) = classify_link(&link) {
-            doors.mount.files.wake(handle);
+            supervisor.mount.files.wake(handle);
         }
     }
 }

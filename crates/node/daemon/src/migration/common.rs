@@ -32,26 +32,26 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Recreates at home the open files (such as pipes) that a guest shares with other guests, and points the
 /// descriptors of all these guests at the new ones.
 pub(super) fn promote_descriptors(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     (pid, leader): (u32, i32),
 ) -> Result<(), Refusal> {
     // With one table, every descriptor would count as shared.
-    if doors
+    if supervisor
         .mount
         .guests
         .lock()
         .process(pid)
         .is_some_and(|process| process.shares_descriptors)
     {
-        open_files::check_table(leader, doors.mount.guests.leaders())?;
+        open_files::check_table(leader, supervisor.mount.guests.leaders())?;
     }
-    if find(doors, (pid, leader)) == SharedDescriptors::default() {
+    if find(supervisor, (pid, leader)) == SharedDescriptors::default() {
         return Ok(());
     }
-    doors.tracer.run(move |tracer| tracer.check_movable(pid))??;
-    let waiting = block_in_notification(doors, pid)?;
+    supervisor.tracer.run(move |tracer| tracer.check_movable(pid))??;
+    let waiting = block_in_notification(supervisor, pid)?;
     // Search again: the guest was running and may have closed some descriptors.
-    let common = find(doors, (pid, leader));
+    let common = find(supervisor, (pid, leader));
     if common == SharedDescriptors::default() {
         let _ = waiting.listener.answer(waiting.notification, Answer::Result(0));
         return Ok(());
@@ -59,7 +59,7 @@ pub(super) fn promote_descriptors(
     let (sender, given) = channel();
     // The receiver may have timed out.
     let then = move |result| drop(sender.send(result));
-    promote_shared(doors, (pid, waiting), common, Box::new(then));
+    promote_shared(supervisor, (pid, waiting), common, Box::new(then));
     match given.recv_timeout(PROMOTION_TIMEOUT) {
         Ok(result) => result.map_err(|refusal| Refusal {
             why: format!(
@@ -78,17 +78,17 @@ pub(super) fn promote_descriptors(
 }
 
 /// Blocks one thread of a guest in a seccomp notification, through which descriptors can be installed.
-fn block_in_notification(doors: &Arc<SupervisorState>, pid: u32) -> Result<BlockedThread, Refusal> {
-    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
+fn block_in_notification(supervisor: &Arc<SupervisorState>, pid: u32) -> Result<BlockedThread, Refusal> {
+    let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     // Calls that are blocked at home are interrupted and restarted.
-    doors.mount.guests.lock().set_departing(pid, true);
+    supervisor.mount.guests.lock().set_departing(pid, true);
     let waiting = pause_guest(&turn, pid).and_then(|()| {
         let until = Instant::now() + PAUSE_TIMEOUT;
         let mut pause = POLL_INTERVAL_MIN;
         loop {
-            doors.interrupt_calls_of(pid);
-            if let Some(waiting) = force(doors, pid)? {
+            supervisor.interrupt_calls_of(pid);
+            if let Some(waiting) = force(supervisor, pid)? {
                 return Ok(waiting);
             }
             if Instant::now() >= until {
@@ -98,14 +98,14 @@ fn block_in_notification(doors: &Arc<SupervisorState>, pid: u32) -> Result<Block
             pause = (2 * pause).min(POLL_INTERVAL_MAX);
         }
     });
-    doors.mount.guests.lock().set_departing(pid, false);
+    supervisor.mount.guests.lock().set_departing(pid, false);
     drop(turn);
     waiting
 }
 
 /// Makes a paused guest execute a system call that blocks in a seccomp notification. Returns the blocked
 /// thread, or `None` if no thread can make such a call now.
-fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
+fn force(supervisor: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
     let (sender, forced) = channel();
     let then = move |waiting: Vec<BlockedThread>| {
         // The requester has timed out, so release the thread.
@@ -113,7 +113,7 @@ fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Ref
             let _ = unwanted.listener.answer(unwanted.notification, Answer::Result(0));
         }
     };
-    doors.tracer.send(Order::InjectCalls {
+    supervisor.tracer.send(Order::InjectCalls {
         calls: vec![(pid, vec![InjectedCall::take()])],
         then: Task(Box::new(then)),
     });
@@ -123,13 +123,13 @@ fn force(doors: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Ref
 }
 
 /// Finds a guest's descriptors that are shared with other guests, or refer to unlinked or locked files.
-fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors {
+fn find(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors {
     let mut common = SharedDescriptors::default();
     // Home's files by inode ID, and node-local objects by link target.
     let mut files: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut own: Vec<(u32, Vec<u8>)> = Vec::new();
-    let guest = UnsharedObjects { doors, leader };
-    let leaves = leaves_behind(doors, (pid, leader));
+    let guest = UnsharedObjects { supervisor, leader };
+    let leaves = leaves_behind(supervisor, (pid, leader));
     for (number, link) in descriptors_of(leader).filter(|(number, _)| !leaves(*number)) {
         match Kind::of(&link) {
             Some(Kind::Pipe | Kind::Counter) => own.push((number, link)),
@@ -140,8 +140,10 @@ fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors
             Some(_) => {}
             None if link.starts_with(MEMFD) => common.own.push(number),
             None if is_directory(leader, number) => {}
-            None => match inode_of(doors, leader, number) {
-                Some(node) if link.ends_with(b" (deleted)") || locked_file(doors, pid, number).is_some() => {
+            None => match inode_of(supervisor, leader, number) {
+                Some(node)
+                    if link.ends_with(b" (deleted)") || locked_file(supervisor, pid, number).is_some() =>
+                {
                     let same = |other: u32| same_open_file((leader, other), (leader, number));
                     if !common.files.iter().any(|&(other, of)| of == node && same(other)) {
                         common.files.push((number, node));
@@ -157,7 +159,7 @@ fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors
     if own.is_empty() && files.is_empty() {
         return common;
     }
-    for (other, thread) in doors.mount.guests.leaders() {
+    for (other, thread) in supervisor.mount.guests.leaders() {
         if other == pid {
             continue;
         }
@@ -175,7 +177,7 @@ fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors
                 }
                 continue;
             }
-            let Some(node) = inode_of(doors, thread, number).filter(|_| !files.is_empty()) else {
+            let Some(node) = inode_of(supervisor, thread, number).filter(|_| !files.is_empty()) else {
                 continue;
             };
             if let Some(&mine) = files
@@ -193,10 +195,10 @@ fn find(doors: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescriptors
 /// Returns a test for the descriptors to omit from a migrating guest's table: close-on-exec ones if it
 /// migrates in order to call `execve`, and those of shared memory, which are sent once all guests that share
 /// it are stopped.
-pub(super) fn leaves_behind(doors: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
-    let deferred = super::sharing::deferred(doors, (pid, leader));
+pub(super) fn leaves_behind(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
+    let deferred = super::sharing::deferred(supervisor, (pid, leader));
     let executes = {
-        let register = doors.mount.guests.lock();
+        let register = supervisor.mount.guests.lock();
         register
             .process(pid)
             .is_some_and(|process| process.moves_for_exec)
@@ -211,8 +213,8 @@ pub(super) fn descriptors_of(leader: i32) -> impl Iterator<Item = (u32, Vec<u8>)
 }
 
 /// Returns the FUSE inode ID of a descriptor if it refers to one of home's files.
-pub(super) fn inode_of(doors: &SupervisorState, leader: i32, number: u32) -> Option<u64> {
+pub(super) fn inode_of(supervisor: &SupervisorState, leader: i32, number: u32) -> Option<u64> {
     let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
     let (mount, node) = fuse_inode(&path)?;
-    (doors.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0).then_some(node)
+    (supervisor.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0).then_some(node)
 }

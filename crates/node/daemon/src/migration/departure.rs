@@ -56,9 +56,10 @@ pub(super) fn depart(
     // The channel closes if home kills the guest because its deputy is gone.
     for step in steps {
         match step {
-            Step::Pages(answer) => reply(answer, &send(&moves.doors, pid, &mut pages, &mut piece)),
+            Step::Pages(answer) => reply(answer, &send(&moves.supervisor, pid, &mut pages, &mut piece)),
             Step::Shared(group, answer) => {
-                let shared = sharing::describe(&moves.doors, (pid, &group), (&image, &given), &mut pages);
+                let shared =
+                    sharing::describe(&moves.supervisor, (pid, &group), (&image, &given), &mut pages);
                 reply(answer, &shared);
             }
             Step::Stay => {
@@ -66,7 +67,7 @@ pub(super) fn depart(
                 break;
             }
             Step::Departed => {
-                end(&moves.doors, pid);
+                end(&moves.supervisor, pid);
                 break;
             }
             other => other.refuse("it is leaving"),
@@ -77,7 +78,7 @@ pub(super) fn depart(
 
 /// Sends the next chunk of a guest's memory. Returns its length, or 0 at the end.
 pub(super) fn send(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     pid: u32,
     pages: &mut Pages,
     piece: &mut Vec<u8>,
@@ -86,17 +87,20 @@ pub(super) fn send(
     if !there.map_err(|error| format!("reading its memory: {}", Refusal::from(error)))? {
         return Ok(0);
     }
-    let sent = doors.mount.writer.write_frame(Kind::Memory, pid.into(), &[piece]);
+    let sent = supervisor
+        .mount
+        .writer
+        .write_frame(Kind::Memory, pid.into(), &[piece]);
     sent.map_err(|error| error.to_string())?;
     Ok(piece.len() as u32)
 }
 
 /// Resumes a stopped guest on this node.
 pub(super) fn stay(moves: &Moves, pid: u32) {
-    let doors = &moves.doors;
-    doors.mount.guests.lock().set_departing(pid, false);
-    circuits::migration::abort_departure(doors, pid);
-    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.resume_captured(pid)) {
+    let supervisor = &moves.supervisor;
+    supervisor.mount.guests.lock().set_departing(pid, false);
+    circuits::migration::abort_departure(supervisor, pid);
+    if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.resume_captured(pid)) {
         debug!("{pid} stays: {refusal}");
     }
     moves.set_priority_boost(pid, false);
@@ -104,9 +108,9 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
 
 /// Kills the local copy of a guest that now runs elsewhere. The descriptors that this closes stay open in the
 /// deputy at home.
-fn end(doors: &SupervisorState, pid: u32) {
-    sharing::disown_mutexes(&doors.mount.guests, pid);
-    if let Err(refusal) = doors.tracer.run(move |tracer| tracer.end_copy(pid)) {
+fn end(supervisor: &SupervisorState, pid: u32) {
+    sharing::disown_mutexes(&supervisor.mount.guests, pid);
+    if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.end_copy(pid)) {
         debug!("{pid} has left: {refusal}");
     }
 }
@@ -122,8 +126,8 @@ pub(super) struct DepartingGuest {
 }
 
 impl DepartingGuest {
-    pub(super) fn from_registry(doors: &SupervisorState, pid: u32) -> Result<Self, Refusal> {
-        let register = doors.mount.guests.lock();
+    pub(super) fn from_registry(supervisor: &SupervisorState, pid: u32) -> Result<Self, Refusal> {
+        let register = supervisor.mount.guests.lock();
         let process = register.process(pid).filter(|process| process.executed);
         let process = process.ok_or_else(|| Refusal::temporary("it has not started yet, or has ended"))?;
         Ok(Self {
@@ -134,19 +138,19 @@ impl DepartingGuest {
             devices: process
                 .devices
                 .clone()
-                .unwrap_or_else(|| doors.mount.files.mount_points.device_numbers()),
+                .unwrap_or_else(|| supervisor.mount.files.mount_points.device_numbers()),
         })
     }
 
     /// Builds the description of the guest that is sent to the target.
     pub(super) fn describe(
         &self,
-        doors: &SupervisorState,
+        supervisor: &SupervisorState,
         image: &Image,
         open: Table,
     ) -> Result<MovedGuest, Refusal> {
         let files = image.files.iter().filter(|file| !file.memory);
-        let mapped = files.map(|file| sharing::mapped_file(doors, file));
+        let mapped = files.map(|file| sharing::mapped_file(supervisor, file));
         Ok(MovedGuest {
             spawn: Spawn {
                 pid: self.pid,
@@ -186,40 +190,40 @@ fn leave(
     pid: u32,
     precopy: &mut Option<Tracking>,
 ) -> Result<(MovedGuest, Pages, Image), Refusal> {
-    let doors = &moves.doors;
-    let guest = DepartingGuest::from_registry(doors, pid)?;
+    let supervisor = &moves.supervisor;
+    let guest = DepartingGuest::from_registry(supervisor, pid)?;
     let leader = guest.leader;
     moves.set_priority_boost(pid, true);
     // From now on, home handles `wait` calls both by this guest and by its parent.
-    waits::defer_to_home(doors, pid);
-    let parent = doors.families.lock().parent_of(pid);
+    waits::defer_to_home(supervisor, pid);
+    let parent = supervisor.families.lock().parent_of(pid);
     if let Some(parent) = parent {
-        waits::defer_to_home(doors, parent);
+        waits::defer_to_home(supervisor, parent);
     }
-    circuits::migration::depart(doors, leader)?;
-    common::promote_descriptors(doors, (pid, leader))?;
+    circuits::migration::depart(supervisor, leader)?;
+    common::promote_descriptors(supervisor, (pid, leader))?;
     // Exclude other operations that pause guests or replace descriptors until the capture is done.
-    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
+    let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     let sleepers = Arc::new(SleepSamples::sample(leader));
     pause_guest(&turn, pid)?;
-    let mut image = capture(doors, pid, &sleepers)?;
-    sharing::check_address_space(&doors.mount.guests, (pid, leader))?;
+    let mut image = capture(supervisor, pid, &sleepers)?;
+    sharing::check_address_space(&supervisor.mount.guests, (pid, leader))?;
     // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
-    if doors.mount.files.mapped.is_active() {
-        mapped::flush(&doors.mount, None);
+    if supervisor.mount.files.mapped.is_active() {
+        mapped::flush(&supervisor.mount, None);
     }
-    fs::drain_requests(&doors.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
-    let open = descriptors::describe_table(doors, (pid, leader), &mut image)?;
+    fs::drain_requests(&supervisor.mount).map_err(|errno| Refusal::from(std::io::Error::from(errno)))?;
+    let open = descriptors::describe_table(supervisor, (pid, leader), &mut image)?;
     let pages = match precopy.take() {
         Some(tracking) => tracking.finish(&mut image)?,
         None => Pages::new(leader, &image)?,
     };
-    let mut described = guest.describe(doors, &image, open)?;
-    described.mailboxes = circuits::migration::describe(doors, (pid, leader))?;
+    let mut described = guest.describe(supervisor, &image, open)?;
+    described.mailboxes = circuits::migration::describe(supervisor, (pid, leader))?;
     described
         .sharers
-        .extend(sharing::is_involved(doors, (pid, leader)).then_some(pid));
+        .extend(sharing::is_involved(supervisor, (pid, leader)).then_some(pid));
     drop(turn);
     Ok((described, pages, image))
 }
@@ -235,17 +239,20 @@ pub(super) fn pause_guest(turn: &QuiesceGuard, pid: u32) -> Result<(), Refusal> 
 /// Captures a guest as soon as all its threads are at a safe point. Calls blocked at home are interrupted:
 /// completed ones keep their results, and the others are restarted.
 pub(super) fn capture(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     pid: u32,
     sleepers: &Arc<SleepSamples>,
 ) -> Result<Image, Refusal> {
     let until = Instant::now() + PAUSE_TIMEOUT;
     let mut pause = POLL_INTERVAL_MIN;
-    doors.mount.guests.lock().set_departing(pid, true);
+    supervisor.mount.guests.lock().set_departing(pid, true);
     loop {
-        doors.interrupt_calls_of(pid);
+        supervisor.interrupt_calls_of(pid);
         let sleepers = Arc::clone(sleepers);
-        match doors.tracer.run(move |tracer| tracer.capture(pid, &sleepers))? {
+        match supervisor
+            .tracer
+            .run(move |tracer| tracer.capture(pid, &sleepers))?
+        {
             Ok(image) => return Ok(image),
             Err(CaptureError::Never(why)) => return Err(Refusal::new(why)),
             Err(CaptureError::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),

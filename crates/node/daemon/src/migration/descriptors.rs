@@ -43,13 +43,13 @@ struct LocalDescriptor {
 }
 
 /// Lists a guest's descriptors whose file offset is maintained at home.
-pub fn with_offsets_at_home(doors: &SupervisorState, leader: i32) -> Vec<Descriptor> {
+pub fn with_offsets_at_home(supervisor: &SupervisorState, leader: i32) -> Vec<Descriptor> {
     let open = descriptors_of(leader).filter_map(|(number, _)| {
         let path = CString::new(format!("/proc/{leader}/fd/{number}")).ok()?;
         let (mount, node) = fuse_inode(&path)?;
-        let is_object = doors.mount.files.mount_points.is_mount(mount) && node & (HANDLE | SPECIAL) != 0;
-        let handle = doors.mount.files.object_of(node).filter(|_| is_object)?;
-        let object = doors
+        let is_object = supervisor.mount.files.mount_points.is_mount(mount) && node & (HANDLE | SPECIAL) != 0;
+        let handle = supervisor.mount.files.object_of(node).filter(|_| is_object)?;
+        let object = supervisor
             .mount
             .files
             .handles
@@ -61,13 +61,13 @@ pub fn with_offsets_at_home(doors: &SupervisorState, leader: i32) -> Vec<Descrip
 
 /// Describes the descriptor table of a stopped guest.
 pub fn describe_table(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     (pid, leader): (u32, i32),
     image: &mut Image,
 ) -> Result<Table, Refusal> {
-    open_files::check_table(leader, doors.mount.guests.leaders())?;
+    open_files::check_table(leader, supervisor.mount.guests.leaders())?;
     let mut numbers = open_files::numbers_in(&format!("/proc/{leader}/fd"))?;
-    let leaves = leaves_behind(doors, (pid, leader));
+    let leaves = leaves_behind(supervisor, (pid, leader));
     numbers.retain(|number| !leaves(*number));
     let mut table = Table::default();
     // Descriptors that share an open file must still do so afterwards. Group them by inode ID or link target.
@@ -89,10 +89,11 @@ pub fn describe_table(
             .ok()
             .and_then(|path| fuse_inode(&path));
         let object = match node {
-            Some((mount, node)) if doors.mount.files.mount_points.is_mount(mount) => match node {
+            Some((mount, node)) if supervisor.mount.files.mount_points.is_mount(mount) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
-                    let handle = doors.mount.files.object_of(node);
-                    let given = handle.and_then(|handle| doors.mount.files.handles.export(handle, &file));
+                    let handle = supervisor.mount.files.object_of(node);
+                    let given =
+                        handle.and_then(|handle| supervisor.mount.files.handles.export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?
                 }
                 _ if node & PROC != 0 => {
@@ -170,8 +171,8 @@ pub fn describe_table(
         };
         table.add(number, object, &file);
     }
-    check_unshared(&doors.mount.guests, pid, leader, &positioned)?;
-    table.add_own(UnsharedObjects { doors, leader }, pid, &own, image)?;
+    check_unshared(&supervisor.mount.guests, pid, leader, &positioned)?;
+    table.add_own(UnsharedObjects { supervisor, leader }, pid, &own, image)?;
     table.descriptors.sort_by_key(|descriptor| descriptor.number);
     Ok(table)
 }
@@ -224,7 +225,7 @@ impl Table {
             let why = |why: String| Refusal::new(format!("its descriptor {}: {why}", own.number));
             let sharer = || {
                 let (_, other) = guest.other_holder(pid, &[(own.number, own.link.clone())])?;
-                Some((other, guest.doors.mount.guests.leader_of(other)?))
+                Some((other, guest.supervisor.mount.guests.leader_of(other)?))
             };
             if own.kind == Kind::Timer
                 && let Some(other) = sharer()
@@ -292,7 +293,7 @@ impl LocalDescriptor {
         let Owner { kind, id, signal } = Owner::of(descriptor_of(guest.leader, number as i32)?.as_fd())?;
         let owner = match id {
             0 => None,
-            _ if kind == owner::GROUP || guest.doors.mount.guests.pid_of(id) != Some(pid) => {
+            _ if kind == owner::GROUP || guest.supervisor.mount.guests.pid_of(id) != Some(pid) => {
                 return Err(refuse(rows::FOREIGN_OWNER, number, &self.link));
             }
             _ if id != guest.leader => return Err(refuse(rows::THREAD_OWNER, number, &self.link)),

@@ -80,7 +80,7 @@ const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 /// The guests of a session that are being moved.
 #[derive(Debug)]
 pub struct Moves {
-    doors: Arc<SupervisorState>,
+    supervisor: Arc<SupervisorState>,
     /// Channel to the spawner, which creates the processes of arriving guests.
     spawner: Sender<Task>,
     /// Whether guests run at normal instead of idle priority.
@@ -110,13 +110,13 @@ struct Worker {
 impl Moves {
     /// Creates the state that tracks a session's migrations.
     pub fn new(
-        doors: Arc<SupervisorState>,
+        supervisor: Arc<SupervisorState>,
         spawner: Sender<Task>,
         compete: bool,
         memory_bytes: Option<u64>,
     ) -> Self {
         Self {
-            doors,
+            supervisor,
             spawner,
             compete,
             memory_bytes,
@@ -149,7 +149,7 @@ impl Moves {
             .threads
             .get_mut(&pid)
             .and_then(|worker| worker.steps.take());
-        let guests = &self.doors.mount.guests;
+        let guests = &self.supervisor.mount.guests;
         if steps.is_some() && guests.process(pid) == Some(false) {
             sharing::disown_mutexes(guests, pid);
         }
@@ -178,7 +178,7 @@ impl Moves {
         // The link reader must not write to the link, so reply from another thread.
         let refuse =
             move |_: &Arc<SupervisorState>| step.refuse(&format!("process {pid} is not being moved"));
-        self.doors.with_memory(Box::new(refuse));
+        self.supervisor.with_memory(Box::new(refuse));
     }
 
     /// Queues a memory chunk for an arriving guest. Called by the link reader.
@@ -244,7 +244,7 @@ impl Moves {
             let previous = state.threads.insert(pid, Worker { number, steps, end });
             (number, previous.map(|worker| worker.end))
         };
-        self.doors.mount.facts.disable();
+        self.supervisor.mount.facts.disable();
         let working = Arc::clone(self);
         let started = start("move", move || {
             // Home begins a move only after it has ended the last one, whose thread may still have steps in its queue.
@@ -265,7 +265,7 @@ impl Moves {
     /// Switches a guest's threads between normal and idle priority. During checkpoint and restore they
     /// execute injected system calls, which at idle priority would delay the tracer thread and the migration.
     fn set_priority_boost(&self, pid: u32, hurries: bool) {
-        let leader = self.doors.mount.guests.leader_of(pid);
+        let leader = self.supervisor.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {
             return;
         };

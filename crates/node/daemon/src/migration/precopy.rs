@@ -39,7 +39,7 @@ pub(super) fn send(
             }
             Step::Pages(answer) => {
                 let sent = match &mut pages {
-                    Some(pages) => departure::send(&moves.doors, pid, pages, &mut piece),
+                    Some(pages) => departure::send(&moves.supervisor, pid, pages, &mut piece),
                     None => Ok(0),
                 };
                 reply(answer, &sent);
@@ -59,18 +59,18 @@ pub(super) fn send(
 
 /// Briefly stops a guest to capture it and start dirty-page tracking. Also returns the pause in nanoseconds.
 fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal> {
-    let doors = &moves.doors;
-    let guest = DepartingGuest::from_registry(doors, pid)?;
-    common::promote_descriptors(doors, (pid, guest.leader))?;
-    let turn = acquire_guard(doors, PAUSE_TIMEOUT)
+    let supervisor = &moves.supervisor;
+    let guest = DepartingGuest::from_registry(supervisor, pid)?;
+    common::promote_descriptors(supervisor, (pid, guest.leader))?;
+    let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     moves.set_priority_boost(pid, true);
     let sleepers = Arc::new(SleepSamples::sample(guest.leader));
     let begun = Instant::now();
     let looked = pause_guest(&turn, pid).and_then(|()| {
-        let image = Arc::new(capture(doors, pid, &sleepers)?);
+        let image = Arc::new(capture(supervisor, pid, &sleepers)?);
         let tracked = Arc::clone(&image);
-        let tracking = doors.tracer.run(move |tracer| tracer.track(pid, &tracked))?;
+        let tracking = supervisor.tracer.run(move |tracer| tracer.track(pid, &tracked))?;
         Ok((image, tracking.map_err(Refusal::new)?))
     });
     drop(turn);
@@ -78,13 +78,13 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
     let still_ns = begun.elapsed().as_nanos() as u64;
     let (image, tracking) = looked?;
     if image.files.iter().any(|file| file.memory)
-        && !super::sharing::deferred(doors, (pid, guest.leader)).is_empty()
+        && !super::sharing::deferred(supervisor, (pid, guest.leader)).is_empty()
     {
         return Err(Refusal::new("it has descriptors of shared memory"));
     }
     let open = Table {
-        descriptors: descriptors::with_offsets_at_home(doors, guest.leader),
+        descriptors: descriptors::with_offsets_at_home(supervisor, guest.leader),
         closed_on_execve: Vec::new(),
     };
-    Ok((guest.describe(doors, &image, open)?, still_ns, tracking))
+    Ok((guest.describe(supervisor, &image, open)?, still_ns, tracking))
 }

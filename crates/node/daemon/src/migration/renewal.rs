@@ -41,7 +41,7 @@ pub(super) struct Precopy {
 
 /// Creates the pre-copy target process and its mappings, ready to receive pages.
 pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
-    let doors = &moves.doors;
+    let supervisor = &moves.supervisor;
     let MovedGuest {
         mut spawn,
         mapped,
@@ -85,8 +85,8 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
         channel: its.into(),
     };
     arrival::start(moves, pid, Task::Prepare(Box::new(prepared)))?;
-    sharing::note_writable(doors, pid, &writable);
-    let restore = doors
+    sharing::note_writable(supervisor, pid, &writable);
+    let restore = supervisor
         .tracer
         .run(move |tracer| tracer.begin_restore(pid, image, (&files, &[])))?;
     let precopy = Precopy {
@@ -108,7 +108,7 @@ impl Precopy {
         guest: MovedGuest,
         restore: Restore,
     ) -> Result<Restore, Refusal> {
-        let doors = &moves.doors;
+        let supervisor = &moves.supervisor;
         let MovedGuest {
             spawn,
             closed_on_execve,
@@ -155,7 +155,7 @@ impl Precopy {
             umask: spawn.umask,
             files,
         };
-        arrival::note(doors, pid, (of_children, death_signal));
+        arrival::note(supervisor, pid, (of_children, death_signal));
         let (answer, sent) = channel();
         let furnishing = DescriptorTransfer {
             descriptors,
@@ -167,12 +167,12 @@ impl Precopy {
         sent.recv_timeout(REOPEN_TIMEOUT)
             .map_err(|_| Refusal::new("timed out reopening its files"))?
             .map_err(|error| Refusal::new(error.to_string()))?;
-        sharing::note_writable(doors, pid, &writable);
-        let renewed = doors
+        sharing::note_writable(supervisor, pid, &writable);
+        let renewed = supervisor
             .tracer
             .run(move |tracer| tracer.finish_precopy(pid, restore, image, &renewal))?;
-        arrival::note_locks(doors, pid, &locked);
-        circuits::migration::arrive(doors, pid, mailboxes);
+        arrival::note_locks(supervisor, pid, &locked);
+        circuits::migration::arrive(supervisor, pid, mailboxes);
         renewed.map_err(Refusal::new)
     }
 

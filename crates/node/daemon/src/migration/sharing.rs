@@ -60,28 +60,28 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
 }
 
 /// Whether a departing guest may share memory with other guests, and so needs the extra step [`describe`].
-pub(super) fn is_involved(doors: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
-    takes_part(&doors.mount.guests, pid) && may_share(leader)
+pub(super) fn is_involved(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
+    takes_part(&supervisor.mount.guests, pid) && may_share(leader)
 }
 
-fn carried<'a>(doors: &SupervisorState, survey: &'a Survey, pid: u32) -> Vec<&'a OpenFile> {
+fn carried<'a>(supervisor: &SupervisorState, survey: &'a Survey, pid: u32) -> Vec<&'a OpenFile> {
     let mut files = survey.carried(pid);
     // Locks on files are in home's kernel, where the survey does not see them.
-    let is_unlocked = |node| !doors.mount.files.home.may_be_locked(node);
+    let is_unlocked = |node| !supervisor.mount.files.home.may_be_locked(node);
     files.retain(|file| {
-        file.object.is_memory || inode_of(doors, file.tid, file.number).is_some_and(is_unlocked)
+        file.object.is_memory || inode_of(supervisor, file.tid, file.number).is_some_and(is_unlocked)
     });
     files
 }
 
 /// Returns a departing guest's shared memory descriptors, which [`describe`] handles later, once all guests
 /// that share the memory are stopped.
-pub(super) fn deferred(doors: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
-    if !is_involved(doors, (pid, leader)) {
+pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
+    if !is_involved(supervisor, (pid, leader)) {
         return Vec::new();
     }
-    let survey = survey(&doors.mount.guests, &[pid]);
-    carried(doors, &survey, pid)
+    let survey = survey(&supervisor.mount.guests, &[pid]);
+    carried(supervisor, &survey, pid)
         .iter()
         .map(|file| file.number)
         .collect()
@@ -91,14 +91,14 @@ pub(super) fn deferred(doors: &SupervisorState, (pid, leader): (u32, i32)) -> Ve
 /// all guests that share memory with it (`order`) are stopped. `given` lists the descriptors already
 /// described.
 pub(super) fn describe(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     (pid, order): (u32, &[u32]),
     (image, given): (&Image, &[u32]),
     pages: &mut Pages,
 ) -> Result<SharedDescriptors, Refusal> {
-    let leader = doors.mount.guests.leader_of(pid).ok_or("it has ended")?;
-    let survey = survey(&doors.mount.guests, &[pid]);
-    let files = carried(doors, &survey, pid);
+    let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let survey = survey(&supervisor.mount.guests, &[pid]);
+    let files = carried(supervisor, &survey, pid);
     let missing = descriptors_of(leader)
         .map(|(number, _)| number)
         .filter(|number| !given.contains(number));
@@ -111,7 +111,7 @@ pub(super) fn describe(
     survey.assign_pages((pid, order), image, pages);
     survey.describe((pid, order), &files, |file| {
         Ok((
-            inode_of(doors, file.tid, file.number).ok_or_else(changed)?,
+            inode_of(supervisor, file.tid, file.number).ok_or_else(changed)?,
             Vec::new(),
         ))
     })
@@ -119,7 +119,7 @@ pub(super) fn describe(
 
 /// Describes how the migration target reopens a mapped file: by path, or by handle if it was mapped through a
 /// descriptor held at home.
-pub(super) fn mapped_file(doors: &SupervisorState, file: &MappedFile) -> Inherited {
+pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> Inherited {
     let flags = match file.writable {
         true => libc::O_RDWR as u32,
         false => libc::O_RDONLY as u32,
@@ -128,8 +128,8 @@ pub(super) fn mapped_file(doors: &SupervisorState, file: &MappedFile) -> Inherit
         flags: flags.into(),
         ..Default::default()
     };
-    let handle =
-        (file.inode & HANDLE != 0).then(|| doors.mount.files.handles.export(file.inode & !HANDLE, &open));
+    let handle = (file.inode & HANDLE != 0)
+        .then(|| supervisor.mount.files.handles.export(file.inode & !HANDLE, &open));
     handle.flatten().unwrap_or_else(|| Inherited::File {
         node: 0,
         path: file.path.clone(),
@@ -155,9 +155,9 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
 
 /// Starts write-back to home for an arriving guest's writable file mappings, as listed by [`writable`]. The
 /// files must already be open.
-pub(super) fn note_writable(doors: &SupervisorState, pid: u32, files: &[Option<u64>]) {
+pub(super) fn note_writable(supervisor: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
-        mapped::note(&doors.mount, pid, handle);
+        mapped::note(&supervisor.mount, pid, handle);
     }
 }
 

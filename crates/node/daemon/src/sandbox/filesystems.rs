@@ -182,18 +182,18 @@ fn mount_one(point: &MountPoint, root: &OwnedFd, roots: &[OwnedFd]) -> io::Resul
     let unexpected = || io::Error::from(io::ErrorKind::InvalidInput);
     let target = open_beneath(root, &point.path[1..])?;
     // The attributes are cached from the lookup, so this sends no request.
-    let look = |file: &OwnedFd| {
+    let inspect = |file: &OwnedFd| {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         rustix::fs::statx(file, c"", flags, StatxFlags::TYPE)
     };
     let device = |stat: &Statx| (stat.stx_dev_major, stat.stx_dev_minor);
-    let found = look(&target)?;
+    let found = inspect(&target)?;
     let kind = FileType::from_raw_mode(found.stx_mode.into());
     if !matches!(kind, FileType::Directory | FileType::RegularFile) {
         return Err(unexpected());
     }
     let system = roots.get(point.file_system as usize).ok_or_else(unexpected)?;
-    if device(&look(system)?) == device(&found) {
+    if device(&inspect(system)?) == device(&found) {
         return Ok(());
     }
     let (_, node) = fuse_inode_of(target.as_fd()).ok_or_else(unexpected)?;
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_another_is_mounted_after_it() {
+    fn nested_mounts_follow_their_parents() {
         let point = |path: &str, file_system, may_hang| MountPoint {
             path: path.as_bytes().to_vec(),
             file_system,

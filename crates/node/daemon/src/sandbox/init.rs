@@ -149,7 +149,7 @@ fn serve(
     let mut helper: Option<Helper> = None;
     // The session starts one guest at a time.
     let mut late: Option<DeferredGuest> = None;
-    let mut looker = None;
+    let mut revalidator = None;
     loop {
         let mut polls = vec![
             PollFd::new(channel, PollFlags::IN),
@@ -160,9 +160,9 @@ fn serve(
         }
         rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, None)).step("poll")?;
         let (command, child) = (!polls[0].revents().is_empty(), !polls[1].revents().is_empty());
-        let wish = polls.get(2).is_some_and(|poll| !poll.revents().is_empty());
+        let has_request = polls.get(2).is_some_and(|poll| !poll.revents().is_empty());
         drop(polls);
-        if wish && let Some(helper) = &mut helper {
+        if has_request && let Some(helper) = &mut helper {
             helper
                 .serve(&places.hidden, &places.roots)
                 .step("installing descriptors")?;
@@ -174,7 +174,7 @@ fn serve(
         }
         // The tracer has already seen these guests exit; init only reaps them.
         while let Some(ended) = process::reap_one() {
-            if Some(ended) == looker {
+            if Some(ended) == revalidator {
                 // Without the revalidation helper, file sizes would go stale, so end the sandbox.
                 return Ok(());
             }
@@ -222,7 +222,7 @@ fn serve(
             },
             Ok(Command::StartRevalidator) => {
                 let started = revalidator::start(answers.into(), &places.roots);
-                looker = Some(started.step("start of the revalidation helper")?);
+                revalidator = Some(started.step("start of the revalidation helper")?);
             }
             Ok(Command::StartInstaller) => helper = Some(Helper::new(answers)),
             Ok(Command::Mount(points)) => places.mount(&points, &answers)?,
@@ -270,6 +270,6 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
 
 /// Returns whether `pid` belongs to a child of init, as opposed to another guest's thread.
 fn is_child(pid: u32) -> bool {
-    let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), look).is_ok())
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())
 }

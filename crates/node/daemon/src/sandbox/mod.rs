@@ -160,7 +160,7 @@ impl Sandbox {
         };
         // Init is our child through CLONE_PARENT. The stage process now waits for our exit, or has exited.
         let (device, init) = match outcome {
-            Ok(world) => world,
+            Ok(sandbox) => sandbox,
             Err(error) => {
                 drop((life, telling));
                 process::wait_for_exit(stage);
@@ -168,11 +168,11 @@ impl Sandbox {
             }
         };
         let mut devices = vec![device];
-        let (looker, theirs) = UnixStream::pair().step("socketpair")?;
+        let (revalidator_pid, theirs) = UnixStream::pair().step("socketpair")?;
         let mut notices = NotifierDescriptors {
             devices: Vec::new(),
             liveness: telling,
-            revalidator: looker.into(),
+            revalidator: revalidator_pid.into(),
         };
         for more in 1..2 * filesystems::connection_count(hello) {
             let expected = if more % 2 == 0 { b'I' } else { b'N' };

@@ -52,22 +52,22 @@ pub fn read(tid: i32, address: u64, target: &mut [u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads guest memory at `address` into all of `room`.
+/// Reads guest memory at `address` into all of `buffer`.
 ///
 /// # Errors
 /// `EFAULT` if any byte cannot be read.
-pub fn read_to(tid: i32, address: u64, room: &RawSliceMut<'_>) -> io::Result<()> {
+pub fn read_to(tid: i32, address: u64, buffer: &RawSliceMut<'_>) -> io::Result<()> {
     let mut done = 0;
-    while done < room.length() {
+    while done < buffer.length() {
         let local = libc::iovec {
-            iov_base: room.start().wrapping_add(done).cast(),
-            iov_len: room.length() - done,
+            iov_base: buffer.start().wrapping_add(done).cast(),
+            iov_len: buffer.length() - done,
         };
         let remote = libc::iovec {
             iov_base: (address.wrapping_add(done as u64)) as *mut libc::c_void,
-            iov_len: room.length() - done,
+            iov_len: buffer.length() - done,
         };
-        // SAFETY: `local` is the unfilled part of `room`; the kernel checks the remote side.
+        // SAFETY: `local` is the unfilled part of `buffer`; the kernel checks the remote side.
         let copy =
             || super::check(unsafe { libc::process_vm_readv(tid, &local, 1, &remote, 1, 0) } as libc::c_long);
         match copy().or_else(|error| as_guest(tid, error, copy))? {
@@ -152,16 +152,16 @@ pub fn read_string(tid: i32, address: u64, length_max: usize) -> io::Result<Vec<
     Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
 }
 
-/// Reads into `head` and then `room` with a single `readv`, as a FUSE device requires for a request.
-pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], room: &RawSliceMut<'_>) -> io::Result<usize> {
+/// Reads into `head` and then `buffer` with a single `readv`, as a FUSE device requires for a request.
+pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], buffer: &RawSliceMut<'_>) -> io::Result<usize> {
     let pieces = [
         libc::iovec {
             iov_base: head.as_mut_ptr().cast(),
             iov_len: head.len(),
         },
         libc::iovec {
-            iov_base: room.start().cast(),
-            iov_len: room.length(),
+            iov_base: buffer.start().cast(),
+            iov_len: buffer.length(),
         },
     ];
     // SAFETY: both buffers outlive the call, which writes at most their lengths.

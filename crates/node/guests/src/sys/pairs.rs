@@ -51,19 +51,19 @@ pub struct PeekedMessage {
 /// Size of a control message that holds a `struct ucred`.
 const CONTROL_BYTES: usize = CONTROL_HEAD_BYTES + 12;
 
-/// Peeks at one message, or at as much stream data as fits in `room`. Returns `None` if nothing is queued.
+/// Peeks at one message, or at as much stream data as fits in `buffer`. Returns `None` if nothing is queued.
 /// The socket must have `SO_PASSCRED` set, which distinguishes an empty message from no message.
 ///
 /// # References
 /// recvmsg(2), unix(7)
-pub fn peek(socket: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<Option<PeekedMessage>> {
+pub fn peek(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<Option<PeekedMessage>> {
     // Sized for credentials only, so that no descriptors are received.
     #[repr(C, align(8))]
     struct Control([u8; CONTROL_BYTES]);
     let mut control = Control([0; CONTROL_BYTES]);
     let mut piece = libc::iovec {
-        iov_base: room.as_mut_ptr().cast(),
-        iov_len: room.len(),
+        iov_base: buffer.as_mut_ptr().cast(),
+        iov_len: buffer.len(),
     };
     // SAFETY: all-zero is a valid value of this plain structure.
     let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
@@ -99,30 +99,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_message_is_one() {
+    fn empty_message_is_detected() {
         let (one, other) = UnixDatagram::pair().unwrap();
-        let mut room = [0; 4];
+        let mut buffer = [0; 4];
         rustix::net::sockopt::set_socket_passcred(&other, true).unwrap();
-        assert_eq!(peek(other.as_fd(), &mut room).unwrap(), None);
+        assert_eq!(peek(other.as_fd(), &mut buffer).unwrap(), None);
         one.send(b"").unwrap();
-        let first = peek(other.as_fd(), &mut room).unwrap().unwrap();
+        let first = peek(other.as_fd(), &mut buffer).unwrap().unwrap();
         assert_eq!((first.count, first.is_truncated), (0, false));
         // The receiver already had `SO_PASSCRED` set when the message was sent.
         assert_eq!(first.sender, Some(std::process::id() as i32));
-        other.recv(&mut room).unwrap();
+        other.recv(&mut buffer).unwrap();
         one.send(b"longer").unwrap();
-        assert!(peek(other.as_fd(), &mut room).unwrap().unwrap().is_truncated);
+        assert!(peek(other.as_fd(), &mut buffer).unwrap().unwrap().is_truncated);
         assert!(send_queue_bytes(one.as_fd()).unwrap() > 6);
         assert_eq!(send_queue_bytes(other.as_fd()).unwrap(), 0);
     }
 
     #[test]
-    fn senders_are_nobody_unless_asked_for() {
+    fn sender_credentials_are_absent_unless_requested() {
         let (one, other) = UnixStream::pair().unwrap();
         rustix::io::write(&one, b"text").unwrap();
         rustix::net::sockopt::set_socket_passcred(&other, true).unwrap();
-        let mut room = [0; 9];
-        let seen = peek(other.as_fd(), &mut room).unwrap().unwrap();
+        let mut buffer = [0; 9];
+        let seen = peek(other.as_fd(), &mut buffer).unwrap().unwrap();
         assert_eq!((seen.count, seen.sender), (4, None));
         assert!(!has_filter(one.as_fd()));
     }

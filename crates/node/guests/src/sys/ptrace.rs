@@ -95,12 +95,17 @@ pub fn register_set(tid: i32, kind: u64) -> io::Result<Vec<u8>> {
     /// Buffer size that exceeds any processor's register set.
     const BYTES_MAX: usize = 64 << 10;
     let mut registers = vec![0; BYTES_MAX];
-    let mut room = libc::iovec {
+    let mut iovec = libc::iovec {
         iov_base: registers.as_mut_ptr().cast(),
         iov_len: registers.len(),
     };
-    request(libc::PTRACE_GETREGSET, tid, kind as usize, &raw mut room as usize)?;
-    registers.truncate(room.iov_len);
+    request(
+        libc::PTRACE_GETREGSET,
+        tid,
+        kind as usize,
+        &raw mut iovec as usize,
+    )?;
+    registers.truncate(iovec.iov_len);
     Ok(registers)
 }
 

@@ -102,9 +102,9 @@ pub fn peek(connection: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Discards up to `room.len()` received bytes from a TCP connection without copying them.
-pub fn discard(connection: BorrowedFd<'_>, room: &mut [u8]) -> io::Result<usize> {
+pub fn discard(connection: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
-    let (copied, taken) = rustix::net::recv(connection, room, flags)?;
+    let (copied, taken) = rustix::net::recv(connection, buffer, flags)?;
     Ok(copied.max(taken))
 }
 

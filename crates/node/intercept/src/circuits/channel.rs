@@ -153,11 +153,11 @@ impl Channel {
         })
     }
 
-    fn fill(&self, mut room: &mut [u8]) -> io::Result<()> {
-        while !room.is_empty() {
-            match self.stream.read(room, true)? {
+    fn fill(&self, mut buffer: &mut [u8]) -> io::Result<()> {
+        while !buffer.is_empty() {
+            match self.stream.read(buffer, true)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                count => room = &mut room[count..],
+                count => buffer = &mut buffer[count..],
             }
         }
         Ok(())
@@ -191,12 +191,12 @@ impl PeerIdentity {
 
 /// Starts listening for the peer node with key `from`. Returns the listening address and this session's key.
 pub fn listen(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     number: u64,
     from: Fingerprint,
 ) -> Result<(SocketAddr, Fingerprint), String> {
-    let identity = doors.circuits.presence.identity()?;
-    let address = *doors
+    let identity = supervisor.circuits.presence.identity()?;
+    let address = *supervisor
         .circuits
         .presence
         .address
@@ -206,9 +206,9 @@ pub fn listen(
         let listener = TcpListener::bind((address, 0))?;
         listener.set_nonblocking(true)?;
         let place = listener.local_addr()?;
-        let (doors, identity) = (Arc::clone(doors), identity.clone());
+        let (supervisor, identity) = (Arc::clone(supervisor), identity.clone());
         start("nodes", move || {
-            admit(&doors, number, (&listener, &identity), from);
+            admit(&supervisor, number, (&listener, &identity), from);
         })?;
         Ok(place)
     };
@@ -218,7 +218,7 @@ pub fn listen(
 
 /// Accepts connections until the peer authenticates with key `from` or the listen timeout expires.
 fn admit(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     number: u64,
     (listener, identity): (&TcpListener, &Identity),
     from: Fingerprint,
@@ -226,7 +226,7 @@ fn admit(
     let until = Instant::now() + LISTEN_TIME_MAX;
     // Each unauthenticated connection holds a clone, so the reference count tracks their number.
     let strangers = Arc::new(());
-    while Instant::now() < until && !doors.circuits.has_route(number) {
+    while Instant::now() < until && !supervisor.circuits.has_route(number) {
         let socket = match listener.accept() {
             Ok((socket, _)) => socket,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -247,7 +247,8 @@ fn admit(
         if Arc::strong_count(&strangers) > UNAUTHENTICATED_MAX {
             continue;
         }
-        let (doors, identity, stranger) = (Arc::clone(doors), identity.clone(), Arc::clone(&strangers));
+        let (supervisor, identity, stranger) =
+            (Arc::clone(supervisor), identity.clone(), Arc::clone(&strangers));
         let _ = start("node", move || {
             let secured = socket
                 .set_nonblocking(false)
@@ -255,7 +256,7 @@ fn admit(
                 .and_then(|()| secure::accept(socket, &identity, Instant::now() + HANDSHAKE_TIME_MAX));
             drop(stranger);
             match secured {
-                Ok(secured) if secured.peer == from => serve(&doors, number, secured, None),
+                Ok(secured) if secured.peer == from => serve(&supervisor, number, secured, None),
                 Ok(secured) => debug!("{} is not the node that home has named", secured.peer),
                 Err(error) => debug!("another node: {error}"),
             }
@@ -265,7 +266,7 @@ fn admit(
 
 /// Connects to the peer node listening at `at` and verifies its `key`.
 pub fn connect_peer(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     number: u64,
     at: SocketAddr,
     key: Fingerprint,
@@ -273,24 +274,28 @@ pub fn connect_peer(
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     let connect = || -> Result<Secured, secure::SecureError> {
         let socket = TcpStream::connect_timeout(&at, HANDSHAKE_TIME_MAX)?;
-        let identity = doors.circuits.presence.identity().map_err(io::Error::other)?;
+        let identity = supervisor
+            .circuits
+            .presence
+            .identity()
+            .map_err(io::Error::other)?;
         secure::connect(socket, &identity, Some(key), deadline)
     };
     let secured = connect().map_err(|error| format!("{at}: {error}"))?;
     let (ready, is_ready) = channel();
-    let serving = Arc::clone(doors);
+    let serving = Arc::clone(supervisor);
     start("node", move || serve(&serving, number, secured, Some(ready)))
         .map_err(|error| error.to_string())?;
     is_ready.recv_timeout(HANDSHAKE_TIME_MAX).map_err(|_| {
         // Home treats this as a failure and may ask the peer to connect instead.
-        close_channel(doors, number);
+        close_channel(supervisor, number);
         format!("{at}: it did not report readiness")
     })
 }
 
 /// Reads from the peer node until the connection closes. Signals `ready` once the peer reports that it is
 /// ready.
-fn serve(doors: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
+fn serve(supervisor: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
     if let Err(errno) = enable_keepalive(&secured.socket) {
         debug!("another node: {errno}");
     }
@@ -307,7 +312,7 @@ fn serve(doors: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready:
         channel: Arc::clone(&channel),
         marks: Marks::default(),
     };
-    if !doors.circuits.add_route(way) {
+    if !supervisor.circuits.add_route(way) {
         return;
     }
     let nothing = Packet {
@@ -319,8 +324,8 @@ fn serve(doors: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready:
     channel.flush();
     loop {
         match channel.read() {
-            Ok(said) if said.end == 0 => drop(ready.take().map(|ready| ready.send(()))),
-            Ok(said) => handle_peer_message(doors, number, said),
+            Ok(message) if message.end == 0 => drop(ready.take().map(|ready| ready.send(()))),
+            Ok(message) => handle_peer_message(supervisor, number, message),
             Err(error) => {
                 debug!("another node: {error}");
                 break;
@@ -328,7 +333,7 @@ fn serve(doors: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready:
         }
     }
     channel.close();
-    close_channel(doors, number);
+    close_channel(supervisor, number);
 }
 
 /// Configures TCP timeouts and keepalive so that a dead peer is detected on both busy and idle connections.

@@ -68,30 +68,33 @@ impl State {
 }
 
 /// Starts the timer thread, which lives as long as the session. Returns the channel for scheduling wakeups.
-pub(super) fn start(doors: &Arc<SupervisorState>) -> Sender<Instant> {
+pub(super) fn start(supervisor: &Arc<SupervisorState>) -> Sender<Instant> {
     let (sender, receiver) = channel();
-    let doors = Arc::downgrade(doors);
-    if let Err(error) = session::start("clock", move || serve(&doors, &receiver)) {
+    let supervisor = Arc::downgrade(supervisor);
+    if let Err(error) = session::start("clock", move || serve(&supervisor, &receiver)) {
         debug!("reads of mailboxes have no time limit: {error}");
     }
     sender
 }
 
-fn serve(doors: &Weak<SupervisorState>, times: &Receiver<Instant>) {
+fn serve(supervisor: &Weak<SupervisorState>, times: &Receiver<Instant>) {
     let mut next: Option<Instant> = None;
     loop {
         let heard = match next {
             Some(next) => times.recv_timeout(next.saturating_duration_since(Instant::now())),
             None => times.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
-        match (heard, doors.upgrade()) {
+        match (heard, supervisor.upgrade()) {
             (Ok(time), _) => next = Some(next.map_or(time, |next| next.min(time))),
-            (Err(RecvTimeoutError::Timeout), Some(doors)) => {
+            (Err(RecvTimeoutError::Timeout), Some(supervisor)) => {
                 let now = Instant::now();
-                let mut state = doors.circuits.lock();
+                let mut state = supervisor.circuits.lock();
                 let limit = state.expire(now);
-                run_tasks(&doors, state, ThreadKind::Unrestricted);
-                let news = doors.circuits.traffic.flush_reports(&doors.mount.writer, now);
+                run_tasks(&supervisor, state, ThreadKind::Unrestricted);
+                let news = supervisor
+                    .circuits
+                    .traffic
+                    .flush_reports(&supervisor.mount.writer, now);
                 next = limit.into_iter().chain(news).min();
             }
             (Err(_), _) => return,

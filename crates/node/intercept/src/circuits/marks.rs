@@ -56,12 +56,12 @@ impl Marks {
     ///
     /// # Errors
     /// The peer has exceeded the buffer limit.
-    pub fn receive(&mut self, said: PeerMessage) -> Result<Option<PeerMessage>, Full> {
-        if said.mark <= self.relayed && self.waiting.is_empty() {
-            return Ok(Some(said));
+    pub fn receive(&mut self, peer_message: PeerMessage) -> Result<Option<PeerMessage>, Full> {
+        if peer_message.mark <= self.relayed && self.waiting.is_empty() {
+            return Ok(Some(peer_message));
         }
-        self.waiting_bytes += size_of_message(&said);
-        self.waiting.push_back(said);
+        self.waiting_bytes += size_of_message(&peer_message);
+        self.waiting.push_back(peer_message);
         match self.waiting_bytes {
             bytes if bytes > WAITING_BYTES_MAX => Err(Full),
             _ => Ok(None),
@@ -76,15 +76,18 @@ impl Marks {
 
     /// Dequeues the peer node's next message, if the ordering marker sent before it has arrived through home.
     pub fn next(&mut self) -> Option<PeerMessage> {
-        let is_due = self.waiting.front().is_some_and(|said| said.mark <= self.relayed);
-        let said = is_due.then(|| self.waiting.pop_front())??;
-        self.waiting_bytes -= size_of_message(&said);
-        Some(said)
+        let is_due = self
+            .waiting
+            .front()
+            .is_some_and(|peer_message| peer_message.mark <= self.relayed);
+        let peer_message = is_due.then(|| self.waiting.pop_front())??;
+        self.waiting_bytes -= size_of_message(&peer_message);
+        Some(peer_message)
     }
 }
 
-fn size_of_message(said: &PeerMessage) -> usize {
-    said.packet.body.len() + size_of::<PeerMessage>()
+fn size_of_message(peer_message: &PeerMessage) -> usize {
+    peer_message.packet.body.len() + size_of::<PeerMessage>()
 }
 
 #[cfg(test)]
@@ -93,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    fn said(mark: u64, number: u64, length: usize) -> PeerMessage {
+    fn peer_message(mark: u64, number: u64, length: usize) -> PeerMessage {
         let packet = Packet {
             number,
             done: 0,
@@ -119,11 +122,12 @@ mod tests {
     #[test]
     fn messages_wait_for_their_marks_in_order() {
         let mut marks = Marks::default();
-        let number = |said: Option<PeerMessage>| said.map(|said| said.packet.number);
-        assert_eq!(marks.receive(said(0, 1, 1)).map(number), Ok(Some(1)));
-        assert_eq!(marks.receive(said(2, 2, 1)).map(number), Ok(None));
+        let number =
+            |peer_message: Option<PeerMessage>| peer_message.map(|peer_message| peer_message.packet.number);
+        assert_eq!(marks.receive(peer_message(0, 1, 1)).map(number), Ok(Some(1)));
+        assert_eq!(marks.receive(peer_message(2, 2, 1)).map(number), Ok(None));
         // A message does not overtake its predecessor.
-        assert_eq!(marks.receive(said(0, 3, 1)).map(number), Ok(None));
+        assert_eq!(marks.receive(peer_message(0, 3, 1)).map(number), Ok(None));
         marks.record_relayed(1);
         assert_eq!(number(marks.next()), None);
         marks.record_relayed(2);
@@ -131,18 +135,22 @@ mod tests {
         marks.record_relayed(1);
         assert_eq!([(); 3].map(|()| number(marks.next())), [Some(2), Some(3), None]);
         assert_eq!(marks.waiting_bytes, 0);
-        assert_eq!(marks.receive(said(2, 4, 1)).map(number), Ok(Some(4)));
+        assert_eq!(marks.receive(peer_message(2, 4, 1)).map(number), Ok(Some(4)));
     }
 
     #[test]
     fn waiting_messages_have_a_bound() {
         let mut marks = Marks::default();
         assert_eq!(
-            marks.receive(said(1, 1, WAITING_BYTES_MAX / 2)).map(|_| ()),
+            marks
+                .receive(peer_message(1, 1, WAITING_BYTES_MAX / 2))
+                .map(|_| ()),
             Ok(())
         );
         assert_eq!(
-            marks.receive(said(1, 2, WAITING_BYTES_MAX / 2)).map(|_| ()),
+            marks
+                .receive(peer_message(1, 2, WAITING_BYTES_MAX / 2))
+                .map(|_| ()),
             Err(Full)
         );
     }

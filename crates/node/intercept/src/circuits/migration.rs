@@ -29,26 +29,28 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
 
 /// Before a guest migrates, hands the mailbox connections that this node serves for it back to home. The
 /// error explains why the guest cannot leave yet.
-pub fn depart(doors: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
     }
-    match take_back(doors, &handles_of(leader)?, |socket| socket.is_leaving = true) {
+    match take_back(supervisor, &handles_of(leader)?, |socket| {
+        socket.is_leaving = true
+    }) {
         true => Ok(()),
         false => Err(Refusal::temporary("home did not reclaim its mailbox")),
     }
 }
 
 /// Lets this node serve a guest's mailbox connections again after its migration was aborted.
-pub fn abort_departure(doors: &SupervisorState, pid: u32) {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return;
     }
-    let leader = doors.mount.guests.leader_of(pid);
+    let leader = supervisor.mount.guests.leader_of(pid);
     let own = leader
         .and_then(|leader| handles_of(leader).ok())
         .unwrap_or_default();
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     for handle in own {
         if let Some(socket) = state.sockets.get_mut(&handle) {
             socket.is_leaving = false;
@@ -57,12 +59,12 @@ pub fn abort_departure(doors: &SupervisorState, pid: u32) {
 }
 
 /// Describes a stopped guest's mailbox connections for the target node.
-pub fn describe(doors: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(Vec::new());
     }
     let mut of_others = Vec::new();
-    for (_, other) in doors
+    for (_, other) in supervisor
         .mount
         .guests
         .leaders()
@@ -73,7 +75,7 @@ pub fn describe(doors: &SupervisorState, (pid, leader): (u32, i32)) -> io::Resul
         of_others.extend(handles_of(other).unwrap_or_default());
     }
     let own = handles_of(leader)?;
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     let sockets = state
         .sockets
         .iter_mut()
@@ -93,12 +95,12 @@ pub fn describe(doors: &SupervisorState, (pid, leader): (u32, i32)) -> io::Resul
 }
 
 /// Registers the mailbox connections of a guest that has migrated to this node.
-pub fn arrive(doors: &SupervisorState, pid: u32, connections: Vec<MailConnection>) {
-    if connections.is_empty() || doors.mount.leases.is_some() {
+pub fn arrive(supervisor: &SupervisorState, pid: u32, connections: Vec<MailConnection>) {
+    if connections.is_empty() || supervisor.mount.leases.is_some() {
         return;
     }
-    let mut state = doors.circuits.lock();
-    state.forget_ended(doors);
+    let mut state = supervisor.circuits.lock();
+    state.forget_ended(supervisor);
     for connection in connections {
         let is_lent = |socket: &Socket| socket.lent.is_some();
         if state.sockets.len() >= SOCKETS_MAX || state.sockets.get(&connection.handle).is_some_and(is_lent) {
@@ -113,5 +115,5 @@ pub fn arrive(doors: &SupervisorState, pid: u32, connections: Vec<MailConnection
         };
         state.sockets.insert(connection.handle, socket);
     }
-    doors.circuits.in_use.store(true, Ordering::Release);
+    supervisor.circuits.in_use.store(true, Ordering::Release);
 }

@@ -148,74 +148,74 @@ enum ThreadKind {
 
 /// Starts tracking a socket that a guest is about to connect, if `address` names a mailbox.
 pub fn track_connect(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     handle: u64,
     (tid, pid, descriptor): (i32, u32, u32),
     address: &[u8],
 ) {
-    let Some(place) = mailbox_path(address).filter(|_| doors.mount.leases.is_none()) else {
+    let Some(place) = mailbox_path(address).filter(|_| supervisor.mount.leases.is_none()) else {
         return;
     };
     let waits = look_up(tid, descriptor).is_some_and(|found| found.flags & libc::O_NONBLOCK as u64 == 0);
-    let mut state = doors.circuits.lock();
-    state.forget_ended(doors);
+    let mut state = supervisor.circuits.lock();
+    state.forget_ended(supervisor);
     if state.sockets.len() < SOCKETS_MAX {
         let socket = Socket {
             is_blocking: waits,
             ..Socket::new(pid, place)
         };
         state.sockets.insert(handle, socket);
-        doors.circuits.in_use.store(true, Ordering::Release);
+        supervisor.circuits.in_use.store(true, Ordering::Release);
     }
 }
 
 /// Intercepts a home-bound operation if it targets a mailbox socket. Returns whether it did.
 pub fn intercept_operation(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     header: &HandleHeader,
     data: &[u8],
     id: u64,
 ) -> bool {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     if !state.sockets.contains_key(&header.handle.get()) {
         return false;
     }
-    let wish = RequestKind::of(header, data);
+    let request_kind = RequestKind::of(header, data);
     let request = Request {
         kind: Kind::Handle,
         id,
         pid: header.pid.get(),
         frame: [header.as_bytes(), data].concat(),
-        read: match wish {
+        read: match request_kind {
             RequestKind::Read(read) => Some(read),
             _ => None,
         },
-        writes: matches!(wish, RequestKind::Write(_)),
+        writes: matches!(request_kind, RequestKind::Write(_)),
         limit: None,
         deadline: None,
     };
-    state.route_request(doors, header.handle.get(), request, wish);
+    state.route_request(supervisor, header.handle.get(), request, request_kind);
     let thread = if id & FILE_ID == 0 {
         ThreadKind::Unrestricted
     } else {
         ThreadKind::Files
     };
-    run_tasks(doors, state, thread);
+    run_tasks(supervisor, state, thread);
     true
 }
 
 /// Intercepts a forwarded system call if it targets a mailbox socket. Returns whether it did.
-pub fn intercept_call(doors: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
     let Ok((header, buffers)) = wire::split::<CallHeader>(payload, "call") else {
         return false;
     };
-    let wish = RequestKind::of_call(header, buffers);
+    let request_kind = RequestKind::of_call(header, buffers);
     let request = Request {
         kind: Kind::Call,
         id,
@@ -223,37 +223,37 @@ pub fn intercept_call(doors: &Arc<SupervisorState>, handle: u64, payload: &[u8],
         frame: payload.to_vec(),
         read: None,
         writes: false,
-        limit: match wish {
+        limit: match request_kind {
             RequestKind::SetTimeout(limit) => Some(limit),
             _ => None,
         },
         deadline: None,
     };
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     if !state.sockets.contains_key(&handle) {
         return false;
     }
-    state.route_request(doors, handle, request, wish);
-    run_tasks(doors, state, ThreadKind::Unrestricted);
+    state.route_request(supervisor, handle, request, request_kind);
+    run_tasks(supervisor, state, ThreadKind::Unrestricted);
     true
 }
 
 /// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the request
 /// at home.
-pub fn interrupt(doors: &Arc<SupervisorState>, id: u64) -> bool {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     let is_here = state.interrupt(id);
-    run_tasks(doors, state, ThreadKind::Link);
+    run_tasks(supervisor, state, ThreadKind::Link);
     is_here
 }
 
 /// Inspects a reply from home. Returns true if the reply was consumed and must not be delivered.
-pub fn intercept_reply(doors: &Arc<SupervisorState>, frame: &Frame) -> bool {
+pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
-    if !is_answer || !doors.circuits.in_use.load(Ordering::Acquire) {
+    if !is_answer || !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
     }
     // Both reply types begin with the result.
@@ -261,24 +261,24 @@ pub fn intercept_reply(doors: &Arc<SupervisorState>, frame: &Frame) -> bool {
         .payload
         .first_chunk()
         .map_or(0, |bytes| i64::from_le_bytes(*bytes));
-    let mut state = doors.circuits.lock();
-    let is_own = state.handle_reply(doors, frame.id, result);
-    run_tasks(doors, state, ThreadKind::Link);
+    let mut state = supervisor.circuits.lock();
+    let is_own = state.handle_reply(supervisor, frame.id, result);
+    run_tasks(supervisor, state, ThreadKind::Link);
     is_own
 }
 
 /// Handles home's offer to let this node serve a mailbox connection.
-pub fn lend(doors: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
-    doors.circuits.traffic.discount();
-    let mut state = doors.circuits.lock();
-    state.lend(doors, number, wanted, way);
-    run_tasks(doors, state, ThreadKind::Link);
+pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
+    supervisor.circuits.traffic.discount();
+    let mut state = supervisor.circuits.lock();
+    state.lend(supervisor, number, wanted, way);
+    run_tasks(supervisor, state, ThreadKind::Link);
 }
 
 /// Stops serving a mailbox connection on this node at home's request, and sends home its remaining state.
-pub fn recall(doors: &Arc<SupervisorState>, number: u64) {
-    doors.circuits.traffic.discount();
-    let mut state = doors.circuits.lock();
+pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
+    supervisor.circuits.traffic.discount();
+    let mut state = supervisor.circuits.lock();
     let returned = match state.lent(number) {
         Some(lent) => {
             lent.stage = Stage::Recalled;
@@ -287,39 +287,39 @@ pub fn recall(doors: &Arc<SupervisorState>, number: u64) {
         None => EndpointState::default(),
     };
     state.tasks.push(Task::Returned(number, returned));
-    run_tasks(doors, state, ThreadKind::Link);
+    run_tasks(supervisor, state, ThreadKind::Link);
 }
 
 /// Handles an ordering marker that home relayed from a peer node: delivers that node's direct messages that
 /// waited for it.
-pub fn pass_mark(doors: &Arc<SupervisorState>, way: u64, mark: u64) {
-    doors.circuits.traffic.discount();
-    let mut state = doors.circuits.lock();
-    state.pass_mark(doors, way, mark);
-    run_tasks(doors, state, ThreadKind::Link);
+pub fn pass_mark(supervisor: &Arc<SupervisorState>, way: u64, mark: u64) {
+    supervisor.circuits.traffic.discount();
+    let mut state = supervisor.circuits.lock();
+    state.pass_mark(supervisor, way, mark);
+    run_tasks(supervisor, state, ThreadKind::Link);
 }
 
 /// Handles a message from a peer node.
-fn handle_peer_message(doors: &Arc<SupervisorState>, way: u64, said: PeerMessage) {
-    let mut state = doors.circuits.lock();
-    state.handle_peer_message(doors, way, said);
-    run_tasks(doors, state, ThreadKind::Unrestricted);
+fn handle_peer_message(supervisor: &Arc<SupervisorState>, way: u64, message: PeerMessage) {
+    let mut state = supervisor.circuits.lock();
+    state.handle_peer_message(supervisor, way, message);
+    run_tasks(supervisor, state, ThreadKind::Unrestricted);
 }
 
 /// Handles the loss of the connection to a peer node.
-fn close_channel(doors: &Arc<SupervisorState>, way: u64) {
-    let mut state = doors.circuits.lock();
+fn close_channel(supervisor: &Arc<SupervisorState>, way: u64) {
+    let mut state = supervisor.circuits.lock();
     state.close_channel(way);
-    run_tasks(doors, state, ThreadKind::Unrestricted);
+    run_tasks(supervisor, state, ThreadKind::Unrestricted);
 }
 
 /// Forwards the requests held on a mailbox connection, once home has taken it and its buffered messages back
 /// from this node.
-pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
-    doors.circuits.traffic.discount();
-    doors.with_memory(Box::new(move |doors| {
+pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
+    supervisor.circuits.traffic.discount();
+    supervisor.with_memory(Box::new(move |supervisor| {
         loop {
-            let mut state = doors.circuits.lock();
+            let mut state = supervisor.circuits.lock();
             let Some(handle) = state.ends.get(&number).copied() else {
                 return;
             };
@@ -327,12 +327,12 @@ pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
                 state.ends.remove(&number);
                 state.end_loan(handle);
                 drop(state);
-                doors.mount.files.handles.set_served_locally(handle, false);
-                doors.mount.files.wake(handle);
-                doors.circuits.returned.notify_all();
+                supervisor.mount.files.handles.set_served_locally(handle, false);
+                supervisor.mount.files.wake(handle);
+                supervisor.circuits.returned.notify_all();
                 return;
             }
-            run_tasks(doors, state, ThreadKind::Unrestricted);
+            run_tasks(supervisor, state, ThreadKind::Unrestricted);
         }
     }));
 }
@@ -340,26 +340,26 @@ pub fn restore(doors: &Arc<SupervisorState>, number: u64) {
 /// Permanently stops serving mailbox sockets on this node, before they are passed to processes at home or on
 /// other nodes. Returns false if home needs longer than [`RETURN_TIME_MAX`] to take them back. Must not be
 /// called on the thread that accesses guest memory, which takes part in the handover.
-pub fn return_permanently(doors: &Arc<SupervisorState>, handles: &[u64]) -> bool {
-    if !doors.circuits.in_use.load(Ordering::Acquire) {
+pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) -> bool {
+    if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return true;
     }
-    take_back(doors, handles, |socket| socket.is_unlendable = true)
+    take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
 /// Applies `change`, which bars this node from serving them again, to the mailbox sockets and waits for home
 /// to take them back. Returns false on timeout.
-fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
+fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
-    let mut state = doors.circuits.lock();
+    let mut state = supervisor.circuits.lock();
     for handle in handles {
         if let Some(socket) = state.sockets.get_mut(handle) {
             change(socket);
             state.request_recall(*handle);
         }
     }
-    run_tasks(doors, state, ThreadKind::Unrestricted);
-    let mut state = doors.circuits.lock();
+    run_tasks(supervisor, state, ThreadKind::Unrestricted);
+    let mut state = supervisor.circuits.lock();
     let is_lent = |state: &State| {
         let of = |handle| state.sockets.get(handle);
         handles.iter().filter_map(of).any(|socket| socket.lent.is_some())
@@ -369,7 +369,7 @@ fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut
         if left.is_zero() {
             return false;
         }
-        let waited = doors.circuits.returned.wait_timeout(state, left);
+        let waited = supervisor.circuits.returned.wait_timeout(state, left);
         (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
     }
     true
@@ -377,94 +377,105 @@ fn take_back(doors: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut
 
 /// Releases the state lock and runs the deferred tasks in order. If the calling thread may not run them, the
 /// thread dedicated to guest memory access does.
-fn run_tasks(doors: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
+fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);
     if tasks.is_empty() {
         return;
     }
     match thread {
-        ThreadKind::Link => doors.with_memory(Box::new(move |doors| {
-            tasks.into_iter().for_each(|task| task.execute(doors, true));
+        ThreadKind::Link => supervisor.with_memory(Box::new(move |supervisor| {
+            tasks.into_iter().for_each(|task| task.execute(supervisor, true));
         })),
         _ => tasks
             .into_iter()
-            .for_each(|task| task.execute(doors, thread == ThreadKind::Unrestricted)),
+            .for_each(|task| task.execute(supervisor, thread == ThreadKind::Unrestricted)),
     }
 }
 
 /// Schedules a wakeup of the timer thread. Returns an error message on failure.
-fn wake_at(doors: &Arc<SupervisorState>, time: Instant) -> Option<String> {
-    let clock = doors.circuits.clock.get_or_init(|| clock::start(doors));
+fn wake_at(supervisor: &Arc<SupervisorState>, time: Instant) -> Option<String> {
+    let clock = supervisor.circuits.clock.get_or_init(|| clock::start(supervisor));
     clock.send(time).err().map(|error| error.to_string())
 }
 
 impl Task {
-    fn execute(self, doors: &Arc<SupervisorState>, touches_memory: bool) {
+    fn execute(self, supervisor: &Arc<SupervisorState>, touches_memory: bool) {
         let failed = match self {
             Self::Answer(kind, id, payload) if id & FILE_ID == 0 => {
                 let replied = match kind {
-                    Kind::Call => calls::reply(doors, id, payload),
-                    _ => calls::handle_reply(doors, id, payload),
+                    Kind::Call => calls::reply(supervisor, id, payload),
+                    _ => calls::handle_reply(supervisor, id, payload),
                 };
                 match replied {
                     Ok(Some(task)) if touches_memory => {
-                        task(doors);
+                        task(supervisor);
                         None
                     }
                     Ok(task) => {
-                        task.into_iter().for_each(|task| doors.with_memory(task));
+                        task.into_iter().for_each(|task| supervisor.with_memory(task));
                         None
                     }
                     Err(error) => Some(error.to_string()),
                 }
             }
             Self::Answer(_, id, payload) => {
-                let replied = doors
-                    .mount
-                    .files
-                    .handle_replied(&doors.mount, id & !FILE_ID, &payload);
+                let replied =
+                    supervisor
+                        .mount
+                        .files
+                        .handle_replied(&supervisor.mount, id & !FILE_ID, &payload);
                 replied.err().map(|error| error.to_string())
             }
             Self::Cancel(id) => {
-                let sent = doors.mount.writer.write_frame(Kind::Cancel, id, &[]);
+                let sent = supervisor.mount.writer.write_frame(Kind::Cancel, id, &[]);
                 sent.err().map(|error| error.to_string())
             }
             Self::Send(kind, id, frame) => {
-                let sent = doors.mount.writer.write_frame(kind, id, &[&frame]);
+                let sent = supervisor.mount.writer.write_frame(kind, id, &[&frame]);
                 // The request may have been cancelled before it was sent.
-                let is_taken_back = id != 0 && doors.circuits.lock().note_sent(id);
+                let is_taken_back = id != 0 && supervisor.circuits.lock().note_sent(id);
                 if is_taken_back {
-                    return Self::Cancel(id).execute(doors, touches_memory);
+                    return Self::Cancel(id).execute(supervisor, touches_memory);
                 }
                 sent.err().map(|error| error.to_string())
             }
             Self::Mark(way, mark) => {
-                let passed = uncounted(|| doors.mount.home.mark(way, mark));
+                let passed = uncounted(|| supervisor.mount.home.mark(way, mark));
                 passed.err().map(|error| error.to_string())
             }
             Self::ReportRead(number, bytes) => {
-                match doors
+                match supervisor
                     .circuits
                     .traffic
-                    .record_read(&doors.mount.writer, number, bytes)
+                    .record_read(&supervisor.mount.writer, number, bytes)
                 {
-                    Ok(due) => due.and_then(|due| wake_at(doors, due)),
+                    Ok(due) => due.and_then(|due| wake_at(supervisor, due)),
                     Err(error) => Some(error.to_string()),
                 }
             }
-            Self::ChannelClosed(way) => doors.mount.home.part(way).err().map(|error| error.to_string()),
+            Self::ChannelClosed(way) => supervisor
+                .mount
+                .home
+                .part(way)
+                .err()
+                .map(|error| error.to_string()),
             Self::Flush(channel) => {
                 channel.flush();
                 None
             }
             Self::Wake(handle) => {
-                doors.mount.files.wake(handle);
+                supervisor.mount.files.wake(handle);
                 None
             }
-            Self::WakeAt(time) => wake_at(doors, time),
-            Self::Lent(number) => doors.mount.home.lent(number).err().map(|error| error.to_string()),
-            Self::RequestRecall(number) => doors
+            Self::WakeAt(time) => wake_at(supervisor, time),
+            Self::Lent(number) => supervisor
+                .mount
+                .home
+                .lent(number)
+                .err()
+                .map(|error| error.to_string()),
+            Self::RequestRecall(number) => supervisor
                 .mount
                 .home
                 .give_up(number)
@@ -472,8 +483,8 @@ impl Task {
                 .map(|error| error.to_string()),
             Self::Returned(number, returned) => match wire::encode(&returned) {
                 Ok(state) => {
-                    let told = doors.mount.home.returned(number, state);
-                    told.err().map(|error| error.to_string())
+                    let send_result = supervisor.mount.home.returned(number, state);
+                    send_result.err().map(|error| error.to_string())
                 }
                 Err(error) => Some(error.to_string()),
             },

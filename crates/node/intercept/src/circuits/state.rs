@@ -102,10 +102,10 @@ pub(super) struct State {
 }
 
 /// Returns whether a guest still waits for the reply to request `id`.
-fn is_awaited(doors: &SupervisorState, id: u64) -> bool {
+fn is_awaited(supervisor: &SupervisorState, id: u64) -> bool {
     match id & FILE_ID {
-        0 => doors.has_call(id),
-        _ => doors.mount.files.awaits(id & !FILE_ID),
+        0 => supervisor.has_call(id),
+        _ => supervisor.mount.files.awaits(id & !FILE_ID),
     }
 }
 
@@ -135,9 +135,10 @@ impl State {
     }
 
     /// Removes sockets whose guests exited without closing them.
-    pub fn forget_ended(&mut self, doors: &SupervisorState) {
-        self.sockets
-            .retain(|_, socket| socket.lent.is_some() || doors.mount.guests.leader_of(socket.pid).is_some());
+    pub fn forget_ended(&mut self, supervisor: &SupervisorState) {
+        self.sockets.retain(|_, socket| {
+            socket.lent.is_some() || supervisor.mount.guests.leader_of(socket.pid).is_some()
+        });
     }
 
     /// Asks home to take a mailbox connection back, if this node currently serves it.
@@ -155,15 +156,15 @@ impl State {
     /// Answers a request locally, holds it, or forwards it to home.
     pub fn route_request(
         &mut self,
-        doors: &SupervisorState,
+        supervisor: &SupervisorState,
         handle: u64,
         mut request: Request,
-        wish: RequestKind,
+        request_kind: RequestKind,
     ) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
-        match wish {
+        match request_kind {
             RequestKind::SetBlocking(waits) => socket.is_blocking = waits,
             RequestKind::EndsLending => socket.is_unlendable = true,
             RequestKind::Close => socket.is_closed |= request.pid == socket.pid,
@@ -184,7 +185,7 @@ impl State {
         };
         let is_served = lent.stage == Stage::Open && lent.held.is_empty();
         let answered = |result| Task::Answer(request.kind, request.id, answer(result));
-        match wish {
+        match request_kind {
             RequestKind::Passthrough | RequestKind::SetTimeout(_) | RequestKind::SetBlocking(_) => {
                 return self.send(handle, request);
             }
@@ -201,11 +202,11 @@ impl State {
                         let answer = answered(length);
                         // Wake the reader before answering the writer.
                         if let Some(packet) = packet {
-                            self.send_to_peer(doors, number, packet);
+                            self.send_to_peer(supervisor, number, packet);
                         }
                         self.tasks.push(answer);
                         // A server that has replied may receive the next call.
-                        return self.serve(doors, handle);
+                        return self.serve(supervisor, handle);
                     }
                     Err(_) => lent.held.push_back(request),
                 }
@@ -215,7 +216,7 @@ impl State {
                     return self.tasks.push(answered(-i64::from(libc::EAGAIN)));
                 }
                 lent.readers.push_back((request, read));
-                return self.serve(doors, handle);
+                return self.serve(supervisor, handle);
             }
             _ => lent.held.push_back(request),
         }
@@ -282,7 +283,7 @@ impl State {
 
     /// Processes home's reply to a request. Returns true if the reply is consumed because the node cancelled
     /// the request itself, to serve it locally or on timeout.
-    pub fn handle_reply(&mut self, doors: &SupervisorState, id: u64, result: i64) -> bool {
+    pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
         let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
             let place = socket.pending.iter().position(of_id)?;
@@ -316,14 +317,14 @@ impl State {
             socket.read += u64::from(asked.request.read.is_some_and(|read| !read.peeks));
             socket.limit = asked.request.limit.unwrap_or(socket.limit);
         }
-        self.try_to_begin(doors, handle);
+        self.try_to_begin(supervisor, handle);
         is_own
     }
 
     /// Accepts home's offer to let this node serve the mailbox connection described by `wanted`, provided
     /// that exactly one socket matches.
-    pub fn lend(&mut self, doors: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
-        self.forget_ended(doors);
+    pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
+        self.forget_ended(supervisor);
         let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
             self.tasks.push(Task::RequestRecall(number));
             return;
@@ -358,12 +359,12 @@ impl State {
             held: VecDeque::new(),
         });
         self.ends.insert(number, handle);
-        self.try_to_begin(doors, handle);
+        self.try_to_begin(supervisor, handle);
     }
 
     /// Starts serving a mailbox connection that home has delegated to the node, if no request to home is in
     /// flight on it any more.
-    fn try_to_begin(&mut self, doors: &SupervisorState, handle: u64) {
+    fn try_to_begin(&mut self, supervisor: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
@@ -387,40 +388,40 @@ impl State {
             return;
         }
         lent.stage = Stage::Open;
-        doors.mount.files.handles.set_served_locally(handle, true);
+        supervisor.mount.files.handles.set_served_locally(handle, true);
         let number = lent.number;
         self.tasks.push(Task::Lent(number));
-        self.announce_open(doors, number);
+        self.announce_open(supervisor, number);
     }
 
     /// Announces an open endpoint to its peer. Once both are open, they exchange their queued messages.
-    fn announce_open(&mut self, doors: &SupervisorState, number: u64) {
+    fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
             done: 0,
             body: Vec::new(),
         };
         match self.lent(number).map_or(0, |lent| lent.route) {
-            0 => self.deliver(doors, number ^ 1, nothing),
-            way => self.send_on_route(doors, way, number ^ 1, &nothing),
+            0 => self.deliver(supervisor, number ^ 1, nothing),
+            way => self.send_on_route(supervisor, way, number ^ 1, &nothing),
         }
     }
 
     /// Sends a packet from endpoint `number` to its peer, if the peer is open.
-    fn send_to_peer(&mut self, doors: &SupervisorState, number: u64, packet: Packet) {
+    fn send_to_peer(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {
-            Some((true, 0)) => self.deliver(doors, number ^ 1, packet),
-            Some((true, way)) => self.send_on_route(doors, way, number ^ 1, &packet),
+            Some((true, 0)) => self.deliver(supervisor, number ^ 1, packet),
+            Some((true, way)) => self.send_on_route(supervisor, way, number ^ 1, &packet),
             _ => {}
         }
     }
 
-    fn send_on_route(&mut self, doors: &SupervisorState, way: u64, to: u64, packet: &Packet) {
+    fn send_on_route(&mut self, supervisor: &SupervisorState, way: u64, to: u64, packet: &Packet) {
         let Some(way) = self.routes.get_mut(&way) else {
             return;
         };
         // A frame that the link writer is holding back has not been counted yet.
-        let traffic = (!doors.mount.writer.holds()).then(|| doors.circuits.traffic.frame_count());
+        let traffic = (!supervisor.mount.writer.holds()).then(|| supervisor.circuits.traffic.frame_count());
         if let Some(mark) = way.queue_packet(to, packet, traffic) {
             self.tasks.push(Task::Mark(way.channel.number, mark));
         }
@@ -428,7 +429,7 @@ impl State {
     }
 
     /// Delivers a packet from the peer to endpoint `number`.
-    fn deliver(&mut self, doors: &SupervisorState, number: u64, packet: Packet) {
+    fn deliver(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
             return;
         };
@@ -443,25 +444,25 @@ impl State {
         };
         if is_new {
             // The peer may have opened later and missed this endpoint's announcement.
-            self.announce_open(doors, number);
+            self.announce_open(supervisor, number);
             packets
                 .into_iter()
-                .for_each(|packet| self.send_to_peer(doors, number, packet));
+                .for_each(|packet| self.send_to_peer(supervisor, number, packet));
         }
         match heard {
-            Ok(()) => self.serve(doors, handle),
+            Ok(()) => self.serve(supervisor, handle),
             Err(_) => self.request_recall(handle),
         }
     }
 
     /// Handles a direct message from a peer node, buffering it until the ordering marker sent before it
     /// arrives through home.
-    pub fn handle_peer_message(&mut self, doors: &SupervisorState, number: u64, said: PeerMessage) {
+    pub fn handle_peer_message(&mut self, supervisor: &SupervisorState, number: u64, message: PeerMessage) {
         let Some(way) = self.routes.get_mut(&number) else {
             return;
         };
-        match way.marks.receive(said) {
-            Ok(Some(said)) => self.accept(doors, number, said),
+        match way.marks.receive(message) {
+            Ok(Some(message)) => self.accept(supervisor, number, message),
             Ok(None) => {}
             Err(_) => self.close_channel(number),
         }
@@ -469,19 +470,19 @@ impl State {
 
     /// Records that a peer node's ordering marker has arrived through home, and delivers the direct messages
     /// that waited for it.
-    pub fn pass_mark(&mut self, doors: &SupervisorState, number: u64, mark: u64) {
+    pub fn pass_mark(&mut self, supervisor: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);
         }
-        while let Some(said) = self.routes.get_mut(&number).and_then(|way| way.marks.next()) {
-            self.accept(doors, number, said);
+        while let Some(message) = self.routes.get_mut(&number).and_then(|way| way.marks.next()) {
+            self.accept(supervisor, number, message);
         }
     }
 
     /// Delivers a peer node's message, but only to an endpoint that home has paired with that node.
-    fn accept(&mut self, doors: &SupervisorState, way: u64, said: PeerMessage) {
-        if self.lent(said.end).is_some_and(|lent| lent.route == way) {
-            self.deliver(doors, said.end, said.packet);
+    fn accept(&mut self, supervisor: &SupervisorState, way: u64, message: PeerMessage) {
+        if self.lent(message.end).is_some_and(|lent| lent.route == way) {
+            self.deliver(supervisor, message.end, message.packet);
         }
     }
 
@@ -499,13 +500,13 @@ impl State {
     }
 
     /// Delivers available messages to a socket's blocked readers and wakes its pollers.
-    fn serve(&mut self, doors: &SupervisorState, handle: u64) {
+    fn serve(&mut self, supervisor: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
         };
         let Some(lent) = &mut socket.lent else { return };
         while let Some((request, read)) = lent.readers.pop_front() {
-            if !is_awaited(doors, request.id) {
+            if !is_awaited(supervisor, request.id) {
                 continue;
             }
             if read.peeks
@@ -538,7 +539,7 @@ impl State {
             .min();
         self.schedule_deadline(until);
         if let Some(packet) = packet {
-            self.send_to_peer(doors, number, packet);
+            self.send_to_peer(supervisor, number, packet);
         }
     }
 

@@ -72,38 +72,38 @@ impl Traffic {
             end: end.into(),
             bytes: bytes.into(),
         };
-        let mut untold = self.reports();
-        if untold.passed.len() >= REPORT_BYTES_MAX {
-            drop(untold);
+        let mut reports = self.reports();
+        if reports.passed.len() >= REPORT_BYTES_MAX {
+            drop(reports);
             let write = || writer.write_frame(Kind::DirectMessages, 0, &[message.as_bytes()]);
             return uncounted(write).map(|()| None);
         }
-        untold.passed.extend_from_slice(message.as_bytes());
-        if untold.due.is_some() {
+        reports.passed.extend_from_slice(message.as_bytes());
+        if reports.due.is_some() {
             return Ok(None);
         }
-        untold.due = Some(Instant::now() + REPORT_DELAY_MAX);
-        Ok(untold.due)
+        reports.due = Some(Instant::now() + REPORT_DELAY_MAX);
+        Ok(reports.due)
     }
 
     /// Sends home the buffered reports of which mailbox messages were read, if they are due. Returns when to
     /// call this again.
     pub(super) fn flush_reports(&self, writer: &Writer, now: Instant) -> Option<Instant> {
-        let mut untold = self.reports();
-        if untold.due.is_some_and(|due| due <= now) {
-            untold.due = None;
-            if !untold.passed.is_empty() {
-                drop(untold);
+        let mut reports = self.reports();
+        if reports.due.is_some_and(|due| due <= now) {
+            reports.due = None;
+            if !reports.passed.is_empty() {
+                drop(reports);
                 // Errors do not matter: either the link has closed, or it is full and the next frame carries
                 // the reports.
                 let _ = uncounted(|| writer.try_flush_piggyback());
-                untold = self.reports();
+                reports = self.reports();
             }
-            if !untold.passed.is_empty() {
-                untold.due.get_or_insert(now + REPORT_DELAY_MAX);
+            if !reports.passed.is_empty() {
+                reports.due.get_or_insert(now + REPORT_DELAY_MAX);
             }
         }
-        untold.due
+        reports.due
     }
 
     fn reports(&self) -> std::sync::MutexGuard<'_, PendingReports> {

@@ -61,7 +61,7 @@ impl SyscallSupervisor {
         let (level, name) = (arguments[1] as i32, arguments[2] as i32);
         if (number, level, name) == (nr::GETSOCKOPT, libc::SOL_SOCKET, libc::SO_ERROR)
             && let Some(handle) = self.home_handle(tid, arguments[0] as u32)
-            && let Some(errno) = self.doors.mount.files.handles.streams.take_failure(handle)
+            && let Some(errno) = self.supervisor.mount.files.handles.streams.take_failure(handle)
         {
             let length: i32 = read_struct(tid, arguments[4])?;
             let length = usize::try_from(length).map_err(|_| libc::EINVAL)?.min(4);
@@ -110,7 +110,7 @@ impl SyscallSupervisor {
         let option = u64::from(level as u32) << 32 | u64::from(name as u32);
         let send = |id| {
             handles::send_operation_with(
-                &self.doors.mount,
+                &self.supervisor.mount,
                 id,
                 pid,
                 (HandleOp::Filter, handle),
@@ -118,7 +118,7 @@ impl SyscallSupervisor {
                 (&instructions, 0),
             )
         };
-        later(self.doors.begin(call, false, send)).map(Some)
+        later(self.supervisor.begin(call, false, send)).map(Some)
     }
 
     /// Handles `getsockopt(SO_PEERPIDFD)`, whose value is a new descriptor.
@@ -139,19 +139,19 @@ impl SyscallSupervisor {
         if !has_free_descriptor(tid) {
             return Err(libc::EMFILE);
         }
-        let process = self.doors.installer.new_handles(1);
-        self.doors.mount.files.handles.add(process, true, 0);
-        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let process = self.supervisor.installer.new_handles(1);
+        self.supervisor.mount.files.handles.add(process, true, 0);
+        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let result = if reply.result < 0 {
-                doors.mount.files.handles.forget(process);
+                supervisor.mount.files.handles.forget(process);
                 reply.result
             } else {
-                match give_process(doors, &call, process, (place, length), length_place) {
+                match give_process(supervisor, &call, process, (place, length), length_place) {
                     Ok(()) => 0,
                     Err(errno) => -i64::from(errno),
                 }
             };
-            complete_call(doors, call, &Reply { result, ..reply });
+            complete_call(supervisor, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
@@ -162,14 +162,21 @@ impl SyscallSupervisor {
         );
         let send = |id| {
             let what = (0, process, 0);
-            handles::send_operation(&self.doors.mount, id, pid, HandleOp::PeerProcess, handle, what)
+            handles::send_operation(
+                &self.supervisor.mount,
+                id,
+                pid,
+                HandleOp::PeerProcess,
+                handle,
+                what,
+            )
         };
-        later(self.doors.begin(call, false, send))
+        later(self.supervisor.begin(call, false, send))
     }
 }
 
 fn give_process(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     call: &Call,
     handle: u64,
     (place, length): (u64, usize),
@@ -181,10 +188,12 @@ fn give_process(
         offset: None,
         answers: false,
     };
-    let installed = doors.installer.install(&call.listener, call.notification, gift);
+    let installed = supervisor
+        .installer
+        .install(&call.listener, call.notification, gift);
     let number = installed.map_err(|error| {
-        doors.mount.files.handles.forget(handle);
-        doors.close_object(call.pid, handle);
+        supervisor.mount.files.handles.forget(handle);
+        supervisor.close_object(call.pid, handle);
         errno(&error)
     })?;
     write_bytes(call.tid, place, &number.to_ne_bytes()[..length])?;

@@ -37,7 +37,7 @@ impl SyscallSupervisor {
         let number = notification.number as u32;
         let Some(handle) = self.home_handle(tid, arguments[0] as u32) else {
             if number != nr::RECVFROM
-                && let Some(process) = self.doors.mount.guests.lock().process_mut(pid)
+                && let Some(process) = self.supervisor.mount.guests.lock().process_mut(pid)
             {
                 // The message may carry duplicates of descriptors that the process already has.
                 process.duplicates.add_any();
@@ -102,12 +102,12 @@ impl SyscallSupervisor {
             CHUNK_BYTES
         };
         let mut left = DATA_BYTES_MAX;
-        let mut rooms = Vec::with_capacity(layouts.len());
+        let mut buffer_sizes = Vec::with_capacity(layouts.len());
         let mut descriptors = 0;
         for layout in &layouts {
             let control = layout.control.1.min(CONTROL_BYTES_MAX).min(left);
             let data = layout.total.min(limit).min(left - control);
-            if !rooms.is_empty() && data < layout.total.min(limit) {
+            if !buffer_sizes.is_empty() && data < layout.total.min(limit) {
                 // Request only the messages that fit in one reply; `recvmmsg` may return fewer than asked
                 // for.
                 break;
@@ -115,25 +115,25 @@ impl SyscallSupervisor {
             left -= control + data;
             descriptors +=
                 (control.saturating_sub(sockets::CONTROL_HEAD_BYTES) / 4).min(sockets::DESCRIPTORS_MAX);
-            rooms.push(BufferSizes {
+            buffer_sizes.push(BufferSizes {
                 name: layout.name.map(|(_, length)| length.min(NAME_BYTES_MAX)),
                 control,
                 data,
             });
         }
         let descriptors = descriptors.min(message::OBJECTS_MAX) as u64;
-        let first = self.doors.installer.new_handles(descriptors);
+        let first = self.supervisor.installer.new_handles(descriptors);
         let wanted = ReceiveRequest {
-            buffers: rooms,
+            buffers: buffer_sizes,
             handles: (first..first + descriptors).collect(),
             timeout,
             is_recvmmsg: many,
         };
         let request = message::encode_receive_request(&wanted);
-        let lease = match (&self.doors.mount.leases, &wanted.buffers[..]) {
+        let lease = match (&self.supervisor.mount.leases, &wanted.buffers[..]) {
             // With `MSG_TRUNC`, the reported length can exceed the data in the shared buffer.
-            (Some(leases), [room]) if !many && flags & libc::MSG_TRUNC as u32 == 0 => {
-                leases.allocate(room.data)
+            (Some(leases), [buffer]) if !many && flags & libc::MSG_TRUNC as u32 == 0 => {
+                leases.allocate(buffer.data)
             }
             _ => None,
         };
@@ -145,12 +145,12 @@ impl SyscallSupervisor {
         };
         let (all, peek) = (libc::MSG_WAITALL as u32, libc::MSG_PEEK as u32);
         let rest = match (&layouts[..], &wanted.buffers[..]) {
-            ([layout], [room]) if !many && flags & (all | peek) == all && room.data < layout.total => {
-                Some((room.data, layout.clone()))
+            ([layout], [buffer]) if !many && flags & (all | peek) == all && buffer.data < layout.total => {
+                Some((buffer.data, layout.clone()))
             }
             _ => None,
         };
-        let go_on = move |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let go_on = move |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let incoming = ReceiveTarget {
                 layouts,
                 wanted,
@@ -159,19 +159,19 @@ impl SyscallSupervisor {
                 timeout: bound,
                 how,
             };
-            match incoming.put(doors, &call, &reply) {
+            match incoming.put(supervisor, &call, &reply) {
                 Ok(received) if received.is_complete() => match rest {
                     Some((done, layout)) if reply.result == done as i64 && !call.cancelled => {
-                        send::continue_transfer(doors, call, (done, reply), |call| {
-                            receive_rest(doors, call, layout, (handle, flags), done)
+                        send::continue_transfer(supervisor, call, (done, reply), |call| {
+                            receive_rest(supervisor, call, layout, (handle, flags), done)
                         });
                     }
-                    _ => complete_call(doors, call, &reply),
+                    _ => complete_call(supervisor, call, &reply),
                 },
-                Ok(received) => settle_received(doors, call, &reply, received),
+                Ok(received) => settle_received(supervisor, call, &reply, received),
                 Err(errno) => {
                     let result = -i64::from(errno);
-                    complete_call(doors, call, &Reply { result, ..reply });
+                    complete_call(supervisor, call, &Reply { result, ..reply });
                 }
             }
         };
@@ -182,10 +182,10 @@ impl SyscallSupervisor {
             restart(notification),
             Some(handle),
         );
-        let doors = Arc::clone(&self.doors);
+        let supervisor = Arc::clone(&self.supervisor);
         let send = |id| {
             handles::send_operation_shared(
-                &doors.mount,
+                &supervisor.mount,
                 id,
                 pid,
                 (HandleOp::Receive, handle),
@@ -193,7 +193,7 @@ impl SyscallSupervisor {
                 (&request, 0, lease),
             )
         };
-        later(doors.begin(call, true, send))
+        later(supervisor.begin(call, true, send))
     }
 
     /// Serves a receive from the read-ahead buffer. Returns `Read::WouldBlock` only for a non-blocking call.
@@ -209,7 +209,7 @@ impl SyscallSupervisor {
             | libc::MSG_WAITALL
             | libc::MSG_PEEK
             | libc::MSG_CMSG_CLOEXEC;
-        let streams = &self.doors.mount.files.handles.streams;
+        let streams = &self.supervisor.mount.files.handles.streams;
         let is_plain = flags & !(PLAIN as u32) == 0 && layout.name.is_none() && layout.control.1 == 0;
         if !is_plain {
             return Ok(Read::Forward);
@@ -226,7 +226,7 @@ impl SyscallSupervisor {
                 None => Ok(()),
             }
         };
-        let read = streams.read(&self.doors.mount, (handle, pid), layout.total, how, give);
+        let read = streams.read(&self.supervisor.mount, (handle, pid), layout.total, how, give);
         let waits = || {
             flags & libc::MSG_DONTWAIT as u32 == 0
                 && look_up(tid, descriptor).is_none_or(|found| found.flags & libc::O_NONBLOCK as u64 == 0)
@@ -253,12 +253,12 @@ impl SyscallSupervisor {
             ..ReceiveRequest::default()
         };
         let request = message::encode_receive_request(&wanted);
-        let go_on = |doors: &Arc<SupervisorState>, call: Call, reply: Reply| {
+        let go_on = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             let result = match reply.result {
                 1.. => -i64::from(libc::EFAULT),
                 result => result,
             };
-            complete_call(doors, call, &Reply { result, ..reply });
+            complete_call(supervisor, call, &Reply { result, ..reply });
         };
         let call = self.call(
             notification,
@@ -271,7 +271,7 @@ impl SyscallSupervisor {
         let what = (0, u64::from(flags), 0);
         let send = |id| {
             handles::send_operation_with(
-                &self.doors.mount,
+                &self.supervisor.mount,
                 id,
                 pid,
                 (HandleOp::Receive, handle),
@@ -279,13 +279,13 @@ impl SyscallSupervisor {
                 (&request, 0),
             )
         };
-        later(self.doors.begin(call, true, send))
+        later(self.supervisor.begin(call, true, send))
     }
 }
 
 /// Receives the next chunk of a `MSG_WAITALL` read that is too large for one reply.
 fn receive_rest(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     mut call: Call,
     layout: Layout,
     (handle, flags): (u64, u32),
@@ -300,24 +300,24 @@ fn receive_rest(
         ..ReceiveRequest::default()
     };
     let (request, pid) = (message::encode_receive_request(&wanted), call.pid);
-    call.then = ReplyAction::Continue(Box::new(move |doors, call, reply| {
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, call, reply| {
         let put = || {
             let (messages, _) = message::decode_incoming(&reply.data, &wanted).ok()?;
             let message = messages.first()?;
             layout.scatter_at(call.tid, done, message.data).ok()?;
             Some(message.data.len())
         };
-        send::keep_failure(doors, handle, &reply);
+        send::keep_failure(supervisor, handle, &reply);
         let count = if reply.result > 0 { put().unwrap_or(0) } else { 0 };
         let all = done + count;
         if count == size && all < layout.total && !call.cancelled {
-            return send::continue_transfer(doors, call, (all, reply), |call| {
-                receive_rest(doors, call, layout, (handle, flags), all)
+            return send::continue_transfer(supervisor, call, (all, reply), |call| {
+                receive_rest(supervisor, call, layout, (handle, flags), all)
             });
         }
         let result = all as i64;
         complete_call(
-            doors,
+            supervisor,
             call,
             &Reply {
                 result,
@@ -327,10 +327,10 @@ fn receive_rest(
         );
     }));
     call.object = Some(handle);
-    doors.begin(call, true, |id| {
+    supervisor.begin(call, true, |id| {
         let what = (0, u64::from(flags), 0);
         handles::send_operation_with(
-            &doors.mount,
+            &supervisor.mount,
             id,
             pid,
             (HandleOp::Receive, handle),
@@ -372,7 +372,7 @@ impl ReceiveTarget {
     /// descriptors: extracting `O_PATH` ones and intercepting `lseek`.
     fn put(
         &self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         call: &Call,
         reply: &Reply,
     ) -> Result<afield_trace::Received, i32> {
@@ -391,9 +391,9 @@ impl ReceiveTarget {
             next: 0,
             received,
         };
-        let put = self.put_messages(doors, (call, reply), &messages, &mut installed);
+        let put = self.put_messages(supervisor, (call, reply), &messages, &mut installed);
         for object in &objects[installed.next..] {
-            release(doors, call, object, self.how);
+            release(supervisor, call, object, self.how);
         }
         put.map(|()| installed.received)
     }
@@ -401,7 +401,7 @@ impl ReceiveTarget {
     /// Writes the messages to guest memory and installs the descriptors that they carry.
     fn put_messages(
         &self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         (call, reply): (&Call, &Reply),
         messages: &[Incoming<'_>],
         installed: &mut Installed<'_>,
@@ -414,7 +414,7 @@ impl ReceiveTarget {
             }
             let mut control = message.control.to_vec();
             let mut flags = message.flags;
-            if !installed.put(doors, call, &mut control, self.how) {
+            if !installed.put(supervisor, call, &mut control, self.how) {
                 flags |= libc::MSG_CTRUNC as u32;
             }
             if let Some((address, _)) = layout.name {
@@ -460,7 +460,7 @@ impl Installed<'_> {
     /// installed, truncates the data and returns false.
     fn put(
         &mut self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         call: &Call,
         control: &mut Vec<u8>,
         how: InstallOptions,
@@ -486,7 +486,7 @@ impl Installed<'_> {
                     break;
                 };
                 self.next += 1;
-                match complete.then(|| install(doors, call, object, how)).flatten() {
+                match complete.then(|| install(supervisor, call, object, how)).flatten() {
                     Some(given) => {
                         if given.in_socket {
                             self.received.sockets.push(given.number as u32);
@@ -497,7 +497,7 @@ impl Installed<'_> {
                     }
                     None => {
                         complete = false;
-                        release(doors, call, object, how);
+                        release(supervisor, call, object, how);
                     }
                 }
             }
@@ -523,10 +523,10 @@ impl Installed<'_> {
 }
 
 /// Releases a received object that will not be installed in the guest.
-fn release(doors: &SupervisorState, call: &Call, object: &message::Object, how: InstallOptions) {
+fn release(supervisor: &SupervisorState, call: &Call, object: &message::Object, how: InstallOptions) {
     match (object.is_placeholder, how.peek) {
-        (false, _) => doors.close_object(call.pid, object.handle),
-        (true, false) => doors.in_flight.forget(&doors.installer, object.handle),
+        (false, _) => supervisor.close_object(call.pid, object.handle),
+        (true, false) => supervisor.in_flight.forget(&supervisor.installer, object.handle),
         // The descriptor is needed again when the message is actually read.
         (true, true) => {}
     }
@@ -534,7 +534,7 @@ fn release(doors: &SupervisorState, call: &Call, object: &message::Object, how: 
 
 /// Installs a descriptor for a received object in the guest.
 fn install(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: &Call,
     object: &message::Object,
     how: InstallOptions,
@@ -543,21 +543,27 @@ fn install(
     if object.is_placeholder {
         let to = (&*call.listener, call.notification);
         let how = (cloexec, how.peek);
-        return doors.in_flight.install(&doors.installer, to, object.handle, how);
+        return supervisor
+            .in_flight
+            .install(&supervisor.installer, to, object.handle, how);
     }
     let place = object.location.as_ref();
-    if let Some(given) = place.and_then(|place| open(doors, call, object.flags, place, how)) {
-        doors.close_object(call.pid, object.handle);
+    if let Some(given) = place.and_then(|place| open(supervisor, call, object.flags, place, how)) {
+        supervisor.close_object(call.pid, object.handle);
         return Some(given);
     }
-    doors
+    supervisor
         .mount
         .files
         .handles
         .add(object.handle, !object.seekable, object.offset);
-    doors.mount.files.handles.set_size(object.handle, object.size);
+    supervisor
+        .mount
+        .files
+        .handles
+        .set_size(object.handle, object.size);
     if object.terminal {
-        doors.mount.files.handles.mark_terminal(object.handle);
+        supervisor.mount.files.handles.mark_terminal(object.handle);
     }
     let gift = NewDescriptor {
         handle: object.handle,
@@ -565,9 +571,11 @@ fn install(
         offset: object.seekable.then_some(object.offset.max(0)),
         answers: false,
     };
-    let installed = doors.installer.install(&call.listener, call.notification, gift);
+    let installed = supervisor
+        .installer
+        .install(&call.listener, call.notification, gift);
     if installed.is_err() {
-        doors.mount.files.handles.forget(object.handle);
+        supervisor.mount.files.handles.forget(object.handle);
     }
     installed.ok().map(|number| InstalledDescriptor {
         number,
@@ -578,7 +586,7 @@ fn install(
 /// Reopens a file received from a process at home by its path in the sandbox, so that the guest can use it
 /// for path lookups.
 fn open(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     call: &Call,
     flags: u32,
     place: &message::FileLocation,
@@ -586,12 +594,12 @@ fn open(
 ) -> Option<InstalledDescriptor> {
     let sought = ExpectedFile {
         inode: place.inode,
-        device: doors.mount.files.mount_points.device(place.device),
+        device: supervisor.mount.files.mount_points.device(place.device),
         path: &place.path,
     };
     let cloexec = if how.cloexec { libc::O_CLOEXEC as u32 } else { 0 };
     let flags = flags & !(libc::O_CLOEXEC as u32) | cloexec;
-    match doors
+    match supervisor
         .installer
         .open(&call.listener, call.notification, sought, flags)
     {
@@ -607,11 +615,16 @@ fn open(
 }
 
 /// Completes a receive through the tracer, which finishes setting up the received descriptors.
-fn settle_received(doors: &SupervisorState, call: Call, reply: &Reply, received: afield_trace::Received) {
-    if let Some(thread) = doors.mount.guests.lock().thread_mut(call.tid) {
+fn settle_received(
+    supervisor: &SupervisorState,
+    call: Call,
+    reply: &Reply,
+    received: afield_trace::Received,
+) {
+    if let Some(thread) = supervisor.mount.guests.lock().thread_mut(call.tid) {
         thread.call = None;
     }
-    doors.tracer.send(Order::AnswerReceived {
+    supervisor.tracer.send(Order::AnswerReceived {
         received,
         answer: CallAnswer {
             tid: call.tid,

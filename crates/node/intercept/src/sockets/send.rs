@@ -65,7 +65,7 @@ struct File {
 /// Guard for a message's in-flight descriptors and for files that the deputy opened to send. Unsent
 /// descriptors are released on drop, because they would keep pipes open.
 struct HeldResources {
-    doors: Arc<SupervisorState>,
+    supervisor: Arc<SupervisorState>,
     pid: u32,
     placeholders: Vec<u64>,
     opened: Vec<u64>,
@@ -80,7 +80,9 @@ impl HeldResources {
     /// Releases the message's in-flight descriptors.
     fn release_placeholders(&mut self) {
         for promise in self.placeholders.drain(..) {
-            self.doors.in_flight.forget(&self.doors.installer, promise);
+            self.supervisor
+                .in_flight
+                .forget(&self.supervisor.installer, promise);
         }
     }
 }
@@ -89,7 +91,7 @@ impl Drop for HeldResources {
     fn drop(&mut self) {
         self.release_placeholders();
         for handle in &self.opened {
-            self.doors.close_object(self.pid, *handle);
+            self.supervisor.close_object(self.pid, *handle);
         }
     }
 }
@@ -137,7 +139,7 @@ impl SyscallSupervisor {
             files: Vec::new(),
             private: Vec::new(),
             kept: HeldResources {
-                doors: Arc::clone(&self.doors),
+                supervisor: Arc::clone(&self.supervisor),
                 pid,
                 placeholders: Vec::new(),
                 opened: Vec::new(),
@@ -164,7 +166,7 @@ impl SyscallSupervisor {
             letter.names.push(name);
             letter.controls.push(control);
         }
-        let doors = Arc::clone(&self.doors);
+        let supervisor = Arc::clone(&self.supervisor);
         let call = self.call(
             notification,
             (tid, pid),
@@ -173,10 +175,10 @@ impl SyscallSupervisor {
             Some(handle),
         );
         if !letter.kept.placeholders.is_empty() || !letter.files.is_empty() {
-            let sent = send_files(&doors, call, letter, handle, flags);
+            let sent = send_files(&supervisor, call, letter, handle, flags);
             return later(sent);
         }
-        later(send_from(&doors, call, letter, handle, flags, 0))
+        later(send_from(&supervisor, call, letter, handle, flags, 0))
     }
 
     /// Sends without a round trip if the connection has enough write credit. Returns the byte count, or
@@ -189,7 +191,7 @@ impl SyscallSupervisor {
         flags: u32,
     ) -> Result<Option<usize>, i32> {
         const PLAIN: u32 = (libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) as u32;
-        let streams = &self.doors.mount.files.handles.streams;
+        let streams = &self.supervisor.mount.files.handles.streams;
         let plain = flags & !PLAIN == 0 && layout.name.is_none() && layout.control.1 == 0;
         if !plain || !streams.may_write(handle, layout.total) {
             return streams.take_failure(handle).map_or(Ok(None), Err);
@@ -197,7 +199,7 @@ impl SyscallSupervisor {
         let Ok(data) = layout.gather(tid, 0, layout.total) else {
             return Ok(None);
         };
-        let written = streams.write(&self.doors.mount, (handle, pid), &data)?;
+        let written = streams.write(&self.supervisor.mount, (handle, pid), &data)?;
         Ok(written.then_some(data.len()))
     }
 
@@ -240,16 +242,16 @@ impl SyscallSupervisor {
     ) -> Result<PassedDescriptor, i32> {
         let descriptor = look_up(tid, number).ok_or(libc::EBADF)?;
         if let Some(handle) = self.home_handle(tid, number) {
-            let streams = &self.doors.mount.files.handles.streams;
-            streams.untrack(&self.doors.mount, handle);
-            circuits::return_permanently(&self.doors, &[handle]);
+            let streams = &self.supervisor.mount.files.handles.streams;
+            streams.untrack(&self.supervisor.mount, handle);
+            circuits::return_permanently(&self.supervisor, &[handle]);
             return Ok(PassedDescriptor::Handle(handle));
         }
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).map_err(|error| errno(&error))?;
         let link = link.into_os_string().into_encoded_bytes();
         if PRIVATE.iter().any(|prefix| link.starts_with(prefix)) {
-            let copy = copy_of(pid, &self.doors, number as i32)?;
-            let promise = self.doors.in_flight.keep(copy)?;
+            let copy = copy_of(pid, &self.supervisor, number as i32)?;
+            let promise = self.supervisor.in_flight.keep(copy)?;
             letter.kept.placeholders.push(promise);
             letter.private.push(LocalObject {
                 index: letter.objects.len(),
@@ -262,7 +264,7 @@ impl SyscallSupervisor {
             .ok()
             .and_then(|path| fuse_inode(&path))
             .filter(|&(mount, node)| {
-                self.doors.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
+                self.supervisor.mount.files.mount_points.is_mount(mount) && node & RESERVED_BITS == 0
             });
         letter.files.push(File {
             index: letter.objects.len(),
@@ -329,8 +331,8 @@ impl SyscallSupervisor {
             Restart::Always,
             None,
         );
-        let doors = Arc::clone(&self.doors);
-        later(share(&doors, call, travelling))
+        let supervisor = Arc::clone(&self.supervisor);
+        later(share(&supervisor, call, travelling))
     }
 }
 
@@ -355,8 +357,8 @@ const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"]
 
 /// Duplicates a guest's descriptor for a node-local object. Files on the sandbox's FUSE root are rejected: a
 /// session that held one could not exit, since closing it is a request to the session itself.
-fn copy_of(pid: u32, doors: &SupervisorState, number: i32) -> Result<OwnedFd, i32> {
-    let leader = doors.mount.guests.leader_of(pid);
+fn copy_of(pid: u32, supervisor: &SupervisorState, number: i32) -> Result<OwnedFd, i32> {
+    let leader = supervisor.mount.guests.leader_of(pid);
     let leader = leader.ok_or(libc::ESRCH)?;
     let link = std::fs::read_link(format!("/proc/{leader}/fd/{number}")).map_err(|error| errno(&error))?;
     let link = link.as_os_str().as_encoded_bytes();
@@ -368,7 +370,7 @@ fn copy_of(pid: u32, doors: &SupervisorState, number: i32) -> Result<OwnedFd, i3
 
 /// Sends the rest of a call's messages. For a single message, `done` bytes have already been sent.
 fn send_from(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     mut call: Call,
     letter: OutgoingMessages,
     handle: u64,
@@ -381,7 +383,7 @@ fn send_from(
     let mut left = DATA_BYTES_MAX;
     let lease = match &letter.layouts[..] {
         [layout] if !many => {
-            let leases = doors.mount.leases.as_ref();
+            let leases = supervisor.mount.leases.as_ref();
             leases.and_then(|leases| leases.allocate((layout.total - done).min(CHUNK_BYTES)))
         }
         _ => None,
@@ -437,14 +439,14 @@ fn send_from(
         .is_none_or(|layout| done + sent >= layout.total);
     let keeps = !letter.kept.placeholders.is_empty() || !letter.kept.opened.is_empty();
     if many || !whole || done > 0 || keeps {
-        call.then = ReplyAction::Continue(Box::new(move |doors, call, reply| {
-            handle_send_reply(doors, call, reply, letter, handle, flags, (done, sent));
+        call.then = ReplyAction::Continue(Box::new(move |supervisor, call, reply| {
+            handle_send_reply(supervisor, call, reply, letter, handle, flags, (done, sent));
         }));
     }
     call.object = Some(handle);
-    doors.begin(call, true, |id| {
+    supervisor.begin(call, true, |id| {
         handles::send_operation_shared(
-            &doors.mount,
+            &supervisor.mount,
             id,
             pid,
             (HandleOp::Send, handle),
@@ -457,20 +459,20 @@ fn send_from(
 /// Sends messages with descriptors, after determining whether the peer is a guest. A guest gets the same open
 /// files; any other peer can get only objects that exist at home.
 fn send_files(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     mut call: Call,
     letter: OutgoingMessages,
     handle: u64,
     flags: u32,
 ) -> Result<(), Unsent> {
-    if doors.mount.files.handles.is_pair(handle) {
+    if supervisor.mount.files.handles.is_pair(handle) {
         let reply = Reply {
             result: 0,
             notes: 0,
             data: Vec::new(),
             lease: None,
         };
-        send_files_to(doors, call, letter, (handle, flags), false, reply);
+        send_files_to(supervisor, call, letter, (handle, flags), false, reply);
         return Ok(());
     }
     let header = query(
@@ -478,32 +480,32 @@ fn send_files(
         nr::GETSOCKOPT,
         [handle, libc::SOL_SOCKET as u64, libc::SO_PEERCRED as u64, 0, 0],
     );
-    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
         call.then = ReplyAction::Answer;
         let peer = reply.data.first_chunk::<4>().map(|pid| u32::from_ne_bytes(*pid));
         let Some(peer) = peer.filter(|_| reply.result >= 0) else {
-            return send_files_to(doors, call, letter, (handle, flags), false, reply);
+            return send_files_to(supervisor, call, letter, (handle, flags), false, reply);
         };
-        let is_guest = doors.mount.guests.process(peer).is_some();
-        if is_guest || !doors.mount.guests.was_ever_guest(peer) {
-            return send_files_to(doors, call, letter, (handle, flags), is_guest, reply);
+        let is_guest = supervisor.mount.guests.process(peer).is_some();
+        if is_guest || !supervisor.mount.guests.was_ever_guest(peer) {
+            return send_files_to(supervisor, call, letter, (handle, flags), is_guest, reply);
         }
         // The peer is either an exited guest whose socket was inherited, or a process at home that reuses its
         // pid.
         let call_header = query(&call, nr::KILL, [peer.into(), 0, 0, 0, 0]);
-        call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+        call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
             call.then = ReplyAction::Answer;
             let is_gone = reply.result == -i64::from(libc::ESRCH);
-            send_files_to(doors, call, letter, (handle, flags), is_gone, reply);
+            send_files_to(supervisor, call, letter, (handle, flags), is_gone, reply);
         }));
-        let asked = doors.begin(call, false, |id| {
-            let sent = doors
+        let asked = supervisor.begin(call, false, |id| {
+            let sent = supervisor
                 .mount
                 .writer
                 .write_frame(Kind::Call, id, &[call_header.as_bytes()]);
             sent.map_err(|_| libc::EIO)
         });
-        fail_unsent(doors, asked, reply);
+        fail_unsent(supervisor, asked, reply);
     }));
     // `SO_PEERCRED` returns a `struct ucred`, which begins with the pid.
     const CREDENTIALS_BYTES: usize = 12;
@@ -523,10 +525,10 @@ fn send_files(
         };
         wire::encode_buffer(&mut payload, &buffer);
     }
-    doors.begin(call, false, |id| {
-        let send = || doors.mount.writer.write_frame(Kind::Call, id, &[&payload]);
-        let streams = &doors.mount.files.handles.streams;
-        streams.ask(&doors.mount, handle, id, || send().map_err(|_| libc::EIO))
+    supervisor.begin(call, false, |id| {
+        let send = || supervisor.mount.writer.write_frame(Kind::Call, id, &[&payload]);
+        let streams = &supervisor.mount.files.handles.streams;
+        streams.ask(&supervisor.mount, handle, id, || send().map_err(|_| libc::EIO))
     })
 }
 
@@ -544,7 +546,7 @@ fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> C
 
 /// Sends messages with descriptors, once it is known whether the peer is a guest.
 fn send_files_to(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     mut letter: OutgoingMessages,
     to: (u64, u32),
@@ -552,12 +554,12 @@ fn send_files_to(
     reply: Reply,
 ) {
     if is_guest {
-        hold_files(doors, call.pid, &mut letter);
-        return fail_unsent(doors, open_files(doors, call, letter, to), reply);
+        hold_files(supervisor, call.pid, &mut letter);
+        return fail_unsent(supervisor, open_files(supervisor, call, letter, to), reply);
     }
     if !letter.files.iter().all(|file| file.named || file.inode.is_some()) {
         let refusal = Refusal::Kind("an unnamed file that is local to the node");
-        return promotion::refuse(doors, call, refusal);
+        return promotion::refuse(supervisor, call, refusal);
     }
     let files: Vec<_> = (letter.files.iter())
         .filter_map(|file| {
@@ -570,9 +572,9 @@ fn send_files_to(
         })
         .collect();
     if files.is_empty() {
-        return promote_and_send(doors, call, letter, to, reply);
+        return promote_and_send(supervisor, call, letter, to, reply);
     }
-    let then = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
+    let then = move |supervisor: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
         match moved {
             Ok(moved) => {
                 for (index, handle) in moved.handles {
@@ -584,46 +586,47 @@ fn send_files_to(
                 for file in letter.files.iter_mut().filter(|file| file.inode == Some(node)) {
                     file.has_offset = false;
                 }
-                return send_files_to(doors, call, letter, to, is_guest, reply);
+                return send_files_to(supervisor, call, letter, to, is_guest, reply);
             }
             // Fall back to reopening the files, each with an independent offset.
             Err(refusal) => debug!("files of {}: {refusal}", call.pid),
         }
-        promote_and_send(doors, call, letter, to, reply);
+        promote_and_send(supervisor, call, letter, to, reply);
     };
-    promotion::begin_files(doors, call, &files, Box::new(then));
+    promotion::begin_files(supervisor, call, &files, Box::new(then));
 }
 
 /// Moves the node's pipes, sockets and similar objects attached to a message to home, and sends it. Runs
 /// after attached files with a shared offset have been moved.
 fn promote_and_send(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     mut letter: OutgoingMessages,
     to: (u64, u32),
     reply: Reply,
 ) {
     if letter.private.is_empty() {
-        return fail_unsent(doors, open_files(doors, call, letter, to), reply);
+        return fail_unsent(supervisor, open_files(supervisor, call, letter, to), reply);
     }
     let private = std::mem::take(&mut letter.private);
-    let then = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved {
-        Ok(moved) => {
-            letter.kept.release_placeholders();
-            letter.kept.opened.extend(moved.copies);
-            for (index, handle) in moved.handles {
-                letter.objects[index] = PassedDescriptor::Handle(handle);
+    let then =
+        move |supervisor: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved {
+            Ok(moved) => {
+                letter.kept.release_placeholders();
+                letter.kept.opened.extend(moved.copies);
+                for (index, handle) in moved.handles {
+                    letter.objects[index] = PassedDescriptor::Handle(handle);
+                }
+                fail_unsent(supervisor, open_files(supervisor, call, letter, to), reply);
             }
-            fail_unsent(doors, open_files(doors, call, letter, to), reply);
-        }
-        Err(refusal) => promotion::refuse(doors, call, refusal),
-    };
-    promotion::begin(doors, call, private, Box::new(then));
+            Err(refusal) => promotion::refuse(supervisor, call, refusal),
+        };
+    promotion::begin(supervisor, call, private, Box::new(then));
 }
 
 /// Asks the deputy to open each attached file in turn, then sends the messages.
 fn open_files(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     mut call: Call,
     mut letter: OutgoingMessages,
     (handle, flags): (u64, u32),
@@ -641,48 +644,48 @@ fn open_files(
         }
     };
     let Some((index, node)) = next else {
-        return send_from(doors, call, letter, handle, flags, 0);
+        return send_from(supervisor, call, letter, handle, flags, 0);
     };
     let (how, offset) = match &letter.objects[index] {
         PassedDescriptor::File { flags, offset, .. } => (*flags & REOPEN_FLAGS, *offset),
         PassedDescriptor::Handle(_) | PassedDescriptor::InFlight(_) => (0, -1),
     };
     let pid = call.pid;
-    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
         call.then = ReplyAction::Answer;
         let Ok(opened) = u64::try_from(reply.result) else {
-            return complete_call(doors, call, &reply);
+            return complete_call(supervisor, call, &reply);
         };
         letter.kept.opened.push(opened);
         letter.objects[index] = PassedDescriptor::Handle(opened);
-        let gone_on = open_files(doors, call, letter, (handle, flags));
-        fail_unsent(doors, gone_on, reply);
+        let gone_on = open_files(supervisor, call, letter, (handle, flags));
+        fail_unsent(supervisor, gone_on, reply);
     }));
-    doors.begin(call, false, |id| {
+    supervisor.begin(call, false, |id| {
         let what = (offset, u64::from(how), 0);
-        handles::send_operation(&doors.mount, id, pid, HandleOp::Open, node, what)
+        handles::send_operation(&supervisor.mount, id, pid, HandleOp::Open, node, what)
     })
 }
 
 /// Fails the call with the send error if `outcome` shows that its next step could not be sent.
-fn fail_unsent(doors: &SupervisorState, outcome: Result<(), Unsent>, reply: Reply) {
+fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply: Reply) {
     if let Err(Unsent {
         errno,
         call: Some(call),
     }) = outcome
     {
         let result = -i64::from(errno);
-        complete_call(doors, *call, &Reply { result, ..reply });
+        complete_call(supervisor, *call, &Reply { result, ..reply });
     }
 }
 
 /// Asks init to hold the attached files for the receiving guest. Files that cannot be held are reopened by
 /// path.
-fn hold_files(doors: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
+fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
-        match doors
+        match supervisor
             .in_flight
-            .keep_with_init(&doors.installer, (pid, file.number), file.only_path)
+            .keep_with_init(&supervisor.installer, (pid, file.number), file.only_path)
         {
             Ok(promise) => {
                 letter.kept.placeholders.push(promise);
@@ -695,15 +698,15 @@ fn hold_files(doors: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) 
 
 /// Saves an error that followed a partial transfer. The current call returns the byte count, and the next
 /// call gets the error.
-pub(super) fn keep_failure(doors: &SupervisorState, handle: u64, reply: &Reply) {
+pub(super) fn keep_failure(supervisor: &SupervisorState, handle: u64, reply: &Reply) {
     let errno = i32::try_from(-reply.result).unwrap_or(0);
-    doors.mount.files.handles.streams.keep_failure(handle, errno);
+    supervisor.mount.files.handles.streams.keep_failure(handle, errno);
 }
 
 /// Starts the next chunk of a partly completed transfer. If that fails, the call returns the `done` bytes
 /// transferred so far.
 pub(super) fn continue_transfer(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     (done, reply): (usize, Reply),
     next: impl FnOnce(Call) -> Result<(), Unsent>,
@@ -714,7 +717,7 @@ pub(super) fn continue_transfer(
     };
     let result = done as i64;
     match call {
-        Some(call) => complete_call(doors, *call, &Reply { result, ..reply }),
+        Some(call) => complete_call(supervisor, *call, &Reply { result, ..reply }),
         None => {
             if let Err(error) = listener.answer(notification, Answer::Result(result)) {
                 tracing::warn!("answering a call of thread {tid}: {error}");
@@ -725,7 +728,7 @@ pub(super) fn continue_transfer(
 
 /// Handles home's reply to a batch of messages, or to one chunk of a large message.
 fn handle_send_reply(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     mut reply: Reply,
     mut letter: OutgoingMessages,
@@ -745,29 +748,29 @@ fn handle_send_reply(
                 reply.result = -i64::from(errno);
             }
         }
-        return complete_call(doors, call, &reply);
+        return complete_call(supervisor, call, &reply);
     }
     let total = letter.layouts.first().map_or(0, |layout| layout.total);
     if reply.result == sent as i64 && done + sent < total && !call.cancelled {
         let done = done + sent;
-        return continue_transfer(doors, call, (done, reply), |call| {
-            send_from(doors, call, letter, handle, flags, done)
+        return continue_transfer(supervisor, call, (done, reply), |call| {
+            send_from(supervisor, call, letter, handle, flags, done)
         });
     }
     if done > 0 {
-        keep_failure(doors, handle, &reply);
+        keep_failure(supervisor, handle, &reply);
         reply.result = reply.result.max(0).saturating_add(done as i64);
         reply.notes = 0;
     }
-    complete_call(doors, call, &reply);
+    complete_call(supervisor, call, &reply);
 }
 
 /// Asks home to keep a duplicate of each of its open files that one guest passes to another, then lets the
 /// node's kernel execute the send.
-fn share(doors: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
+fn share(supervisor: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
     let Some(handle) = objects.pop() else {
         complete_call(
-            doors,
+            supervisor,
             call,
             &Reply {
                 result: 0,
@@ -779,22 +782,22 @@ fn share(doors: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) ->
         return Ok(());
     };
     let pid = call.pid;
-    doors.mount.files.handles.set_shared(handle);
-    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+    supervisor.mount.files.handles.set_shared(handle);
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
         call.then = ReplyAction::Execute;
         if reply.result < 0 {
-            return complete_call(doors, call, &reply);
+            return complete_call(supervisor, call, &reply);
         }
         if let Err(Unsent {
             errno,
             call: Some(call),
-        }) = share(doors, call, objects)
+        }) = share(supervisor, call, objects)
         {
             let result = -i64::from(errno);
-            complete_call(doors, *call, &Reply { result, ..reply });
+            complete_call(supervisor, *call, &Reply { result, ..reply });
         }
     }));
-    doors.begin(call, false, |id| {
-        handles::send_operation(&doors.mount, id, pid, HandleOp::Share, handle, (0, 0, 0))
+    supervisor.begin(call, false, |id| {
+        handles::send_operation(&supervisor.mount, id, pid, HandleOp::Share, handle, (0, 0, 0))
     })
 }

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_connections_do_not_meet() {
+    fn connection_ids_do_not_collide() {
         let interrupt = InterruptRequest { unique: 6 };
         let request = |connection| {
             let header = RequestHeader {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_have_what_was_added() {
+    fn sets_contain_inserted_members() {
         let mut set = ConnectionSet::default();
         set.add(0);
         assert_eq!(set, ConnectionSet::ROOT);

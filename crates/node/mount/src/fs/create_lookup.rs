@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_fail_if_there_is_a_name() {
+    fn exclusive_create_calls_are_recognized() {
         let here = libc::AT_FDCWD;
         let name = |number, arguments| created_path(&call(number, arguments));
         let new = (libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY) as u64;

@@ -34,15 +34,15 @@ impl InspectionResults {
     }
 }
 
-/// Runs `look`, which inspects a process, off the FUSE server thread. Then serves the request again, or fails
-/// it with the errno that `look` returns.
+/// Runs `inspect`, which inspects a process, off the FUSE server thread. Then serves the request again, or fails
+/// it with the errno that `inspect` returns.
 pub fn defer(
     shared: &Shared,
     request: &Request<'_>,
-    look: impl FnOnce(&Shared) -> Result<Inspection, i32> + Send + 'static,
+    inspect: impl FnOnce(&Shared) -> Result<Inspection, i32> + Send + 'static,
 ) -> Outcome {
     let (unique, mut bytes) = (request.header.unique, request.bytes.to_vec());
-    shared.with_memory(Box::new(move |shared: &Arc<Shared>| match look(shared) {
+    shared.with_memory(Box::new(move |shared: &Arc<Shared>| match inspect(shared) {
         Ok(found) => {
             lock(&shared.files.inspections.found).insert(unique, found);
             serve_again(shared, &mut bytes);

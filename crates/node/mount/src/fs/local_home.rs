@@ -243,15 +243,15 @@ impl LocalHome {
             return false;
         };
         thread_local! {
-            static ROOM: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+            static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
         }
-        ROOM.with_borrow_mut(|room| {
+        READ_BUFFER.with_borrow_mut(|buffer| {
             const HEAD: usize = size_of::<ReplyHeader>();
             let length = HEAD + (read.size as usize).min(TRANSFER_BYTES_MAX);
-            if room.len() < length {
-                room.resize(length, 0);
+            if buffer.len() < length {
+                buffer.resize(length, 0);
             }
-            let bytes = match read_at_once(&descriptor, &mut room[HEAD..length], read.offset) {
+            let bytes = match read_at_once(&descriptor, &mut buffer[HEAD..length], read.offset) {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => return false,
                 Err(error) => {
@@ -267,19 +267,19 @@ impl LocalHome {
                 error: 0,
                 unique: request.header.unique,
             };
-            room[..HEAD].copy_from_slice(header.as_bytes());
-            reply(&room[..HEAD + bytes]);
+            buffer[..HEAD].copy_from_slice(header.as_bytes());
+            reply(&buffer[..HEAD + bytes]);
             true
         })
     }
 }
 
 /// Fills the buffer, or reads to the end of the file. Returns `None` if that would block.
-fn read_at_once(file: impl AsFd, room: &mut [u8], offset: u64) -> Result<Option<usize>, Errno> {
-    let length = room.len();
-    let mut rooms = [std::io::IoSliceMut::new(room)];
-    let read = match rustix::io::preadv2(&file, &mut rooms, offset, ReadWriteFlags::NOWAIT) {
-        Err(Errno::OPNOTSUPP) if is_memory(&file)? => rustix::io::preadv(&file, &mut rooms, offset),
+fn read_at_once(file: impl AsFd, buffer: &mut [u8], offset: u64) -> Result<Option<usize>, Errno> {
+    let length = buffer.len();
+    let mut buffers = [std::io::IoSliceMut::new(buffer)];
+    let read = match rustix::io::preadv2(&file, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
+        Err(Errno::OPNOTSUPP) if is_memory(&file)? => rustix::io::preadv(&file, &mut buffers, offset),
         read => read,
     };
     match read {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_through_is_read_here() {
+    fn sequential_reads_are_served_locally() {
         let bytes: Vec<u8> = (0..PIECE * 3 + 5).map(|n| (n / 7) as u8).collect();
         let near = with_file(&file(&bytes), |_| {});
         let at = |from: usize| Some(bytes[from..bytes.len().min(from + PIECE as usize)].to_vec());
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_or_is_closed_meanwhile_is_not_kept() {
+    fn changed_or_closed_files_are_not_cached() {
         let file = file(&[1; 10]);
         assert!(contents(&with_file(&file, |_| {}), 0).is_some());
         let late: [fn(&LocalHome); 3] = [
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn who_seeks_about_asks_home() {
+    fn random_reads_go_to_home() {
         let (_home, fd_channel) = FdChannel::pair().unwrap();
         let near = LocalHome::new(Some(fd_channel));
         assert!(!(0..100).any(|n| asks(&near, (n * 37 % 100) * u64::from(PIECE))));

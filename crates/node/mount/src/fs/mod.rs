@@ -421,8 +421,8 @@ impl Files {
     }
 
     /// Applies a readiness notification from home and wakes the object's pollers.
-    pub fn ready(&self, pid: u32, handle: u64, look: handles::ReadinessSample) {
-        self.handles.notify_ready(handle, pid, look);
+    pub fn ready(&self, pid: u32, handle: u64, sample: handles::ReadinessSample) {
+        self.handles.notify_ready(handle, pid, sample);
         self.wake(handle);
     }
 

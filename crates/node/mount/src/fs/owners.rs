@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_known_is_nobody() {
+    fn unmapped_owners_get_the_overflow_id() {
         let owners = Owners::new((100_000, 100), Some(65536));
         for (owner, shown) in [
             ((0, 5), (0, 5)),

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn home_gets_what_was_stored() {
+    fn modified_bytes_are_sent_home() {
         let snapshots = PageSnapshots::default();
         assert_eq!(snapshots.begin(vec![7, 8]), [7, 8]);
         assert_eq!(snapshots.begin(vec![7, 9]), [9]);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_few() {
+    fn diff_range_count_is_bounded() {
         let before = [0; PAGE_BYTES];
         let every = |step: usize| {
             let mut after = before;
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn cache_is_bounded() {
         let snapshots = PageSnapshots::default();
         snapshots.begin(vec![7]);
         for page in 0..PAGES_MAX as u64 + 9 {

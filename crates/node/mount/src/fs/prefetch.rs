@@ -141,9 +141,9 @@ fn checked(
         }
         (PrefetchKey::Open { node, directory, .. }, Ok(body)) => {
             let (node, directory) = (*node, *directory);
-            let (open, told) = OpenReply::read_from_prefix(body).map_err(|_| malformed())?;
+            let (open, encoded) = OpenReply::read_from_prefix(body).map_err(|_| malformed())?;
             let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
-            if open.open_flags & kept != open_reply_flag::KEEP_CACHE || directory && !told.is_empty() {
+            if open.open_flags & kept != open_reply_flag::KEEP_CACHE || directory && !encoded.is_empty() {
                 return Err(malformed());
             }
             let brought = HomeResource::Open {
@@ -152,8 +152,8 @@ fn checked(
                 directory,
             };
             let mut body = body[..size_of::<OpenReply>()].to_vec();
-            if !told.is_empty() {
-                register_contents(shared, node, told, &mut body)?;
+            if !encoded.is_empty() {
+                register_contents(shared, node, encoded, &mut body)?;
             }
             Ok((Ok(body), brought))
         }
@@ -172,18 +172,23 @@ fn checked(
     }
 }
 
-/// Passes the file hashes or data attached to a prefetched `OPEN` reply (`told`) to the content cache
+/// Passes the file hashes or data attached to a prefetched `OPEN` reply (`encoded`) to the content cache
 /// immediately, and appends only the remaining metadata to `body`.
-fn register_contents(shared: &Shared, node: u64, told: &[u8], body: &mut Vec<u8>) -> Result<(), LinkError> {
+fn register_contents(
+    shared: &Shared,
+    node: u64,
+    encoded: &[u8],
+    body: &mut Vec<u8>,
+) -> Result<(), LinkError> {
     let Some(contents) = &shared.files.contents else {
         return Err(WireError::Malformed("prefetched reply").into());
     };
-    let said = contents::decode(told)?;
-    let mut reply = data_reply(0, &[body, told]);
+    let received = contents::decode(encoded)?;
+    let mut reply = data_reply(0, &[body, encoded]);
     contents.opened(node, &mut reply, true)?;
     let nothing = contents::Contents {
         info: ContentInfo::Nothing,
-        ..said
+        ..received
     };
     contents::append(body, &nothing);
     Ok(())

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_place_nothing_is_shared() {
+    fn nothing_is_shared_without_a_slot() {
         let memory = Area::create().unwrap();
         let leases = SharedBuffers::new(memory.as_fd()).unwrap();
         let (device, kernel) = socketpair(

@@ -68,19 +68,19 @@ impl Revalidator {
     /// # Errors
     /// Fails if the helper has exited.
     pub fn revalidate(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
-        let wish = RevalidateRequest {
+        let request = RevalidateRequest {
             node,
             connections: connections.into(),
         };
-        self.channel.write_all(wish.as_bytes())?;
+        self.channel.write_all(request.as_bytes())?;
         self.channel.read_exact(&mut [0])
     }
 }
 
 /// Forks the revalidation helper as a child of the caller, and returns its pid.
 pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
-    let looker = clone::fork_with(0, libc::SIGCHLD, None)?;
-    if looker == 0 {
+    let revalidator = clone::fork_with(0, libc::SIGCHLD, None)?;
+    if revalidator == 0 {
         let kept = roots.iter().map(AsRawFd::as_raw_fd);
         close_all_but(kept.chain([channel.as_raw_fd()]).collect());
         // The name is only for diagnostics.
@@ -88,16 +88,16 @@ pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
         let _ = run(&mut channel.into(), roots);
         exit_now(0);
     }
-    Ok(looker as u32)
+    Ok(revalidator as u32)
 }
 
 fn run(channel: &mut UnixStream, roots: &[OwnedFd]) -> io::Result<()> {
     channel.write_all(&std::process::id().to_ne_bytes())?;
     loop {
-        let mut wish = RevalidateRequest::default();
-        channel.read_exact(wish.as_mut_bytes())?;
-        let name = format!("{REVALIDATE_PREFIX}{}", wish.node);
-        for root in connections::select(roots, wish.connections.into()) {
+        let mut request = RevalidateRequest::default();
+        channel.read_exact(request.as_mut_bytes())?;
+        let name = format!("{REVALIDATE_PREFIX}{}", request.node);
+        for root in connections::select(roots, request.connections.into()) {
             // Only the lookup matters: its reply carries the attributes.
             let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
             let _ = rustix::fs::statx(root, &*name, flags, StatxFlags::SIZE);

@@ -219,20 +219,20 @@ impl State {
             file.is_renewing = false;
         }
         if is_ample {
-            if let Some(leave) = self
+            if let Some(lease) = self
                 .files
                 .get_mut(&handle)
                 .and_then(|file| file.lease_until.as_mut())
             {
-                *leave = now + LEASE_DURATION;
+                *lease = now + LEASE_DURATION;
             }
         } else {
-            for leave in self
+            for lease in self
                 .files
                 .values_mut()
                 .filter_map(|file| file.lease_until.as_mut())
             {
-                *leave = now;
+                *lease = now;
             }
         }
     }
@@ -248,13 +248,13 @@ impl WriteBehind {
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
         // A new open file inherits an error that has not been reported yet.
-        let told = entry.failures - u64::from(entry.failures > 0 && !entry.is_reported);
-        let leave = may.then(|| now + LEASE_DURATION);
+        let reported = entry.failures - u64::from(entry.failures > 0 && !entry.is_reported);
+        let lease = may.then(|| now + LEASE_DURATION);
         let file = File {
             node,
-            lease_until: leave,
+            lease_until: lease,
             is_renewing: false,
-            reported_failures: told,
+            reported_failures: reported,
             is_mappable,
         };
         state.files.insert(handle, file);
@@ -592,28 +592,28 @@ mod tests {
     }
 
     #[test]
-    fn only_with_leave_and_without_a_demand_to_wait() {
-        let mut door = Fixture::new();
-        door.open(1, true);
-        door.open(2, false);
-        assert!(door.is_behind(1, 10).is_some());
-        assert_eq!(door.is_behind(2, 10), None);
+    fn requires_a_lease_and_no_sync_flag() {
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
+        fixture.open(2, false);
+        assert!(fixture.is_behind(1, 10).is_some());
+        assert_eq!(fixture.is_behind(2, 10), None);
         for flag in [libc::O_SYNC, libc::O_DSYNC, libc::O_DIRECT] {
-            assert_eq!(door.write(1, 10, flag).0, Written::Waits { asks: false });
+            assert_eq!(fixture.write(1, 10, flag).0, Written::Waits { asks: false });
         }
     }
 
     #[test]
-    fn leave_wanes_and_is_renewed() {
-        let mut door = Fixture::new();
-        door.open(1, true);
-        door.now += LEASE_DURATION / 2;
-        let (first, _) = door.write(1, 10, 0);
+    fn lease_expires_and_is_renewed() {
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
+        fixture.now += LEASE_DURATION / 2;
+        let (first, _) = fixture.write(1, 10, 0);
         let Written::Accepted { unique, asks: true } = first else {
             panic!("{first:?}")
         };
         assert_eq!(
-            door.write(1, 10, 0).0,
+            fixture.write(1, 10, 0).0,
             Written::Accepted {
                 unique: unique + 1,
                 asks: false
@@ -623,99 +623,112 @@ mod tests {
             size: 10,
             padding: WRITE_BEHIND_ALLOWED,
         };
-        let word = door.write_behind.replied(unique, 0, ample.as_bytes(), door.now);
+        let word = fixture
+            .write_behind
+            .replied(unique, 0, ample.as_bytes(), fixture.now);
         assert_eq!(word, Some(WriteResult::Done));
-        door.now += LEASE_DURATION / 2;
-        assert!(door.is_behind(1, 10).is_some());
+        fixture.now += LEASE_DURATION / 2;
+        assert!(fixture.is_behind(1, 10).is_some());
         // Home has not renewed the lease in time.
-        door.now += LEASE_DURATION;
-        let (late, settling) = door.write(1, 10, 0);
+        fixture.now += LEASE_DURATION;
+        let (late, settling) = fixture.write(1, 10, 0);
         assert_eq!(late, Written::Waits { asks: false });
         assert!(settling.is_some());
     }
 
     #[test]
-    fn no_room_anywhere_is_no_leave_for_anybody() {
-        let mut door = Fixture::new();
-        door.open(1, true);
-        door.open(2, true);
-        let unique = door.is_behind(1, 10).unwrap();
+    fn full_disk_revokes_all_leases() {
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
+        fixture.open(2, true);
+        let unique = fixture.is_behind(1, 10).unwrap();
         let tight = WriteReply { size: 10, padding: 0 };
-        let word = door.write_behind.replied(unique, 0, tight.as_bytes(), door.now);
+        let word = fixture
+            .write_behind
+            .replied(unique, 0, tight.as_bytes(), fixture.now);
         assert_eq!(word, Some(WriteResult::Done));
-        let (waits, settling) = door.write(2, 10, 0);
+        let (waits, settling) = fixture.write(2, 10, 0);
         assert_eq!(waits, Written::Waits { asks: true });
         let mut ample = WriteReply {
             size: 10,
             padding: WRITE_BEHIND_ALLOWED,
         };
-        door.write_behind
-            .waited(settling.unwrap(), 0, ample.as_mut_bytes(), door.now);
+        fixture
+            .write_behind
+            .waited(settling.unwrap(), 0, ample.as_mut_bytes(), fixture.now);
         assert_eq!(ample.padding, 0, "the kernel is not shown it");
-        assert!(door.is_behind(2, 10).is_some());
-        assert_eq!(door.is_behind(1, 10), None);
+        assert!(fixture.is_behind(2, 10).is_some());
+        assert_eq!(fixture.is_behind(1, 10), None);
     }
 
     #[test]
-    fn what_is_under_way_is_bounded() {
-        let mut door = Fixture::new();
-        door.open(1, true);
+    fn in_flight_writes_are_bounded() {
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
         let mut sent = 0;
-        while door.is_behind(1, 1 << 20).is_some() {
+        while fixture.is_behind(1, 1 << 20).is_some() {
             sent += 1;
         }
         assert_eq!(sent, WINDOW_BYTES >> 20);
         // The reply to a synchronous write confirms all earlier writes.
-        let (_, settling) = door.write(1, 1 << 20, 0);
-        assert_eq!(door.closing(1), CloseMode::Behind);
-        door.now += LEASE_DURATION;
-        assert_eq!(door.closing(1), CloseMode::Waits);
+        let (_, settling) = fixture.write(1, 1 << 20, 0);
+        assert_eq!(fixture.closing(1), CloseMode::Behind);
+        fixture.now += LEASE_DURATION;
+        assert_eq!(fixture.closing(1), CloseMode::Waits);
         let mut reply = WriteReply::default();
-        door.write_behind
-            .waited(settling.unwrap(), 0, reply.as_mut_bytes(), door.now);
-        assert_eq!(door.closing(1), CloseMode::Settled);
-        door.now -= LEASE_DURATION;
+        fixture
+            .write_behind
+            .waited(settling.unwrap(), 0, reply.as_mut_bytes(), fixture.now);
+        assert_eq!(fixture.closing(1), CloseMode::Settled);
+        fixture.now -= LEASE_DURATION;
         let mut count = 0;
-        while door.is_behind(1, 1).is_some() {
+        while fixture.is_behind(1, 1).is_some() {
             count += 1;
         }
         assert_eq!(count, WINDOW_WRITES);
     }
 
     #[test]
-    fn an_error_is_told_once_to_each_open_file() {
-        let mut door = Fixture::new();
-        door.open(1, true);
-        door.open(2, true);
-        let unique = door.is_behind(1, 10).unwrap();
-        door.fails(unique, libc::ENOSPC);
-        assert_eq!(door.write(1, 10, 0).0, Written::Failed(libc::ENOSPC));
+    fn error_is_reported_once_per_open_file() {
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
+        fixture.open(2, true);
+        let unique = fixture.is_behind(1, 10).unwrap();
+        fixture.fails(unique, libc::ENOSPC);
+        assert_eq!(fixture.write(1, 10, 0).0, Written::Failed(libc::ENOSPC));
         // Writes through this file are now synchronous.
-        assert!(matches!(door.write(1, 10, 0).0, Written::Waits { .. }));
-        assert_eq!(door.closes(1), None);
-        assert_eq!(door.closing(2), CloseMode::Waits);
-        assert_eq!(door.closes(2), Some(libc::ENOSPC));
+        assert!(matches!(fixture.write(1, 10, 0).0, Written::Waits { .. }));
+        assert_eq!(fixture.closes(1), None);
+        assert_eq!(fixture.closing(2), CloseMode::Waits);
+        assert_eq!(fixture.closes(2), Some(libc::ENOSPC));
         // The error has been reported, so a new open file does not see it.
-        door.open(3, true);
-        assert_eq!(door.closes(3), None);
-        let unique = door.is_behind(3, 10).unwrap();
-        door.fails(unique, libc::EIO);
-        door.write_behind.released(3);
-        door.open(4, true);
-        assert_eq!(door.closes(4), Some(libc::EIO), "no notification had been sent");
+        fixture.open(3, true);
+        assert_eq!(fixture.closes(3), None);
+        let unique = fixture.is_behind(3, 10).unwrap();
+        fixture.fails(unique, libc::EIO);
+        fixture.write_behind.released(3);
+        fixture.open(4, true);
+        assert_eq!(
+            fixture.closes(4),
+            Some(libc::EIO),
+            "no notification had been sent"
+        );
     }
 
     #[test]
     fn a_close_that_succeeds_at_home_may_still_fail() {
-        let mut door = Fixture::new();
-        door.open(1, true);
-        let unique = door.is_behind(1, 10).unwrap();
-        let settling = door.write_behind.sync_point(1);
-        door.fails(unique, libc::ENOSPC);
-        assert_eq!(door.write_behind.settled(settling, 0), Some(libc::ENOSPC));
-        assert_eq!(door.write_behind.settled(settling, 0), None);
+        let mut fixture = Fixture::new();
+        fixture.open(1, true);
+        let unique = fixture.is_behind(1, 10).unwrap();
+        let settling = fixture.write_behind.sync_point(1);
+        fixture.fails(unique, libc::ENOSPC);
+        assert_eq!(fixture.write_behind.settled(settling, 0), Some(libc::ENOSPC));
+        assert_eq!(fixture.write_behind.settled(settling, 0), None);
         // Replies that match no unconfirmed write are ignored.
-        assert_eq!(door.write_behind.replied(unique, -libc::EIO, &[], door.now), None);
-        assert_eq!(door.write_behind.replied(99, 0, &[], door.now), None);
+        assert_eq!(
+            fixture.write_behind.replied(unique, -libc::EIO, &[], fixture.now),
+            None
+        );
+        assert_eq!(fixture.write_behind.replied(99, 0, &[], fixture.now), None);
     }
 }

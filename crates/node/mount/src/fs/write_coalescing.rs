@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_made_longer_by_the_one_behind_it() {
+    fn adjacent_write_extends_the_previous_one() {
         let request = |offset: u64, data: &[u8]| {
             let header = RequestHeader {
                 length: (WRITE_HEAD_BYTES + data.len()) as u32,
@@ -258,48 +258,51 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_closely_is_one_write() {
-        let mut door = Fixture::new();
+    fn rapid_writes_are_coalesced() {
+        let mut fixture = Fixture::new();
         for (offset, data) in [(0, "ab"), (2, "c"), (3, "def"), (6, "g")] {
             // The kernel sets `KILL_SUIDGID` for guests, which have no capabilities outside their sandbox.
             let flags = write_flag::BEHIND | write_flag::KILL_SUIDGID;
-            door.write_as(1, offset, data.as_bytes(), flags);
+            fixture.write_as(1, offset, data.as_bytes(), flags);
         }
-        door.other(b"other");
-        let all = door.until(b"other").concat();
+        fixture.other(b"other");
+        let all = fixture.until(b"other").concat();
         assert_eq!(all, b"abcdefg");
         // The number of frames depends on timing.
-        assert_eq!(door.joined.last.lock().unwrap().as_ref().unwrap().head.end(), 7);
+        assert_eq!(
+            fixture.joined.last.lock().unwrap().as_ref().unwrap().head.end(),
+            7
+        );
     }
 
     #[test]
-    fn nobody_has_to_say_anything_for_it_to_go() {
-        let mut door = Fixture::new();
-        door.write(1, 0, b"ab");
-        assert_eq!(door.next(), (1, 0, b"ab".to_vec()));
+    fn held_write_is_flushed_automatically() {
+        let mut fixture = Fixture::new();
+        fixture.write(1, 0, b"ab");
+        assert_eq!(fixture.next(), (1, 0, b"ab".to_vec()));
         // The thread that sends held frames is idle by now, or soon will be.
         for pause in [0, 30] {
             std::thread::sleep(Duration::from_millis(pause));
-            door.write(1, 8, b"x");
-            assert_eq!(door.next(), (1, 8, b"x".to_vec()));
+            fixture.write(1, 8, b"x");
+            assert_eq!(fixture.next(), (1, 8, b"x".to_vec()));
         }
     }
 
     #[test]
-    fn others_are_others() {
-        let mut door = Fixture::new();
-        door.write(1, 0, b"ab");
-        door.now += COALESCE_INTERVAL;
-        door.write(1, 2, b"c");
+    fn unrelated_writes_are_not_coalesced() {
+        let mut fixture = Fixture::new();
+        fixture.write(1, 0, b"ab");
+        fixture.now += COALESCE_INTERVAL;
+        fixture.write(1, 2, b"c");
         // Not coalesced: a different file, a different offset, a synchronous write and a late write.
-        door.write(2, 3, b"d");
-        door.write(2, 9, b"e");
-        door.write_as(2, 10, b"f", 0);
-        door.write(2, 11, b"g");
-        door.write_as(2, 12, b"h", write_flag::BEHIND | write_flag::KILL_SUIDGID);
-        door.now += COALESCE_INTERVAL;
-        door.write_as(2, 13, b"i", write_flag::BEHIND | write_flag::KILL_SUIDGID);
-        let seen: Vec<_> = (0..8).map(|_| door.next()).collect();
+        fixture.write(2, 3, b"d");
+        fixture.write(2, 9, b"e");
+        fixture.write_as(2, 10, b"f", 0);
+        fixture.write(2, 11, b"g");
+        fixture.write_as(2, 12, b"h", write_flag::BEHIND | write_flag::KILL_SUIDGID);
+        fixture.now += COALESCE_INTERVAL;
+        fixture.write_as(2, 13, b"i", write_flag::BEHIND | write_flag::KILL_SUIDGID);
+        let seen: Vec<_> = (0..8).map(|_| fixture.next()).collect();
         let data: Vec<&[u8]> = seen.iter().map(|(_, _, data)| &data[..]).collect();
         assert_eq!(data, [&b"ab"[..], b"c", b"d", b"e", b"f", b"g", b"h", b"i"]);
         assert_eq!(seen[7].1, 13);
@@ -307,13 +310,13 @@ mod tests {
 
     #[test]
     fn no_write_becomes_too_long() {
-        let mut door = Fixture::new();
+        let mut fixture = Fixture::new();
         let data = vec![7; SMALL_BYTES_MAX];
         for at in 0..20 {
-            door.write(1, (at * SMALL_BYTES_MAX) as u64, &data);
+            fixture.write(1, (at * SMALL_BYTES_MAX) as u64, &data);
         }
-        door.other(b"other");
-        let all = door.until(b"other");
+        fixture.other(b"other");
+        let all = fixture.until(b"other");
         assert!(all.iter().all(|data| data.len() <= COALESCED_BYTES_MAX));
         assert_eq!(all.concat().len(), 20 * SMALL_BYTES_MAX);
     }

@@ -105,7 +105,7 @@ impl Simulation {
             due: Time::ZERO,
             call: 0,
         };
-        let mut world = Self {
+        let mut simulation = Self {
             random: Random::new(seed),
             network: Network::new(Random::new(seed + 1_000_000), if is_lossy { 8 } else { 0 }),
             is_lossy,
@@ -119,14 +119,14 @@ impl Simulation {
             lost: 0,
         };
         for number in 0..NODES as u64 {
-            world.nodes.push(Node {
+            simulation.nodes.push(Node {
                 hub: Hub::new(seed + number, 0),
                 opens: Some(Time::ZERO),
                 // Start each node at a different fencing token, as if after earlier grants.
                 tokens: 1 + 1000 * number,
             });
         }
-        world
+        simulation
     }
 
     fn now(&self) -> Now {
@@ -371,22 +371,22 @@ impl Simulation {
 
 /// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = Simulation::new(seed);
+    let mut simulation = Simulation::new(seed);
     for _ in 0..steps {
-        world.step();
+        simulation.step();
     }
-    world.recover();
+    simulation.recover();
     for index in 0..HOMES {
-        if !matches!(world.homes[index].state, State::Idle) {
-            world.finish(index, RegisterOperation::Nothing);
+        if !matches!(simulation.homes[index].state, State::Idle) {
+            simulation.finish(index, RegisterOperation::Nothing);
         }
     }
-    let history = History::from_actions(world.history);
+    let history = History::from_actions(simulation.history);
     assert!(
         WGLChecker::<Counter>::is_linearizable(history),
         "not linearizable"
     );
-    (world.refused, world.lost)
+    (simulation.refused, simulation.lost)
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl Simulation {
             hub.open(connection, connection.0 as u32, Some("box".into()));
         }
         hub.open(OTHER, 3, None);
-        let mut world = Self {
+        let mut simulation = Self {
             random: Random::new(seed),
             hub,
             now: 0,
@@ -78,8 +78,8 @@ impl Simulation {
             lent: 0,
             settled: 0,
         };
-        world.tell(BACK, "receive", Vec::new());
-        world
+        simulation.tell(BACK, "receive", Vec::new());
+        simulation
     }
 
     fn tell(&mut self, connection: Connection, line: &str, body: Vec<u8>) {
@@ -261,16 +261,16 @@ impl Simulation {
 /// Runs one simulation. Returns how many direct channels between the clients were opened, and how many closed
 /// with outstanding messages.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = Simulation::new(seed);
-    (0..steps).for_each(|_| world.step());
-    world.is_ending = true;
+    let mut simulation = Simulation::new(seed);
+    (0..steps).for_each(|_| simulation.step());
+    simulation.is_ending = true;
     // Run long enough for all messages to arrive.
-    (0..20 * steps).for_each(|_| world.step());
-    if world.is_call {
-        assert_eq!(world.answered, world.written);
+    (0..20 * steps).for_each(|_| simulation.step());
+    if simulation.is_call {
+        assert_eq!(simulation.answered, simulation.written);
     }
-    assert_eq!(world.received, (1..=world.written).collect::<Vec<_>>());
-    (world.lent, world.settled)
+    assert_eq!(simulation.received, (1..=simulation.written).collect::<Vec<_>>());
+    (simulation.lent, simulation.settled)
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
 /// When one endpoint of a direct mailbox channel fails, the outstanding messages are recovered from the
 /// other.
 #[test]
-fn what_a_lost_end_had_is_not_lost() {
+fn messages_survive_a_lost_endpoint() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
     for text in ["a", "b", "c"] {
         let packet = sender.write(text.into()).unwrap().unwrap();
@@ -350,7 +350,7 @@ fn a_server_keeps_the_call_of_a_lost_caller() {
 }
 
 #[test]
-fn an_end_believes_nothing_that_cannot_be() {
+fn endpoint_rejects_impossible_input() {
     let packet = |number, done| Packet {
         number,
         done,
@@ -373,7 +373,7 @@ fn an_end_believes_nothing_that_cannot_be() {
 /// A polling client is woken by a new message, and a server by its own reply if the next call is already
 /// queued.
 #[test]
-fn an_end_says_when_there_is_something_new() {
+fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
     assert!(!server.take_wakeup());
     for text in ["a", "b"] {

@@ -233,28 +233,32 @@ impl Simulation {
 
 /// Runs one simulation and returns the numbers of redelivered messages and lost connections.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = Simulation::new(seed);
+    let mut simulation = Simulation::new(seed);
     for _ in 0..steps {
-        world.step();
+        simulation.step();
     }
-    world.is_fault_free = true;
-    world.network.heal();
-    let end = world.network.now + FAULT_FREE_TIME;
-    while world.network.now < end {
-        world.step();
+    simulation.is_fault_free = true;
+    simulation.network.heal();
+    let end = simulation.network.now + FAULT_FREE_TIME;
+    while simulation.network.now < end {
+        simulation.step();
     }
-    let lost: Vec<_> = world.kept.difference(&world.received).collect();
+    let lost: Vec<_> = simulation.kept.difference(&simulation.received).collect();
     assert!(lost.is_empty(), "{lost:?} are lost");
-    assert!(world.kept.len() >= KEPT_MIN, "{} were kept", world.kept.len());
+    assert!(
+        simulation.kept.len() >= KEPT_MIN,
+        "{} were kept",
+        simulation.kept.len()
+    );
     let of_role = |role| (0..CLIENTS.len()).filter(move |index| CLIENTS[*index] == role);
     let services: BTreeSet<_> = of_role(Role::Service)
-        .flat_map(|index| world.clients[index].services.clone())
+        .flat_map(|index| simulation.clients[index].services.clone())
         .collect();
     assert_eq!(services.len(), 3);
     for watcher in of_role(Role::Watcher) {
-        assert_eq!(world.clients[watcher].services, services);
+        assert_eq!(simulation.clients[watcher].services, services);
     }
-    (world.repeated, world.ended)
+    (simulation.repeated, simulation.ended)
 }
 
 #[test]

@@ -117,7 +117,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let mut world = Self {
+        let mut simulation = Self {
             random: Random::new(seed),
             hub: Hub::new(seed, 0),
             now: Time::ZERO,
@@ -132,12 +132,12 @@ impl Simulation {
             refused: 0,
             lost: 0,
         };
-        world.hub.add_tokens(world.now(), 1..u64::MAX);
+        simulation.hub.add_tokens(simulation.now(), 1..u64::MAX);
         for _ in 0..5 {
-            let client = world.connect();
-            world.clients.push(client);
+            let client = simulation.connect();
+            simulation.clients.push(client);
         }
-        world
+        simulation
     }
 
     fn now(&self) -> Now {
@@ -319,21 +319,21 @@ impl Simulation {
 
 /// Runs one simulation and returns the numbers of rejected writers and lost locks.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
-    let mut world = Simulation::new(seed);
+    let mut simulation = Simulation::new(seed);
     for _ in 0..steps {
-        world.step();
+        simulation.step();
     }
-    for index in 0..world.clients.len() {
-        world.finish(index, RegisterOperation::Nothing);
+    for index in 0..simulation.clients.len() {
+        simulation.finish(index, RegisterOperation::Nothing);
     }
-    if !world.history.is_empty() {
-        let history = History::from_actions(world.history);
+    if !simulation.history.is_empty() {
+        let history = History::from_actions(simulation.history);
         assert!(
             WGLChecker::<Counter>::is_linearizable(history),
             "not linearizable"
         );
     }
-    (world.refused, world.lost)
+    (simulation.refused, simulation.lost)
 }
 
 /// Runs a simulation with many seeds, or with the one in `AFIELD_SIMULATION_SEED`.
@@ -359,13 +359,13 @@ pub fn run_all(runs: u64, steps: u64, run: impl Fn(u64, u64) -> (u32, u32) + std
 }
 
 #[test]
-fn what_a_lock_protects_is_linearizable() {
+fn locked_operations_are_linearizable() {
     run_all(100, 400, run);
 }
 
 /// Simulates one coordination server and its failing clients for a million steps.
 #[test]
 #[ignore = "long run"]
-fn what_a_lock_protects_is_linearizable_for_long() {
+fn locked_operations_are_linearizable_for_long() {
     run_all(2500, 400, run);
 }

@@ -41,7 +41,8 @@ pub enum Binding {
 }
 
 impl Image {
-    /// Has the restored process reopen `/proc/PID/NAME`. Returns false if the name belongs to a thread that has exited.
+    /// Reopens `/proc/PID/NAME` in the restored process. Returns false if the name belongs to a thread that
+    /// has exited.
     pub fn bind_proc_file(&mut self, number: u32, name: &str, flags: u32, offset: u64) -> bool {
         let (thread, path) = match name.strip_prefix("task/") {
             None => (Some(0), format!("self/{name}")),
@@ -61,7 +62,7 @@ impl Image {
         thread.is_some()
     }
 
-    /// Has the restored process repeat those registrations of an epoll instance that are for a signalfd.
+    /// Repeats an epoll instance's signalfd registrations in the restored process.
     pub fn bind_signal_watches(&mut self, epoll: u32, registrations: &[(u32, u32, u64)], signalfds: &[u32]) {
         let bound = registrations
             .iter()

@@ -44,7 +44,7 @@ fn kernel_parts(mappings: &[Mapping]) -> Vec<(&str, Span)> {
 /// Finds a range that is unmapped in both address spaces.
 fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     // Start above non-PIE executables and far below the kernel's mmap area.
-    let mut room = Span {
+    let mut free_range = Span {
         start: 0x2_0000_0000,
         end: 0x2_0000_0000 + length,
     };
@@ -53,14 +53,14 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     for span in taken {
         // The gap keeps the kernel from merging copies of the vDSO with their neighbours.
         let end = span.end + PAGE_BYTES;
-        if (Span { end, ..span }).overlaps(&room) {
-            room = Span {
+        if (Span { end, ..span }).overlaps(&free_range) {
+            free_range = Span {
                 start: end,
                 end: end + length,
             };
         }
     }
-    room
+    free_range
 }
 
 pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> Result<Layout, Error> {
@@ -77,7 +77,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
     // Leave one unmapped page between the vDSO and the scratch memory.
-    let room = find_free_range(
+    let free_range = find_free_range(
         from.length() + PAGE_BYTES + scratch_bytes,
         [&present, &image.mappings],
     );
@@ -94,10 +94,10 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         }
         Ok(())
     };
-    move_kernel(injector, from.start, room.start)?;
+    move_kernel(injector, from.start, free_range.start)?;
     let kept = Span {
-        start: room.start,
-        end: room.start + from.length(),
+        start: free_range.start,
+        end: free_range.start + from.length(),
     };
     for span in [
         Span {
@@ -114,7 +114,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     }
     let scratch = Span {
         start: kept.end + PAGE_BYTES,
-        end: room.end,
+        end: free_range.end,
     };
     let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;

@@ -24,7 +24,7 @@ const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_EXITKILL;
 
 /// Timeout for every wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a memory chunk.
 const PIECE_BYTES: usize = 1 << 20;
@@ -59,14 +59,14 @@ impl Drop for Directory {
     }
 }
 
-/// Polls `look` until it returns a value. Panics on timeout.
-pub fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls `poll` until it returns a value. Panics on timeout.
+pub fn await_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}: waited in vain");
+        assert!(begun.elapsed() < TIMEOUT, "{what}: waited in vain");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -136,7 +136,7 @@ impl Running {
         let held = StoppedProcess::stop(self.pid).unwrap();
         let mut image = held.capture();
         see(&mut image);
-        let (moved, skeleton) = Self::enter_world(directory, &image, self.output.clone());
+        let (moved, skeleton) = Self::enter_sandbox(directory, &image, self.output.clone());
         skeleton.fill(image, self.pid, held.threads.len());
         self.end(&held.threads);
         moved
@@ -149,7 +149,7 @@ impl Running {
         let early = held.capture();
         let mut tracking = Tracking::begin(held.threads[0], &early).unwrap();
         held.release();
-        let (moved, skeleton) = Self::enter_world(directory, &early, self.output.clone());
+        let (moved, skeleton) = Self::enter_sandbox(directory, &early, self.output.clone());
         let mut restore = Restore::begin(skeleton.leader, early, &skeleton.files).unwrap();
         let fill = |mut pages: Pages| {
             let mut piece = Vec::new();
@@ -183,7 +183,7 @@ impl Running {
     }
 
     /// Starts the process into which the image will be restored, in new namespaces and with the image's pid.
-    fn enter_world(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
+    fn enter_sandbox(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
         let program = directory.0.join("skeleton");
         if !program.exists() {
             fs::write(&program, SKELETON).unwrap();
@@ -257,7 +257,7 @@ impl Running {
         };
         // A failed `replace` must leave the process unchanged.
         assert!(replace(&held.threads, &image, &[], &nowhere).is_err());
-        let (moved, skeleton) = Self::enter_world(directory, &image, self.output.clone());
+        let (moved, skeleton) = Self::enter_sandbox(directory, &image, self.output.clone());
         skeleton.fill(image.clone(), self.pid, held.threads.len());
         replace(&held.threads, &image, &[], &program).unwrap();
         ptrace::detach(self.pid, 0).unwrap();

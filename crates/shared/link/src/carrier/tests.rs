@@ -169,9 +169,9 @@ fn frames_arrive_once_and_in_order_though_connections_are_cut() {
 }
 
 #[test]
-fn both_ends_agree_that_it_is_over_when_the_grace_time_is() {
+fn both_ends_close_when_the_grace_period_expires() {
     let (home, node, relay) = pair(&quick(700));
-    let (tell, told) = mpsc::channel();
+    let (tell, receiver) = mpsc::channel();
     home.on_event(move |event| {
         let _ = tell.send(event);
     });
@@ -193,7 +193,7 @@ fn both_ends_agree_that_it_is_over_when_the_grace_time_is() {
     }
     assert!(began.elapsed() >= Duration::from_millis(600));
     let heard: Vec<_> = (0..2)
-        .map(|_| told.recv_timeout(Duration::from_secs(5)).unwrap())
+        .map(|_| receiver.recv_timeout(Duration::from_secs(5)).unwrap())
         .collect();
     assert_eq!(heard, [LinkEvent::Down, LinkEvent::Dead]);
 }
@@ -249,7 +249,7 @@ fn an_orderly_end_comes_after_everything_that_was_sent() {
 
 /// The writer fills the receive window and its send queue before the peer starts reading.
 #[test]
-fn a_writer_that_waits_gets_on_when_the_other_reads() {
+fn blocked_writer_resumes_when_the_peer_reads() {
     let limits = Limits {
         window_bytes: 1 << 20,
         ..quick(20_000)
@@ -277,7 +277,7 @@ fn a_writer_that_waits_gets_on_when_the_other_reads() {
 }
 
 #[test]
-fn news_go_around_frames() {
+fn piggybacked_updates_surround_frames() {
     use crate::stream::{Socket, split, tests::check_piggyback_order};
     let (home, node, _relay) = pair(&quick(20_000));
     let (_, writer) = split(Socket::Carried(home.clone())).unwrap();
@@ -288,7 +288,7 @@ fn news_go_around_frames() {
 }
 
 #[test]
-fn who_does_not_know_the_secret_is_sent_away() {
+fn wrong_secret_is_rejected() {
     let (home, node, _relay) = pair(&Limits::default());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let thief = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

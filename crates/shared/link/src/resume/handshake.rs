@@ -152,12 +152,12 @@ impl Handshake {
             Side::NodeResumes {
                 nonce,
                 secret,
-                transcript: said,
-            } => match said {
+                transcript: incoming,
+            } => match incoming {
                 None => {
                     let resume: Resume = read(message)?;
                     let challenge = resume.challenge(&self.limits, received, *nonce, secret)?;
-                    *said = Some((resume, challenge));
+                    *incoming = Some((resume, challenge));
                     Ok(Step {
                         output: challenge.as_bytes().to_vec(),
                         outcome: None,

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_are_smoothed_and_silence_ends_it() {
+    fn rtt_is_smoothed_and_silence_times_out() {
         let limits = Limits::default();
         let mut pulse = Keepalive::new(&limits);
         let mut now = Duration::from_secs(9);

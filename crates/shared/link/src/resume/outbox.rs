@@ -361,21 +361,21 @@ impl Outbox {
         received: u64,
     ) {
         let all = std::iter::once(&head[..]).chain(parts.iter().copied());
-        let (mut left, mut room, mut flags) = (length, 0, FIRST);
+        let (mut left, mut capacity, mut flags) = (length, 0, FIRST);
         for mut part in all {
             while !part.is_empty() {
-                if room == 0 {
-                    room = left.min(self.limits.fragment_bytes_max);
-                    left -= room;
+                if capacity == 0 {
+                    capacity = left.min(self.limits.fragment_bytes_max);
+                    left -= capacity;
                     if left == 0 {
                         flags |= LAST;
                     }
-                    self.push_header(flags, room, 0, received);
+                    self.push_header(flags, capacity, 0, received);
                     flags = 0;
                 }
-                let (now, later) = part.split_at(part.len().min(room));
+                let (now, later) = part.split_at(part.len().min(capacity));
                 self.send_buffer.extend(now);
-                room -= now.len();
+                capacity -= now.len();
                 part = later;
             }
         }

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_knows_the_secret_resumes() {
+    fn resuming_requires_the_secret() {
         let limits = Limits::default();
         let secret = Secret([7; 32]);
         let resume = Resume::new(&limits, 3, 10, [1; 32]);

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_queue() {
+    fn buffer_is_fifo() {
         let mut kept = SendBuffer::default();
         let mut model = VecDeque::new();
         let mut seed = 1_u32;

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn much_goes_both_ways_at_once() {
+    fn full_duplex_bulk_transfer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let far = listener.accept().unwrap().0;

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_can_be_set() {
+    fn reported_options_can_be_set() {
         let (one, other) = UnixStream::pair().unwrap();
         one.set_read_timeout(Some(std::time::Duration::from_millis(1500)))
             .unwrap();

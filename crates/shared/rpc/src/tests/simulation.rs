@@ -183,7 +183,7 @@ impl Simulator {
         };
         let clients = 1 + random.below(4) as usize;
         let servers = 1 + random.below(3) as usize;
-        let mut world = Self {
+        let mut simulation = Self {
             random,
             faults,
             nodes: Vec::new(),
@@ -198,11 +198,11 @@ impl Simulator {
         };
         for index in 0..clients + servers {
             let clock = Clock {
-                offset_us: world.random.below(1_000_000_000),
-                rate: 850 + world.random.below(300),
+                offset_us: simulation.random.below(1_000_000_000),
+                rate: 850 + simulation.random.below(300),
             };
-            let core = world.new_core(index, 1, servers);
-            world.nodes.push(Node {
+            let core = simulation.new_core(index, 1, servers);
+            simulation.nodes.push(Node {
                 core,
                 clock,
                 incarnation: 1,
@@ -211,15 +211,15 @@ impl Simulator {
             });
         }
         for node in 0..clients {
-            world.schedule(1, SimulatedEvent::Calls { node });
+            simulation.schedule(1, SimulatedEvent::Calls { node });
         }
-        if world.faults.crashes {
-            world.schedule(3_000_000, SimulatedEvent::Crash { node: 0 });
+        if simulation.faults.crashes {
+            simulation.schedule(3_000_000, SimulatedEvent::Crash { node: 0 });
         }
-        if world.faults.partitions {
-            world.schedule(2_000_000, SimulatedEvent::Partition);
+        if simulation.faults.partitions {
+            simulation.schedule(2_000_000, SimulatedEvent::Partition);
         }
-        world
+        simulation
     }
 
     fn new_core(&self, index: usize, life: u32, servers: usize) -> Core {
@@ -520,7 +520,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn semantics_hold_whatever_happens() {
+fn call_semantics_hold_under_faults() {
     let one = number("AFIELD_SIMULATION_SEED");
     let seeds = match one {
         Some(seed) => seed..seed + 1,
@@ -529,14 +529,14 @@ fn semantics_hold_whatever_happens() {
     let (mut events, mut calls, mut well) = (0, 0, 0);
     for seed in seeds {
         let outcome = std::panic::catch_unwind(|| {
-            let mut world = Simulator::new(seed);
-            world.run(10_000);
-            let well = world
+            let mut simulation = Simulator::new(seed);
+            simulation.run(10_000);
+            let well = simulation
                 .records
                 .iter()
                 .filter(|truth| truth.result == Some(Ok(())))
                 .count();
-            (world.events, world.records.len(), well)
+            (simulation.events, simulation.records.len(), well)
         });
         match outcome {
             Ok((some, made, ended_well)) => {

@@ -180,7 +180,7 @@ fn answers_may_come_later_or_never() {
 }
 
 #[test]
-fn time_is_limited_and_an_end_ends_all() {
+fn calls_time_out_and_close_fails_all() {
     let pair = pair();
     let limit = Duration::from_millis(50);
     let operation = "wait";
@@ -194,7 +194,7 @@ fn time_is_limited_and_an_end_ends_all() {
 }
 
 #[test]
-fn a_peer_that_breaks_the_rules_is_found_out() {
+fn protocol_violations_are_detected() {
     let pair = pair();
     pair.client.hint("x".into()).unwrap();
     let message = pair.to_far.recv().unwrap();

@@ -111,8 +111,8 @@ impl Planner {
                 && machine.is_free_for_long(now)
                 && machine.cpu >= self.profiles.required_cpu(&followed.program)
                 && memory >= followed.memory;
-            let room = machine.idle_cpus(now, usual).min(1.0);
-            is_possible.then(|| (cost + compute_seconds(left, home_speed, load) / room, site))
+            let idle_cpus = machine.idle_cpus(now, usual).min(1.0);
+            is_possible.then(|| (cost + compute_seconds(left, home_speed, load) / idle_cpus, site))
         });
         let (there, to) = times.min_by(|(one, _), (other, _)| one.total_cmp(other))?;
         if here < there * GAIN_FACTOR || here < there + GAIN_SECONDS_MIN {

@@ -17,9 +17,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A deputy's messages to its guest, buffered during a migration.
 #[derive(Debug, Default)]
-pub struct News(Vec<FromDeputy>);
+pub struct BufferedMessages(Vec<FromDeputy>);
 
-impl News {
+impl BufferedMessages {
     /// Buffers a message addressed to the guest. Returns any other message.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
@@ -61,7 +61,7 @@ impl Migration<'_> {
         if status.buffered_messages.is_some() {
             return Err(Refusal::temporary("it is being moved already"));
         }
-        status.buffered_messages = Some(News::default());
+        status.buffered_messages = Some(BufferedMessages::default());
         Ok(())
     }
 
@@ -118,7 +118,7 @@ impl Migration<'_> {
             let mut status = lock(&deputy.status);
             status.directory = way;
             status.has_area = false;
-            // The target has not been told yet.
+            // The nice value has not been sent to the target yet.
             status.nice = 0;
             (
                 status.buffered_messages.take().unwrap_or_default(),
@@ -184,7 +184,7 @@ impl Migration<'_> {
     }
 
     /// Delivers the deputy's buffered messages, in order, to the session that has the guest.
-    fn deliver(&self, session: &Arc<Session>, news: News) {
+    fn deliver(&self, session: &Arc<Session>, news: BufferedMessages) {
         for message in news.0 {
             if let Err(error) = session.handle_message(&self.deputy, 0, message, None) {
                 session.end(&error);

@@ -2,7 +2,7 @@
 //!
 //! Record locks belong to the deputy process, which does not move. Locks on an open file description are held
 //! by the per-session file service. Before the guest leaves, such a file is handed to the deputy together
-//! with its lock (`give_locked` in the file service).
+//! with its lock (`transfer_locked_file` in the file service).
 
 use afield_abi::state::descriptors::DIRECTORY_LOCK;
 use afield_home_sys::thread::lock;

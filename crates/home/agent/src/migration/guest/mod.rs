@@ -17,7 +17,7 @@ use super::driver::{Failure, Sink, Snapshot, Source};
 use super::memory::MemoryReader;
 use super::removed::{Aliases, has_name};
 use super::stopped::{Awake, check_awake};
-use super::{flatten_refusal, told};
+use super::{flatten_refusal, flatten_reply};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -129,7 +129,7 @@ impl Source for Guests<'_> {
         }
         self.tracked = Some(pid);
         let (guest, pause_ns) = flatten_refusal(&source.name, source.node.precopy(pid))?;
-        told(&source.name, source.node.round(pid))?;
+        flatten_reply(&source.name, source.node.round(pid))?;
         Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
     }
 

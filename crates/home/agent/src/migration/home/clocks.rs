@@ -8,7 +8,7 @@ use std::time::Duration;
 use afield_export::files::rights::Rights;
 use afield_image::{Clocks, Image};
 
-use crate::migration::Why;
+use crate::migration::ReturnReason;
 
 /// `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
@@ -27,10 +27,10 @@ pub(super) struct Pause {
 impl Pause {
     /// Returns how long a process migrating home for the reason `why` may be paused for home's clocks to
     /// catch up. If it needs longer, it stays on its node.
-    pub(super) fn limit(why: Why<'_>) -> Duration {
+    pub(super) fn limit(why: ReturnReason<'_>) -> Duration {
         match why {
-            Why::Waits(..) => Clocks::TOLERANCE,
-            Why::Drained => Duration::from_secs(24 * 3600),
+            ReturnReason::Waits(..) => Clocks::TOLERANCE,
+            ReturnReason::Drained => Duration::from_secs(24 * 3600),
             _ => Duration::from_secs(300),
         }
     }

@@ -46,7 +46,7 @@ pub(super) struct InboundMigration<'a> {
 pub(super) struct Guest {
     /// Memory copied before the guest was stopped.
     precopy: VecDeque<Vec<u8>>,
-    luggage: RestoreSpec,
+    restore_spec: RestoreSpec,
     image: Image,
     /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
     files: Vec<i32>,
@@ -75,7 +75,7 @@ impl InboundMigration<'_> {
         shared: &mut SharedFiles,
     ) -> Result<Guest, String> {
         walks::refuse_walk(&guest.spawn, &image, precopy.iter().chain(&pieces))?;
-        let mut luggage = RestoreSpec {
+        let mut restore_spec = RestoreSpec {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,
             program: 0,
@@ -88,30 +88,30 @@ impl InboundMigration<'_> {
             agent: std::process::id(),
             locked: record_locks(self.deputy.pid),
         };
-        if image.files.iter().filter(|file| !file.memory).count() != luggage.mapped.len() {
+        if image.files.iter().filter(|file| !file.memory).count() != restore_spec.mapped.len() {
             return Err("its image does not fit".to_owned());
         }
         let mut files = Vec::with_capacity(image.files.len());
-        let mut numbers = first_mapped(&luggage.descriptors) as i32..;
-        let mut mapped = std::mem::take(&mut luggage.mapped).into_iter();
+        let mut numbers = first_mapped(&restore_spec.descriptors) as i32..;
+        let mut mapped = std::mem::take(&mut restore_spec.mapped).into_iter();
         for (index, file) in image.files.iter().enumerate() {
             if index == image.executable as usize {
-                luggage.program = luggage.mapped.len() as u32;
+                restore_spec.program = restore_spec.mapped.len() as u32;
             }
             let object = match file.memory {
                 false => mapped.next(),
                 true => afield_sharing::mapped_memory(&image, index),
             };
-            let opened = object.map(|object| luggage.mapped.push(object));
+            let opened = object.map(|object| restore_spec.mapped.push(object));
             files.push(opened.and_then(|()| numbers.next()).unwrap_or(-1));
         }
         let is_kept = |(file, number): (&MappedFile, &i32)| {
-            (!file.memory && luggage.locked.contains(&file.inode)).then_some(*number)
+            (!file.memory && restore_spec.locked.contains(&file.inode)).then_some(*number)
         };
         let kept = image.files.iter().zip(&files).filter_map(is_kept).collect();
         let mut count = 0;
-        let mapped = (first_mapped(&luggage.descriptors)..=u32::MAX).zip(&mut luggage.mapped);
-        let open = luggage
+        let mapped = (first_mapped(&restore_spec.descriptors)..=u32::MAX).zip(&mut restore_spec.mapped);
+        let open = restore_spec
             .descriptors
             .iter_mut()
             .map(|open| (open.number, &mut open.object));
@@ -141,15 +141,15 @@ impl InboundMigration<'_> {
                 }
                 _ => continue,
             };
-            let told = self
+            let sent = self
                 .source
                 .send_message(&self.deputy, 0, &ToDeputy::RestoreFile, Some(file));
-            told.map_err(|error| error.to_string())?;
+            sent.map_err(|error| error.to_string())?;
             count += 1;
         }
         Ok(Guest {
             precopy,
-            luggage,
+            restore_spec,
             image,
             kept,
             files,
@@ -162,7 +162,7 @@ impl InboundMigration<'_> {
     /// deputy.
     pub(super) fn rehearse(&self, guest: &mut Guest) -> Result<(), Refusal> {
         let keeps_ids = self.check_ids(guest)?;
-        let trial = self.ask(ToDeputy::PrepareRestore(Box::new(guest.luggage.clone())))?;
+        let trial = self.ask(ToDeputy::PrepareRestore(Box::new(guest.restore_spec.clone())))?;
         guest.image.credentials = Some(trial.credentials.clone());
         trial.run(&guest.image, &guest.parts())?;
         if !keeps_ids {
@@ -194,8 +194,8 @@ impl InboundMigration<'_> {
     /// Sends the deputy a request and waits for [`FromDeputy::Prepared`]. Messages for the guest are buffered
     /// meanwhile.
     fn ask(&self, request: ToDeputy) -> Result<DryRun, String> {
-        let told = self.source.send_message(&self.deputy, 0, &request, None);
-        told.map_err(|error| error.to_string())?;
+        let sent = self.source.send_message(&self.deputy, 0, &request, None);
+        sent.map_err(|error| error.to_string())?;
         let deadline = Instant::now() + PREPARE_TIME_MAX;
         while Instant::now() < deadline {
             let _ = self.deputy.flush();
@@ -262,20 +262,21 @@ impl InboundMigration<'_> {
     pub(super) fn restore(
         &self,
         mut guest: Guest,
-        guardian: Option<(&Agent, &ReturnSupervisor)>,
+        spread_supervisor: Option<(&Agent, &ReturnSupervisor)>,
     ) -> Result<Vec<ThreadId>, String> {
         let pid = self.deputy.pid as i32;
         stopped::detach(&self.deputy);
         ptrace::seize(pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
-        let told = self
+        let sent = self
             .source
             .send_message(&self.deputy, 0, &ToDeputy::CommitRestore, None);
-        told.map_err(|error| error.to_string())?;
+        sent.map_err(|error| error.to_string())?;
         if !run_until_exec(pid)? {
             return Err("its deputy has ended".to_owned());
         }
-        // What the deputy has said to its guest until its end is pending now, before what has come for the process since.
-        // The channel must end there even if another process has a copy of its other end.
+        // Signals that the deputy forwarded before it ended become pending now, ahead of those that have
+        // arrived since. Shut the channel down so that it reaches EOF even if another process holds its other
+        // end.
         let _ = rustix::net::shutdown(self.deputy.channel(), rustix::net::Shutdown::Read);
         while let ChannelEvent::Nothing | ChannelEvent::Answer(_) = self.read_messages()? {}
         let news = lock(&self.deputy.status)
@@ -290,9 +291,9 @@ impl InboundMigration<'_> {
         };
         let present = guest.image.present.take().unwrap_or_default();
         let fill = |restore: &mut Restore| {
-            if let Some((agent, guardian)) = guardian {
+            if let Some((agent, spread_supervisor)) = spread_supervisor {
                 let command = lock(&self.deputy.status).command.clone();
-                guardian.supervise(agent, self.deputy.pid, &command, restore);
+                spread_supervisor.supervise(agent, self.deputy.pid, &command, restore);
             }
             let filler = restore.filler();
             let failed = |error: std::io::Error| format!("writing its memory: {error}");

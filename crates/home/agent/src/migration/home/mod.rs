@@ -27,7 +27,7 @@ use self::clocks::Pause;
 use self::deputy::{Guest, InboundMigration};
 use self::sharing::SharedFiles;
 use super::driver::{Failure, Sink, Snapshot, Target};
-use super::{HOME, Watcher, Why};
+use super::{HOME, ReturnReason, Watcher};
 use crate::Agent;
 use crate::migration::returned::Expected;
 use crate::process::deputies::DeputyEntry;
@@ -50,7 +50,7 @@ pub(super) struct Home<'a, 'b> {
     session: &'a Arc<Session>,
     /// The deputy of the process whose move was requested.
     named: &'a DeputyEntry,
-    why: Why<'a>,
+    why: ReturnReason<'a>,
     before_it_runs: Option<&'a mut BeforeResume<'b>>,
     group: Group<'a>,
 }
@@ -74,7 +74,7 @@ impl<'a, 'b> Home<'a, 'b> {
     pub(super) fn new(
         agent: &'a Agent,
         (session, named): (&'a Arc<Session>, &'a DeputyEntry),
-        why: Why<'a>,
+        why: ReturnReason<'a>,
         before_it_runs: Option<&'a mut BeforeResume<'b>>,
     ) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl Target for Home<'_, '_> {
     /// Pre-copies only for a user's request or a node's shutdown. A guest that migrates for a system call is
     /// blocked anyway, and one that mostly waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
-        matches!(self.why, Why::Asked | Why::Drained)
+        matches!(self.why, ReturnReason::Asked | ReturnReason::Drained)
     }
 
     fn prepare(&mut self, _: Snapshot) -> Result<(), String> {
@@ -108,7 +108,9 @@ impl Target for Home<'_, '_> {
     }
 
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure> {
-        if matches!(self.why, Why::Waits(..)) && snapshot.guest.spawn.descriptors.iter().any(is_directory) {
+        if matches!(self.why, ReturnReason::Waits(..))
+            && snapshot.guest.spawn.descriptors.iter().any(is_directory)
+        {
             return Err("it has directories open whose identity might change".into());
         }
         let (pid, explained) = (deputy.pid, self.session.explain(deputy.pid));
@@ -169,7 +171,7 @@ impl Target for Home<'_, '_> {
 
     fn commit(&mut self, pid: u32) -> Result<(), String> {
         let (member, guest) = self.group.completed.remove(&pid).ok_or("it has not arrived")?;
-        let threads = member.restore(guest, self.why.guardian(self.agent))?;
+        let threads = member.restore(guest, self.why.spread_supervisor(self.agent))?;
         let at = if pid == self.named.pid {
             0
         } else {
@@ -194,8 +196,8 @@ impl Target for Home<'_, '_> {
 
     fn record(&mut self, pid: u32, moved: &mut Moved) {
         match self.why {
-            Why::Call(call) if pid == self.named.pid => moved.for_call = Some(call.to_owned()),
-            Why::Waits(loss, _) => moved.loss = Some(loss),
+            ReturnReason::Call(call) if pid == self.named.pid => moved.for_call = Some(call.to_owned()),
+            ReturnReason::Waits(loss, _) => moved.loss = Some(loss),
             _ => {}
         }
         let text = format!("home from {}{}", moved.from, self.why.text());
@@ -211,7 +213,7 @@ impl Target for Home<'_, '_> {
     /// If a system call triggered the failed migration, reports why and marks the guest as staying on its
     /// node. This precedes resuming the guest, whose restarted call fails and may make it exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
-        if let Why::Call(call) = self.why {
+        if let ReturnReason::Call(call) = self.why {
             self.session.explain_stay(self.named.pid, call, &refusal.why);
             lock(&self.named.status).stays = true;
         }

@@ -890,7 +890,7 @@ impl Session {
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
         let streams = Arc::clone(&self.streams);
         let agent = self.agent.get().and_then(Weak::upgrade);
-        let look = move || {
+        let inspect = move || {
             let guests = streams.guests_of(handle);
             let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
             let is_deputy = |pid: u32| sessions.iter().any(|session| session.deputy(pid).is_some());
@@ -901,7 +901,7 @@ impl Session {
             }
         };
         let thread = std::thread::Builder::new().name("readers".to_owned());
-        thread.spawn(look).map(drop)
+        thread.spawn(inspect).map(drop)
     }
 
     /// Sends pending stream updates to the node.

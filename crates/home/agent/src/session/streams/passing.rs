@@ -12,7 +12,7 @@ use afield_link::frame::Kind;
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::streams::{order_of, order_of_call};
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, HandleReply, Usage, reply_flags};
-use afield_streams::backlog::{Disposition, Request, Waiting};
+use afield_streams::backlog::{DeferredFrame, Disposition, Request};
 use rustix::net::Shutdown;
 use zerocopy::IntoBytes;
 
@@ -312,14 +312,14 @@ impl Streams {
 
     /// Returns the next request that waited for buffered writes and may now go to its deputy. The previous
     /// one must have been forwarded.
-    pub(super) fn next_free(&self) -> Option<Waiting> {
+    pub(super) fn next_free(&self) -> Option<DeferredFrame> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);
         known.passing = next.as_ref().map(|next| (next.id, false));
         next
     }
 
-    fn free(&self, known: &mut StreamTable) -> Option<Waiting> {
+    fn free(&self, known: &mut StreamTable) -> Option<DeferredFrame> {
         loop {
             let handle = *known.free.front()?;
             let flow = known
@@ -362,7 +362,7 @@ impl Session {
 
     /// Completes a guest's `shutdown` of a connection that still has buffered data, failing the writes queued
     /// behind that data.
-    pub(crate) fn end_stream(&self, id: u64, writers: Vec<Waiting>) -> Result<(), SessionError> {
+    pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;
         }

@@ -160,9 +160,9 @@ pub struct PrefetchState {
 
 impl PrefetchState {
     /// Creates empty prefetch state.
-    pub fn new(generosity: PrefetchBudget, siblings: bool) -> Self {
+    pub fn new(prefetch_budget: PrefetchBudget, siblings: bool) -> Self {
         Self {
-            budget: generosity,
+            budget: prefetch_budget,
             siblings,
             recent_programs: Mutex::default(),
             listed: Mutex::default(),

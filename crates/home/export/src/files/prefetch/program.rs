@@ -357,7 +357,7 @@ mod tests {
 
     /// A library path from a guest may refer to any file type, and the file may claim any size.
     #[test]
-    fn a_library_can_be_anything() {
+    fn arbitrary_library_files_are_tolerated() {
         let path = std::env::temp_dir().join(format!("afield-library-{}", std::process::id()));
         let name = path.as_os_str().as_bytes();
         let fifo = crate::test_support::run(std::process::Command::new("mkfifo").arg(&path));
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_can_be_looked_at() {
+    fn arbitrary_bytes_are_tolerated() {
         let good = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let path = std::env::temp_dir().join(format!("afield-program-{}", std::process::id()));
         for at in (0..4096).step_by(7) {

@@ -476,14 +476,14 @@ impl<'a> Round<'a> {
         };
         let record = OpenRequest { flags, open_flags: 0 };
         let body = self.execute(opcode, node, [record.as_bytes(), &[], &[]]).ok()?;
-        let (open, told) = OpenReply::read_from_prefix(&body).ok()?;
+        let (open, trailer) = OpenReply::read_from_prefix(&body).ok()?;
         let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
         if open.open_flags & kept != open_reply_flag::KEEP_CACHE {
             self.files.close_unsent(open.handle);
             return None;
         }
         // A small file's hashes do not include its data, so the node may still need the first chunk.
-        let is_whole = told.len() > INLINE_BYTES_MAX || told.is_empty();
+        let is_whole = trailer.len() > INLINE_BYTES_MAX || trailer.is_empty();
         let question = PrefetchedRequest::Open {
             inode: node,
             executes,
@@ -566,7 +566,7 @@ mod tests {
     use super::resolve_target;
 
     #[test]
-    fn links_lead_where_they_lead() {
+    fn symlinks_are_resolved() {
         let joined = |directory: &str, target: &str| {
             let path = resolve_target(directory.as_bytes(), target.as_bytes());
             path.map(|path| String::from_utf8(path).unwrap())

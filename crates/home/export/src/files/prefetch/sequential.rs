@@ -443,19 +443,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_goes_ahead_while_it_is_used() {
+    fn prefetch_continues_while_it_is_used() {
         let now = Instant::now();
         let mut reading = SequentialState::default();
         let mut next = 1;
-        let mut told = Vec::new();
+        let mut prefetched = Vec::new();
         for turn in 0..7 {
             let follows = (turn > 0).then_some(Order::Listed);
             let count = reading.opened(1, next, now, follows);
             reading.sent(1, next + count as u64, now);
             next += count as u64 + 1;
-            told.push(count);
+            prefetched.push(count);
         }
-        assert_eq!(told, [0, 8, 16, 32, 64, 128, 256]);
+        assert_eq!(prefetched, [0, 8, 16, 32, 64, 128, 256]);
         // A new directory inherits the window.
         assert_eq!(reading.opened(2, 5000, now, None), 256);
         // Random access shrinks the window until prefetch stops.

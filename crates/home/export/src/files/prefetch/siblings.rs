@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_are_answered_at_once_and_single_ones_more_and_more_seldom() {
+    fn prefetch_batches_siblings_and_backs_off_for_single_files() {
         let now = Instant::now();
         let mut series = Series::default();
         // A single query does not trigger a prefetch.

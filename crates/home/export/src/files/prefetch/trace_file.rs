@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn written_data_reads_back() {
         let directory = std::env::temp_dir().join(format!("afield-asked-{}", std::process::id()));
         let path = directory.join("in/asked");
         assert!(read(&path).unwrap().all().is_empty());

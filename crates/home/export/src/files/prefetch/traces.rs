@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_remembered_once_and_in_order() {
+    fn requests_are_recorded_once_in_order() {
         let mut traces = Traces::default();
         assert!(traces.of(b"/p").is_empty());
         for path in ["/b", "/a", "/b"] {

@@ -151,7 +151,7 @@ fn statx_shows_more() {
 }
 
 #[test]
-fn access_is_home_s_decision() {
+fn home_decides_access() {
     let client = Client::new();
     std::fs::write(client.path("f"), "").unwrap();
     std::fs::set_permissions(client.path("f"), std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -168,7 +168,7 @@ fn access_is_home_s_decision() {
 }
 
 #[test]
-fn figures_of_the_file_system() {
+fn file_system_statistics() {
     let client = Client::new();
     let reply: FileSystemReply = client.ask(Opcode::FileSystem, ROOT_INODE, &[]).unwrap();
     let expected = rustix::fs::statfs(&client.home.0).unwrap();

@@ -49,7 +49,7 @@ fn flush(handle: u64) -> FlushRequest {
 }
 
 #[test]
-fn files_that_are_made_written_and_closed() {
+fn create_write_and_close() {
     let client = caching_client();
     let create = CreateRequest {
         flags: libc::O_RDWR as u32,
@@ -113,7 +113,7 @@ fn new_directories_are_empty() {
 }
 
 #[test]
-fn names_that_are_made_moved_and_removed() {
+fn create_rename_and_remove() {
     let client = caching_client();
     let directory = MakeDirectoryRequest {
         mode: 0o755,
@@ -181,7 +181,7 @@ fn names_that_are_made_moved_and_removed() {
 }
 
 #[test]
-fn nothing_is_said_that_does_not_hold() {
+fn unreliable_post_op_attributes_are_omitted() {
     // Without a coherence registry.
     let client = Client::new();
     test_support::write(&client.path("file"), "x");

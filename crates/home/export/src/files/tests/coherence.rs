@@ -34,13 +34,13 @@ pub fn caching_client() -> Client {
 pub fn prefetching_client() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");
-    let generosity = PrefetchBudget {
+    let budget = PrefetchBudget {
         answers_max: 100,
         bytes_max: 1 << 20,
     };
     client.service = FileService::with_budget(&client.home.0, 10_000, Some(&coherence))
         .unwrap()
-        .with_prefetch(generosity, true);
+        .with_prefetch(budget, true);
     client
 }
 
@@ -99,7 +99,7 @@ fn attributes(client: &Client, node: u64) -> AttributesReply {
 }
 
 #[test]
-fn what_is_watched_is_valid_until_further_notice() {
+fn watched_inodes_are_valid_until_invalidated() {
     let client = caching_client();
     test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
@@ -162,7 +162,7 @@ fn is_open(path: &std::path::Path) -> bool {
 }
 
 #[test]
-fn what_rests_is_closed_and_can_be_used() {
+fn idle_handles_are_closed_but_remain_usable() {
     let client = caching_client();
     test_support::write(&client.path("file"), "text");
     fs::create_dir(client.path("d")).unwrap();
@@ -248,7 +248,7 @@ fn files_without_events_are_not_valid() {
 }
 
 #[test]
-fn what_is_listed_is_watched() {
+fn listed_entries_are_watched() {
     let client = caching_client();
     test_support::write(&client.path("one"), "1");
     test_support::write(&client.path("two"), "22");
@@ -280,13 +280,16 @@ fn what_is_listed_is_watched() {
     found.sort();
     assert_eq!(found.len(), 2);
     run_external(&client, "echo 333 > two; rm one");
-    let told = invalidations(&client);
-    assert!(told.contains(&format!("{} contents", found[1].1)), "{told:?}");
-    assert!(told.contains(&"1/one".to_owned()), "{told:?}");
+    let invalidated = invalidations(&client);
+    assert!(
+        invalidated.contains(&format!("{} contents", found[1].1)),
+        "{invalidated:?}"
+    );
+    assert!(invalidated.contains(&"1/one".to_owned()), "{invalidated:?}");
 }
 
 #[test]
-fn a_client_knows_of_its_own_changes_and_others_are_told() {
+fn changes_invalidate_only_other_clients() {
     let (one, other) = pair();
     let [root, other_root] = [&one, &other].map(|client| client.lookup(ROOT_INODE, "inner").unwrap().node);
     let (entry, open) = one.create(root, "file", 0o644, 0).unwrap();
@@ -310,14 +313,14 @@ fn a_client_knows_of_its_own_changes_and_others_are_told() {
     one.with(Opcode::SetAttributes, entry.node, &mode).unwrap();
     assert_eq!(invalidations(&other), [format!("{} attributes", seen.node)]);
     one.call(Opcode::Unlink, root, &[&z("file")]).unwrap();
-    let told_other = invalidations(&other);
+    let other_invalidations = invalidations(&other);
     assert!(
-        told_other.contains(&format!("{other_root}/file")),
-        "{told_other:?}"
+        other_invalidations.contains(&format!("{other_root}/file")),
+        "{other_invalidations:?}"
     );
     assert!(
-        told_other.contains(&format!("{} attributes", seen.node)),
-        "{told_other:?}"
+        other_invalidations.contains(&format!("{} attributes", seen.node)),
+        "{other_invalidations:?}"
     );
     assert_eq!(invalidations(&one), [""; 0]);
     one.release(entry.node, open.handle);
@@ -325,7 +328,7 @@ fn a_client_knows_of_its_own_changes_and_others_are_told() {
 }
 
 #[test]
-fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
+fn stale_reply_is_followed_by_its_invalidation() {
     let client = caching_client();
     test_support::write(&client.path("file"), "text");
     let node = client.node("file");
@@ -349,7 +352,7 @@ fn an_answer_that_was_overtaken_is_followed_by_what_overtook_it() {
 }
 
 #[test]
-fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
+fn externally_writable_mappings_are_cached_briefly() {
     let client = caching_client();
     test_support::write(&client.path("file"), "text");
     let node = client.node("file");
@@ -410,7 +413,7 @@ fn what_is_read_of_a_file_that_others_can_store_into_is_not_kept_for_long() {
 }
 
 #[test]
-fn what_is_forgotten_is_not_watched() {
+fn forgotten_inodes_are_unwatched() {
     let client = caching_client();
     for name in ["a", "b"] {
         test_support::write(&client.path(name), "");
@@ -426,7 +429,7 @@ fn what_is_forgotten_is_not_watched() {
 }
 
 #[test]
-fn names_in_a_directory_that_not_all_may_search_are_the_callers_own() {
+fn names_in_restricted_directories_are_per_caller() {
     let client = caching_client();
     fs::create_dir(client.path("d")).unwrap();
     test_support::write(&client.path("d/file"), "");

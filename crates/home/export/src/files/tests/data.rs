@@ -14,7 +14,7 @@ use super::{Client, encode, record, z};
 use crate::skip::skip;
 
 #[test]
-fn data_goes_in_and_comes_out() {
+fn data_round_trips() {
     let client = Client::new();
     let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let (node, handle) = (entry.node, open.handle);
@@ -45,7 +45,7 @@ fn data_goes_in_and_comes_out() {
 }
 
 #[test]
-fn writes_behind_are_answered_only_if_there_is_something_to_say() {
+fn write_behind_replies_only_when_needed() {
     let client = Client::new();
     let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let node = entry.node;
@@ -89,7 +89,7 @@ fn writes_behind_are_answered_only_if_there_is_something_to_say() {
 }
 
 #[test]
-fn handles_are_good_only_with_their_node_and_kind() {
+fn handles_require_matching_inode_and_kind() {
     let client = Client::new();
     let (one, open) = client.create(ROOT_INODE, "one", 0o644, 0).unwrap();
     let (two, _) = client.create(ROOT_INODE, "two", 0o644, 0).unwrap();
@@ -279,7 +279,7 @@ fn regular_files_are_always_ready() {
 }
 
 #[test]
-fn only_known_controls_are_passed_on() {
+fn only_known_ioctls_are_forwarded() {
     let client = Client::new();
     let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let mut ioctl = IoctlRequest {

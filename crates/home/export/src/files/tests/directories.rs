@@ -93,7 +93,7 @@ fn everything_is_listed_once_in_pieces_of_any_size() {
 }
 
 #[test]
-fn cookies_lead_back() {
+fn cookies_resume_a_listing() {
     let client = Client::new();
     fill(&client, 500);
     let handle = client.open_directory(ROOT_INODE).unwrap().handle;
@@ -115,7 +115,7 @@ fn cookies_lead_back() {
 }
 
 #[test]
-fn entries_come_with_their_nodes() {
+fn entries_include_their_inodes() {
     let client = Client::new();
     std::fs::create_dir(client.path("directory")).unwrap();
     std::fs::write(client.path("file"), "123").unwrap();

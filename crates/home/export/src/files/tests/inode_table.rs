@@ -11,7 +11,7 @@ use zerocopy::IntoBytes;
 use super::{Client, z};
 
 #[test]
-fn nodes_go_when_all_lookups_are_forgotten() {
+fn inodes_are_dropped_when_all_lookups_are_forgotten() {
     let client = Client::new();
     std::fs::write(client.path("f"), "").unwrap();
     let node = client.node("f");
@@ -29,7 +29,7 @@ fn nodes_go_when_all_lookups_are_forgotten() {
 }
 
 #[test]
-fn many_are_forgotten_at_once() {
+fn batch_forget() {
     let client = Client::new();
     let mut ones = Vec::new();
     for number in 0..10 {
@@ -111,7 +111,7 @@ fn descriptors_are_bounded_and_found_again() {
 }
 
 #[test]
-fn what_was_looked_up_is_what_is_opened() {
+fn open_uses_the_looked_up_inode() {
     let client = Client::new();
     std::fs::write(client.path("f"), "old").unwrap();
     let node = client.node("f");
@@ -123,7 +123,7 @@ fn what_was_looked_up_is_what_is_opened() {
 }
 
 #[test]
-fn something_else_under_the_name_is_stale() {
+fn replaced_file_is_stale() {
     let client = Client::new();
     std::fs::write(client.path("f"), "old").unwrap();
     let node = client.node("f");

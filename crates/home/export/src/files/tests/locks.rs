@@ -174,7 +174,7 @@ fn record_locks_go_to_the_deputy() {
 }
 
 #[test]
-fn locks_of_descriptions_are_the_services() {
+fn ofd_locks_are_held_by_the_file_service() {
     let client = Client::new();
     let (entry, first) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
     let second = client.open(entry.node, libc::O_RDWR).unwrap();

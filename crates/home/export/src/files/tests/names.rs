@@ -33,7 +33,7 @@ fn rename(client: &Client, from: (u64, &str), to: (u64, &str), flags: u32) -> Re
 }
 
 #[test]
-fn lookups_tell_what_is_there() {
+fn lookups_describe_existing_files() {
     let client = Client::new();
     std::fs::write(client.path("file"), "12345").unwrap();
     let entry = client.lookup(ROOT_INODE, "file").unwrap();
@@ -58,7 +58,7 @@ fn lookups_tell_what_is_there() {
 }
 
 #[test]
-fn dots_stay_inside() {
+fn dot_entries_cannot_escape_the_root() {
     let client = Client::new();
     let directory = make_directory(&client, ROOT_INODE, "d").unwrap().node;
     let below = make_directory(&client, directory, "e").unwrap().node;
@@ -83,7 +83,7 @@ fn dots_stay_inside() {
 }
 
 #[test]
-fn hard_links_share_a_node() {
+fn hard_links_share_an_inode() {
     let client = Client::new();
     let (entry, open) = client.create(ROOT_INODE, "one", 0o644, 0).unwrap();
     client.release(entry.node, open.handle);
@@ -126,7 +126,7 @@ fn a_symbolic_link_can_be_linked_and_read() {
 }
 
 #[test]
-fn nodes_of_every_type_are_made() {
+fn inodes_of_every_type_are_created() {
     let client = Client::new();
     for (name, kind) in [
         ("fifo", libc::S_IFIFO),
@@ -165,7 +165,7 @@ fn the_umask_is_the_callers() {
 }
 
 #[test]
-fn renames_keep_the_node_and_its_reach() {
+fn renamed_inodes_stay_reachable() {
     let client = Client::new();
     let directory = make_directory(&client, ROOT_INODE, "d").unwrap().node;
     std::fs::write(client.path("a"), "A").unwrap();
@@ -242,7 +242,7 @@ fn removing_follows_the_kernels_rules() {
 }
 
 #[test]
-fn creating_over_what_is_there_opens_it() {
+fn create_opens_an_existing_file() {
     let client = Client::new();
     std::fs::write(client.path("f"), "kept").unwrap();
     let (entry, open) = client.create(ROOT_INODE, "f", 0o644, 0).unwrap();
@@ -291,7 +291,7 @@ fn root_serves_others_with_their_own_rights() {
 
 /// A successful creation must not report `ENOENT` when another process immediately removes the entry.
 #[test]
-fn what_is_removed_at_once_was_made() {
+fn create_succeeds_despite_concurrent_removal() {
     let client = Client::new();
     let path = client.path("flag");
     let done = std::sync::atomic::AtomicBool::new(false);

@@ -41,7 +41,7 @@ fn write(handle: u64, size: u32, flags: u32, place: u32) -> WriteRequest {
 }
 
 #[test]
-fn what_is_read_and_written_is_there() {
+fn io_uses_shared_memory() {
     let memory = Area::create().unwrap();
     let client = Client::sharing(Area::map(memory.as_fd()).unwrap());
     let contents: Vec<u8> = (0..300_000u32).map(|at| (at % 251) as u8).collect();
@@ -82,7 +82,7 @@ fn what_is_read_and_written_is_there() {
 }
 
 #[test]
-fn nothing_outside_is_touched() {
+fn out_of_bounds_access_is_rejected() {
     let memory = Area::create().unwrap();
     let client = Client::sharing(Area::map(memory.as_fd()).unwrap());
     let alone = Client::new();
@@ -116,11 +116,11 @@ fn nothing_outside_is_touched() {
 }
 
 #[test]
-fn what_is_only_read_and_stays_quiet_is_handed_over() {
+fn quiet_read_only_files_are_handed_over() {
     let memory = Area::create().unwrap();
     let (home, node) = FdChannel::pair().unwrap();
     let fd_channel = Some(Arc::new(home));
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for mut client in [coherence::caching_client(), Client::new()] {
         let area = Area::map(memory.as_fd()).unwrap();
         let Client { service, home, .. } = client;
@@ -147,7 +147,7 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
             }
             is_handed
         };
-        told.push([
+        reported.push([
             is_handed(libc::O_RDONLY, READ_HAND_OVER),
             is_handed(libc::O_RDONLY, 0),
             is_handed(libc::O_RDWR, READ_HAND_OVER),
@@ -171,5 +171,5 @@ fn what_is_only_read_and_stays_quiet_is_handed_over() {
         drop(writer.stdin.take());
         writer.wait().unwrap();
     }
-    assert_eq!(told, [[true, false, false], [false; 3]]);
+    assert_eq!(reported, [[true, false, false], [false; 3]]);
 }

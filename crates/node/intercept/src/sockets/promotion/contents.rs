@@ -118,15 +118,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_keeps_what_was_looked_at() {
+    fn peeking_preserves_pipe_contents() {
         let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).unwrap();
-        let look = |packets| of_pipe(from.as_fd(), packets).map(|seen| seen.pieces);
-        assert!(look(false).unwrap().is_empty());
+        let inspect = |packets| of_pipe(from.as_fd(), packets).map(|seen| seen.pieces);
+        assert!(inspect(false).unwrap().is_empty());
         rustix::pipe::fcntl_setpipe_size(&to, 1 << 20).unwrap();
         let much: Vec<u8> = (0..700_000u32).map(|n| (n / 3) as u8).collect();
         rustix::io::write(&to, &much).unwrap();
         for _ in 0..2 {
-            assert_eq!(look(false).unwrap(), std::slice::from_ref(&much));
+            assert_eq!(inspect(false).unwrap(), std::slice::from_ref(&much));
         }
         let mut seen = vec![0; much.len()];
         assert_eq!(rustix::io::read(&from, &mut seen[..]).unwrap(), much.len());
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_stay_apart() {
+    fn packet_boundaries_are_preserved() {
         let (from, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC | PipeFlags::DIRECT).unwrap();
         for packet in [&b"one"[..], b"another", &[7; libc::PIPE_BUF]] {
             rustix::io::write(&to, packet).unwrap();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_can_be_copied() {
+    fn sealed_files_can_be_copied() {
         use rustix::fs::MemfdFlags;
         let made = rustix::fs::memfd_create("name", MemfdFlags::ALLOW_SEALING).unwrap();
         rustix::io::write(&made, b"contents").unwrap();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_tells_its_count() {
+    fn eventfd_count_is_read() {
         use rustix::event::{EventfdFlags, eventfd};
         let own = std::process::id() as i32;
         for semaphore in [false, true] {

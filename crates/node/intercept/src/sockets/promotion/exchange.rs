@@ -36,26 +36,26 @@ impl DescriptorRef {
 impl Promotion {
     /// Injects a blocking system call into every guest, other than the sender, that has the objects being
     /// moved open, so that seccomp can install descriptors in it.
-    pub(super) fn inject_waits(mut self, doors: &Arc<SupervisorState>, call: Call) {
+    pub(super) fn inject_waits(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
         let others: Vec<u32> = others.into_iter().filter(|&pid| pid != own).collect();
         if others.is_empty() {
-            return self.replace(doors, call);
+            return self.replace(supervisor, call);
         }
         let calls = others.into_iter().map(|pid| (pid, vec![InjectedCall::take()]));
-        doors.inject_calls(calls.collect(), move |doors, waiting| {
+        supervisor.inject_calls(calls.collect(), move |supervisor, waiting| {
             self.turn.waiting = waiting;
-            self.replace(doors, call);
+            self.replace(supervisor, call);
         });
     }
 
     /// Finds a pending seccomp notification for each affected guest. Returns `None` if some guest has none
     /// yet.
-    fn notifications(&self, doors: &SupervisorState, call: &Call) -> Option<Notifications> {
+    fn notifications(&self, supervisor: &SupervisorState, call: &Call) -> Option<Notifications> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
-            if let Some(pid) = doors.mount.guests.pid_of(waiting.tid) {
+            if let Some(pid) = supervisor.mount.guests.pid_of(waiting.tid) {
                 ways.insert(pid, (Arc::clone(&waiting.listener), waiting.notification));
             }
         }
@@ -64,12 +64,14 @@ impl Promotion {
                 continue;
             }
             // A guest that has exited needs no notification.
-            let call = doors.waiting_call(pid).map(|(_, listener, id)| (listener, id));
-            match call.or_else(|| doors.promotions.waiting_call(pid)) {
+            let call = supervisor
+                .waiting_call(pid)
+                .map(|(_, listener, id)| (listener, id));
+            match call.or_else(|| supervisor.promotions.waiting_call(pid)) {
                 Some(way) => {
                     ways.insert(pid, way);
                 }
-                None if doors.mount.guests.process(pid).is_some() => return None,
+                None if supervisor.mount.guests.process(pid).is_some() => return None,
                 None => {}
             }
         }
@@ -77,9 +79,9 @@ impl Promotion {
     }
 
     /// Redirects all affected descriptors to the objects created at home.
-    fn replace(self, doors: &Arc<SupervisorState>, call: Call) {
-        let Some(ways) = self.notifications(doors, &call) else {
-            return self.retry(doors, call);
+    fn replace(self, supervisor: &Arc<SupervisorState>, call: Call) {
+        let Some(ways) = self.notifications(supervisor, &call) else {
+            return self.retry(supervisor, call);
         };
         // Block all answers during the replacement. If a call has already been answered, its thread stops
         // soon, so retry.
@@ -89,7 +91,7 @@ impl Promotion {
         let held: Vec<_> = listeners.values().map(|listener| listener.hold()).collect();
         if ways.values().any(|(listener, id)| !listener.is_waiting(*id)) {
             drop(held);
-            return self.retry(doors, call);
+            return self.retry(supervisor, call);
         }
         // Keep the originals for rollback in case a replacement fails.
         let former: Vec<_> = (self.ends.iter())
@@ -105,14 +107,17 @@ impl Promotion {
                 offset: end.offset,
                 answers: false,
             };
-            self.note_duplicates(doors, end);
-            let files = &doors.mount.files;
+            self.note_duplicates(supervisor, end);
+            let files = &supervisor.mount.files;
             files.handles.set_flags(end.handle, end.flags, !0);
             files.home.keep_locks_of(ways.keys().copied().collect());
-            let replaced = doors.installer.replace(gift, &targets).unwrap_or_else(|error| {
-                debug!("object {}: {error}", end.handle);
-                0
-            });
+            let replaced = supervisor
+                .installer
+                .replace(gift, &targets)
+                .unwrap_or_else(|error| {
+                    debug!("object {}: {error}", end.handle);
+                    0
+                });
             files.home.keep_locks_of(Vec::new());
             // A thread that is no longer waiting has been killed.
             let all_wait = ways.values().all(|(listener, id)| listener.is_waiting(*id));
@@ -122,17 +127,17 @@ impl Promotion {
                     self.roll_back(&ways, end, former.as_ref());
                 }
                 drop(held);
-                return self.fail(doors, call, Refusal::Busy);
+                return self.fail(supervisor, call, Refusal::Busy);
             }
         }
         drop(held);
         // Close the originals before any guest resumes.
         drop(former);
-        self.finish(doors, call);
+        self.finish(supervisor, call);
     }
 
-    fn note_duplicates(&self, doors: &SupervisorState, end: &End) {
-        let mut register = doors.mount.guests.lock();
+    fn note_duplicates(&self, supervisor: &SupervisorState, end: &End) {
+        let mut register = supervisor.mount.guests.lock();
         let mut seen = BTreeSet::new();
         for holding in self.holdings_of(end) {
             if !seen.insert(holding.pid)
@@ -155,26 +160,26 @@ impl Promotion {
     }
 
     /// Completes the move of objects to home, after all guests' descriptors for them have been replaced.
-    fn finish(mut self, doors: &Arc<SupervisorState>, call: Call) {
+    fn finish(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
             let packets = end.flags & libc::O_DIRECT as u32 != 0;
             if let (true, Some(holding)) = (packets, self.first(end.thing, end.end))
-                && let Err(error) = doors.installer.set_direct(holding.pid, holding.number)
+                && let Err(error) = supervisor.installer.set_direct(holding.pid, holding.number)
             {
                 debug!("descriptor {} of {}: {error}", holding.number, holding.pid);
             }
             if let Object::File(..) = self.objects[end.thing] {
-                self.watch_seeks(doors, end, &call);
+                self.watch_seeks(supervisor, end, &call);
             }
             // The sender's deputy created this end, but only other guests hold it.
             if !self.holdings_of(end).any(|holding| holding.pid == call.pid) {
-                doors.close_object(call.pid, end.handle);
+                supervisor.close_object(call.pid, end.handle);
             }
         }
         self.turn.made.clear();
         self.turn.copied.clear();
         if !self.watches.is_empty() || !self.mappings.is_empty() {
-            return self.rebind_watches_and_mappings(doors, &call);
+            return self.rebind_watches_and_mappings(supervisor, &call);
         }
         for &(index, number) in &self.passed {
             let own = |holding: &&DescriptorRef| (holding.pid, holding.number) == (call.pid, number);
@@ -190,9 +195,11 @@ impl Promotion {
         drop(self.turn);
         let (then, moved) = (self.then, self.moved);
         if !self.objects.iter().any(|thing| matches!(thing, Object::File(..))) {
-            return then(doors, call, Ok(moved));
+            return then(supervisor, call, Ok(moved));
         }
-        files::when_watched(doors, call, move |doors, call| then(doors, call, Ok(moved)));
+        files::when_watched(supervisor, call, move |supervisor, call| {
+            then(supervisor, call, Ok(moved))
+        });
     }
 }
 
@@ -200,11 +207,11 @@ impl Promotion {
     /// Points epoll registrations and mappings at the objects recreated at home. This injects calls into each
     /// guest, including the sender, so the sender's own call is restarted afterwards and finds nothing left
     /// to move.
-    fn rebind_watches_and_mappings(mut self, doors: &Arc<SupervisorState>, call: &Call) {
-        self.moved.close(doors, call.pid);
+    fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
+        self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();
-        doors.promotions.answered(call.tid);
-        doors.tracer.send(Order::AnswerInterrupted {
+        supervisor.promotions.answered(call.tid);
+        supervisor.tracer.send(Order::AnswerInterrupted {
             tid: call.tid,
             listener: Arc::clone(&call.listener),
             notification: call.notification,
@@ -235,8 +242,8 @@ impl Promotion {
         let Self { turn, then, .. } = self;
         // Release the prepared message; the restarted call builds it again.
         drop(then);
-        doors.quiesce(Vec::new(), (None, false), move |doors, _| {
-            doors.inject_calls(calls.into_iter().collect(), move |_, _| drop(turn));
+        supervisor.quiesce(Vec::new(), (None, false), move |supervisor, _| {
+            supervisor.inject_calls(calls.into_iter().collect(), move |_, _| drop(turn));
         });
     }
 }

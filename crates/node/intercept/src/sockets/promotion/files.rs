@@ -24,14 +24,14 @@ pub(in crate::sockets) struct SharedFile {
 
 /// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a lock. The
 /// lock's owners must all get that same open file. Blocks on init.
-pub fn locked_file(doors: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
-    let files = &doors.mount.files.home.locked_files;
+pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
+    let files = &supervisor.mount.files.home.locked_files;
     if files.is_empty() {
         return None;
     }
     let question = files.new_probe();
-    doors.installer.identify_file(pid, number, question).ok()?;
-    doors
+    supervisor.installer.identify_file(pid, number, question).ok()?;
+    supervisor
         .mount
         .files
         .coherent
@@ -41,7 +41,7 @@ pub fn locked_file(doors: &SupervisorState, pid: u32, number: u32) -> Option<u64
 /// Starts moving the open file descriptions of passed files to home, so that guests and the receiver share
 /// one offset.
 pub(in crate::sockets) fn begin_files(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     files: &[SharedFile],
     then: OnPromoted,
@@ -53,19 +53,19 @@ pub(in crate::sockets) fn begin_files(
         handles: Vec::new(),
         copies: Vec::new(),
     };
-    enter(doors, call, what, (moved, Vec::new()), then);
+    enter(supervisor, call, what, (moved, Vec::new()), then);
 }
 
 /// Asks the tracer to intercept the thread's `lseek` calls from the end of this call. Calls `then` once the
 /// tracer has processed this and all earlier commands.
 pub(super) fn when_watched(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     then: impl FnOnce(&Arc<SupervisorState>, Call) + Send + 'static,
 ) {
-    let (tid, own) = (call.tid, Arc::clone(doors));
-    let go_on = move || own.with_memory(Box::new(move |doors| then(doors, call)));
-    doors.tracer.send(Order::Watch {
+    let (tid, own) = (call.tid, Arc::clone(supervisor));
+    let go_on = move || own.with_memory(Box::new(move |supervisor| then(supervisor, call)));
+    supervisor.tracer.send(Order::Watch {
         tid,
         watch: Watch::Seeks,
         then: Task(Box::new(go_on)),
@@ -76,7 +76,7 @@ impl Promotion {
     /// Asks home to open a file with the sender's flags and offset.
     pub(super) fn open_file(
         mut self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         call: Call,
         thing: usize,
         (number, node): (u32, u64),
@@ -84,41 +84,41 @@ impl Promotion {
         let Some((descriptor, flags)) =
             look_up(call.tid, number).zip(self.first(thing, 0).map(|holding| holding.flags))
         else {
-            return self.fail(doors, call, Refusal::Failed(libc::EBADF));
+            return self.fail(supervisor, call, Refusal::Failed(libc::EBADF));
         };
         let offset = descriptor.offset;
-        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
+        let then = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             /// File type code for a regular file in home's reply.
             const REGULAR: u8 = 2;
             let reply = match result {
                 Ok(reply) => reply,
-                Err(refusal) => return self.fail(doors, call, refusal),
+                Err(refusal) => return self.fail(supervisor, call, refusal),
             };
             let handle = reply.result as u64;
-            doors.mount.files.handles.add_passed(handle, offset);
+            supervisor.mount.files.handles.add_passed(handle, offset);
             if reply.data.first() != Some(&REGULAR) {
                 self.turn.made.push(handle);
-                return self.fail(doors, call, Refusal::Directory(node));
+                return self.fail(supervisor, call, Refusal::Directory(node));
             }
-            self.made_file(doors, call, thing, (handle, flags, offset));
+            self.made_file(supervisor, call, thing, (handle, flags, offset));
         };
         let how = u64::from(flags & REOPEN_FLAGS);
-        let locked = locked_file(doors, call.pid, number).map(u64::to_le_bytes);
+        let locked = locked_file(supervisor, call.pid, number).map(u64::to_le_bytes);
         let locked = locked.as_ref().map_or(&[][..], |locked| locked);
         let what = (HandleOp::Open, node, (offset, how, 0));
-        ask(doors, call, what, (locked, 0), Box::new(then));
+        ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
     /// Intercepts all `lseek` calls of the guests that have the file open, since its offset now lives at
     /// home. For the sender, the tracer command names the thread blocked in `call`.
-    pub(super) fn watch_seeks(&self, doors: &SupervisorState, end: &End, call: &Call) {
+    pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,
             false => holding.leader,
         };
         let threads: BTreeSet<i32> = self.holdings_of(end).map(thread).collect();
         for tid in threads {
-            doors.tracer.send(Order::Watch {
+            supervisor.tracer.send(Order::Watch {
                 tid,
                 watch: Watch::Seeks,
                 then: Task(Box::new(|| ())),

@@ -40,9 +40,9 @@ pub(super) struct Copied {
 pub(super) type OnCopied = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Copied, Refusal>) + Send>;
 
 /// Duplicates the sender's descriptor `number` into this process.
-pub(super) fn open(doors: &SupervisorState, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
+pub(super) fn open(supervisor: &SupervisorState, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
     // `pidfd_getfd` takes a process, not a thread.
-    let register = doors.mount.guests.lock();
+    let register = supervisor.mount.guests.lock();
     let leader = register.process(call.pid).map(|process| process.leader);
     drop(register);
     descriptor_of(leader.unwrap_or(call.tid), number as i32)
@@ -50,14 +50,19 @@ pub(super) fn open(doors: &SupervisorState, call: &Call, number: u32) -> Result<
 }
 
 /// Copies the memfd at the sender's descriptor `number` to home.
-pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
-    let memory = open(doors, &call, number).and_then(|file| contents::of_memory(file, link));
+pub(super) fn copy(
+    supervisor: &Arc<SupervisorState>,
+    call: Call,
+    (number, link): (u32, &[u8]),
+    then: OnCopied,
+) {
+    let memory = open(supervisor, &call, number).and_then(|file| contents::of_memory(file, link));
     let (memory, descriptor) = match (memory, look_up(call.tid, number)) {
         (Ok(memory), Some(descriptor)) => (memory, descriptor),
-        (Err(refusal), _) => return then(doors, call, Err(refusal)),
-        (_, None) => return then(doors, call, Err(Refusal::Failed(libc::EBADF))),
+        (Err(refusal), _) => return then(supervisor, call, Err(refusal)),
+        (_, None) => return then(supervisor, call, Err(Refusal::Failed(libc::EBADF))),
     };
-    let handle = doors.installer.new_handles(1);
+    let handle = supervisor.installer.new_handles(1);
     let making = ObjectSpec {
         kind: (Kind::Memory as u32).into(),
         flags: [0.into(); 2],
@@ -75,31 +80,31 @@ pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u3
         then,
     };
     ask(
-        doors,
+        supervisor,
         call,
         (HandleOp::Make, handle, (0, 0, 0)),
         (&request, 0),
-        Box::new(move |doors, call, result| match result {
-            Ok(_) => copying.send_next_chunk(doors, call),
-            Err(refusal) => (copying.then)(doors, call, Err(refusal)),
+        Box::new(move |supervisor, call, result| match result {
+            Ok(_) => copying.send_next_chunk(supervisor, call),
+            Err(refusal) => (copying.then)(supervisor, call, Err(refusal)),
         }),
     );
 }
 
 impl Copying {
     /// Sends the next chunk, or seals the copy once it is complete.
-    fn send_next_chunk(mut self, doors: &Arc<SupervisorState>, call: Call) {
+    fn send_next_chunk(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let mut piece = Vec::new();
         let count = loop {
             let length = PIECE_BYTES.min((self.memory.size - self.done) as usize);
             if length == 0 {
-                return self.seal(doors, call);
+                return self.seal(supervisor, call);
             }
             piece.resize(length, 0);
             let count = match rustix::io::pread(&self.memory.file, &mut piece[..], self.done) {
                 Ok(count) if count > 0 => count,
-                Ok(_) => return self.fail(doors, call, Refusal::Failed(libc::EIO)),
-                Err(errno) => return self.fail(doors, call, Refusal::Failed(errno.raw_os_error())),
+                Ok(_) => return self.fail(supervisor, call, Refusal::Failed(libc::EIO)),
+                Err(errno) => return self.fail(supervisor, call, Refusal::Failed(errno.raw_os_error())),
             };
             piece.truncate(count);
             // Skip all-zero chunks except the last, which sets the file size.
@@ -111,47 +116,47 @@ impl Copying {
         };
         let (handle, offset) = (self.handle, self.done as i64);
         ask(
-            doors,
+            supervisor,
             call,
             (HandleOp::Write, handle, (offset, 0, 0)),
             (&piece, 0),
-            Box::new(move |doors, call, result| match result {
+            Box::new(move |supervisor, call, result| match result {
                 // A short write means that home is out of space.
                 Ok(reply) if reply.result == count as i64 => {
                     self.done += count as u64;
-                    self.send_next_chunk(doors, call);
+                    self.send_next_chunk(supervisor, call);
                 }
-                Ok(_) => self.fail(doors, call, Refusal::Failed(libc::ENOSPC)),
-                Err(refusal) => self.fail(doors, call, refusal),
+                Ok(_) => self.fail(supervisor, call, Refusal::Failed(libc::ENOSPC)),
+                Err(refusal) => self.fail(supervisor, call, refusal),
             }),
         );
     }
 
-    fn seal(self, doors: &Arc<SupervisorState>, call: Call) {
+    fn seal(self, supervisor: &Arc<SupervisorState>, call: Call) {
         let argument = u64::from(self.memory.mode) << 32 | u64::from(self.memory.seals);
         let flags = self.descriptor.flags as u32 & !(libc::O_CLOEXEC as u32);
         let handle = self.handle;
         ask(
-            doors,
+            supervisor,
             call,
             (HandleOp::Seal, handle, (self.descriptor.offset, argument, 0)),
             (&[], flags),
-            Box::new(move |doors, call, result| match result {
+            Box::new(move |supervisor, call, result| match result {
                 Ok(_) => {
                     let copied = Copied {
                         handle,
                         size: self.memory.size,
                         offset: self.descriptor.offset,
                     };
-                    (self.then)(doors, call, Ok(copied));
+                    (self.then)(supervisor, call, Ok(copied));
                 }
-                Err(refusal) => self.fail(doors, call, refusal),
+                Err(refusal) => self.fail(supervisor, call, refusal),
             }),
         );
     }
 
-    fn fail(self, doors: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
-        doors.close_object(call.pid, self.handle);
-        (self.then)(doors, call, Err(refusal));
+    fn fail(self, supervisor: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
+        supervisor.close_object(call.pid, self.handle);
+        (self.then)(supervisor, call, Err(refusal));
     }
 }

@@ -104,7 +104,12 @@ pub(super) struct Promoted {
 pub(super) type OnPromoted = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Promoted, Refusal>) + Send>;
 
 /// Starts moving the node-local objects in `passed` to home.
-pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalObject>, then: OnPromoted) {
+pub(super) fn begin(
+    supervisor: &Arc<SupervisorState>,
+    call: Call,
+    passed: Vec<LocalObject>,
+    then: OnPromoted,
+) {
     let mut things = Vec::new();
     let mut copies = Vec::new();
     let mut sockets = Vec::new();
@@ -113,15 +118,15 @@ pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalO
         let link = link.unwrap_or_default().into_os_string().into_encoded_bytes();
         if link.starts_with(survey::MEMORY) {
             let fixed =
-                memory::open(doors, &call, private.number).and_then(|file| contents::is_sealed(&file));
+                memory::open(supervisor, &call, private.number).and_then(|file| contents::is_sealed(&file));
             // A copy is enough for a message. A guest that is about to move needs its own descriptor replaced.
             let fixed = fixed.map(|fixed| fixed && call.number != TAKE_DESCRIPTORS);
             match (fixed, look_up(call.tid, private.number)) {
                 (Ok(true), _) => copies.push((private.index, private.number, link)),
                 (Ok(false), Some(file)) if things.contains(&Object::Memory(file.inode)) => {}
                 (Ok(false), Some(file)) => things.push(Object::Memory(file.inode)),
-                (Ok(false), None) => return then(doors, call, Err(Refusal::Failed(libc::EBADF))),
-                (Err(refusal), _) => return then(doors, call, Err(refusal)),
+                (Ok(false), None) => return then(supervisor, call, Err(Refusal::Failed(libc::EBADF))),
+                (Err(refusal), _) => return then(supervisor, call, Err(refusal)),
             }
             continue;
         }
@@ -136,7 +141,7 @@ pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalO
         match Object::of(&link, private.number) {
             Ok(thing) if things.contains(&thing) => {}
             Ok(thing) => things.push(thing),
-            Err(refusal) => return then(doors, call, Err(refusal)),
+            Err(refusal) => return then(supervisor, call, Err(refusal)),
         }
     }
     let copied = Promoted {
@@ -144,18 +149,18 @@ pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalO
         copies: Vec::new(),
     };
     copy_all(
-        doors,
+        supervisor,
         call,
         (copies, copied),
-        Box::new(move |doors, call, copied| {
+        Box::new(move |supervisor, call, copied| {
             let moved = match copied {
                 Ok(moved) if !things.is_empty() || !sockets.is_empty() => moved,
-                outcome => return then(doors, call, outcome),
+                outcome => return then(supervisor, call, outcome),
             };
             let promises = passed.iter().map(|private| private.placeholder).collect();
             let passed = passed.iter().map(|private| (private.index, private.number));
             let what = (things, passed.collect(), promises);
-            enter(doors, call, what, (moved, sockets), then);
+            enter(supervisor, call, what, (moved, sockets), then);
         }),
     );
 }
@@ -164,15 +169,15 @@ pub(super) fn begin(doors: &Arc<SupervisorState>, call: Call, passed: Vec<LocalO
 /// message indices with the sender's descriptor numbers, and `promises` the ids under which they are held in
 /// transit.
 fn enter(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     (things, passed, promises): (Vec<Object>, Vec<(usize, u32)>, Vec<u64>),
     (moved, sockets): (Promoted, Vec<u64>),
     then: OnPromoted,
 ) {
-    let begin = move |doors: &Arc<SupervisorState>, call: Call| {
+    let begin = move |supervisor: &Arc<SupervisorState>, call: Call| {
         let turn = QuiesceGuard {
-            doors: Arc::clone(doors),
+            supervisor: Arc::clone(supervisor),
             pid: call.pid,
             tid: call.tid,
             made: Vec::new(),
@@ -193,48 +198,48 @@ fn enter(
             turn,
             then,
         };
-        match moving.find_pairs(doors, &sockets) {
-            Ok(()) => moving.quiesce_holders(doors, call),
-            Err(refusal) => moving.fail(doors, call, refusal),
+        match moving.find_pairs(supervisor, &sockets) {
+            Ok(()) => moving.quiesce_holders(supervisor, call),
+            Err(refusal) => moving.fail(supervisor, call, refusal),
         }
     };
-    doors.promotions.enter(doors, call, begin);
+    supervisor.promotions.enter(supervisor, call, begin);
 }
 
 /// Sequentially copies to home the objects for which a copy is sufficient. Each entry has the message index,
 /// the sender's descriptor number and the `/proc/PID/fd` link target.
 fn copy_all(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     call: Call,
     (mut copies, mut moved): (Vec<(usize, u32, Vec<u8>)>, Promoted),
     then: OnPromoted,
 ) {
     let Some((index, number, link)) = copies.pop() else {
-        return then(doors, call, Ok(moved));
+        return then(supervisor, call, Ok(moved));
     };
     let copy = match recreate::is_possible(&link) {
         true => recreate::copy,
         false => memory::copy,
     };
-    let copied = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Copied, Refusal>| match result
-    {
-        Ok(Copied { handle, .. }) => {
-            moved.handles.push((index, handle));
-            moved.copies.push(handle);
-            copy_all(doors, call, (copies, moved), then);
-        }
-        Err(refusal) => {
-            moved.close(doors, call.pid);
-            then(doors, call, Err(refusal));
-        }
-    };
-    copy(doors, call, (number, &link), Box::new(copied));
+    let copied =
+        move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Copied, Refusal>| match result {
+            Ok(Copied { handle, .. }) => {
+                moved.handles.push((index, handle));
+                moved.copies.push(handle);
+                copy_all(supervisor, call, (copies, moved), then);
+            }
+            Err(refusal) => {
+                moved.close(supervisor, call.pid);
+                then(supervisor, call, Err(refusal));
+            }
+        };
+    copy(supervisor, call, (number, &link), Box::new(copied));
 }
 
 impl Promoted {
-    fn close(&self, doors: &SupervisorState, pid: u32) {
+    fn close(&self, supervisor: &SupervisorState, pid: u32) {
         for &handle in &self.copies {
-            doors.close_object(pid, handle);
+            supervisor.close_object(pid, handle);
         }
     }
 }
@@ -244,7 +249,7 @@ type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusa
 
 /// Sends an operation to the caller's deputy and passes the reply to `then`.
 fn ask(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     mut call: Call,
     (op, handle, what): (HandleOp, u64, (i64, u64, usize)),
     (data, flags): (&[u8], u32),
@@ -253,16 +258,16 @@ fn ask(
     let pid = call.pid;
     call.object = None;
     // If sending fails, the call is handed back with this continuation still in it.
-    call.then = ReplyAction::Continue(Box::new(move |doors, mut call, reply| {
+    call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
         call.then = ReplyAction::Answer;
         let result = match reply.result {
             0.. => Ok(reply),
             error => Err(Refusal::Failed(i32::try_from(-error).unwrap_or(libc::EIO))),
         };
-        then(doors, call, result);
+        then(supervisor, call, result);
     }));
-    let sent = doors.begin(call, false, |id| {
-        handles::send_operation_with(&doors.mount, id, pid, (op, handle), what, (data, flags))
+    let sent = supervisor.begin(call, false, |id| {
+        handles::send_operation_with(&supervisor.mount, id, pid, (op, handle), what, (data, flags))
     });
     if let Err(Unsent {
         errno,
@@ -276,7 +281,7 @@ fn ask(
             data: Vec::new(),
             lease: None,
         };
-        go_on(doors, *call, reply);
+        go_on(supervisor, *call, reply);
     }
 }
 
@@ -313,18 +318,18 @@ struct Promotion {
 }
 
 impl Promotion {
-    fn fail(self, doors: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
-        self.moved.close(doors, call.pid);
+    fn fail(self, supervisor: &Arc<SupervisorState>, call: Call, refusal: Refusal) {
+        self.moved.close(supervisor, call.pid);
         drop(self.turn);
-        (self.then)(doors, call, Err(refusal));
+        (self.then)(supervisor, call, Err(refusal));
     }
 
     /// Adds the socket pair of each socket in `sockets` to the objects being moved to home.
-    fn find_pairs(&mut self, doors: &SupervisorState, sockets: &[u64]) -> Result<(), Refusal> {
+    fn find_pairs(&mut self, supervisor: &SupervisorState, sockets: &[u64]) -> Result<(), Refusal> {
         if sockets.is_empty() {
             return Ok(());
         }
-        let peers = SockDiag::of_sandbox(&doors.installer)?;
+        let peers = SockDiag::of_sandbox(&supervisor.installer)?;
         for &socket in sockets {
             let pair = Object::Pair(pairs::ends_of(&peers, socket)?);
             if !self.objects.contains(&pair) {
@@ -335,36 +340,36 @@ impl Promotion {
     }
 
     /// Quiesces every guest that holds one of the objects, repeating until no new holder is found.
-    fn quiesce_holders(mut self, doors: &Arc<SupervisorState>, call: Call) {
+    fn quiesce_holders(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let References {
             holdings,
             watches,
             mappings,
             pids,
         } = match find_references(
-            doors,
+            supervisor,
             call.tid,
             (&self.objects, &self.placeholders),
             &self.quiesced,
         ) {
             Ok(survey) => survey,
-            Err(refusal) => return self.fail(doors, call, refusal),
+            Err(refusal) => return self.fail(supervisor, call, refusal),
         };
         let new: Vec<u32> = pids.difference(&self.quiesced).copied().collect();
         (self.holdings, self.watches, self.mappings) = (holdings, watches, mappings);
         if new.is_empty() {
             return match self.has_all(call.pid) {
-                true => self.make(doors, call, 0),
+                true => self.make(supervisor, call, 0),
                 // Another thread of the sender has closed the descriptor.
-                false => self.fail(doors, call, Refusal::Failed(libc::EBADF)),
+                false => self.fail(supervisor, call, Refusal::Failed(libc::EBADF)),
             };
         }
         if Instant::now() > self.deadline {
-            return self.fail(doors, call, Refusal::Busy);
+            return self.fail(supervisor, call, Refusal::Busy);
         }
         // A guest that no longer holds the object stays quiesced until all are resumed.
         self.quiesced.extend(&new);
-        self.await_quiescence(doors, call, new, false);
+        self.await_quiescence(supervisor, call, new, false);
     }
 
     /// Returns whether the sender still holds every descriptor that it is passing.
@@ -377,24 +382,24 @@ impl Promotion {
     }
 
     /// Quiesces the guests in `new` as well, then searches for references again.
-    fn await_quiescence(self, doors: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
+    fn await_quiescence(self, supervisor: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
-        doors.quiesce(new, (Some(sender), later), move |doors, there| match there {
-            true => self.quiesce_holders(doors, call),
-            false => self.fail(doors, call, Refusal::Failed(libc::ESRCH)),
+        supervisor.quiesce(new, (Some(sender), later), move |supervisor, there| match there {
+            true => self.quiesce_holders(supervisor, call),
+            false => self.fail(supervisor, call, Refusal::Failed(libc::ESRCH)),
         });
     }
 
     /// Undoes the preparations and retries, because some guest was not ready. No descriptor has been replaced
     /// yet.
-    fn retry(mut self, doors: &Arc<SupervisorState>, call: Call) {
+    fn retry(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         if Instant::now() > self.deadline {
-            return self.fail(doors, call, Refusal::Busy);
+            return self.fail(supervisor, call, Refusal::Busy);
         }
         self.ends.clear();
         self.turn.undo();
         self.turn.release_waiters();
-        self.await_quiescence(doors, call, Vec::new(), true);
+        self.await_quiescence(supervisor, call, Vec::new(), true);
     }
 
     /// Returns the first guest descriptor found for one end of a pipe, socket pair or other object being
@@ -411,80 +416,81 @@ impl Promotion {
     }
 
     /// Creates the objects at home one at a time, starting at index `thing`.
-    fn make(mut self, doors: &Arc<SupervisorState>, call: Call, thing: usize) {
+    fn make(mut self, supervisor: &Arc<SupervisorState>, call: Call, thing: usize) {
         if thing == self.objects.len() {
-            return self.share(doors, call, 0);
+            return self.share(supervisor, call, 0);
         }
         match self.objects[thing] {
-            Object::Memory(_) => return self.make_memory(doors, call, thing),
-            Object::File(number, node) => return self.open_file(doors, call, thing, (number, node)),
+            Object::Memory(_) => return self.make_memory(supervisor, call, thing),
+            Object::File(number, node) => return self.open_file(supervisor, call, thing, (number, node)),
             _ => {}
         }
-        let request = match self.request_for(doors, thing) {
+        let request = match self.request_for(supervisor, thing) {
             Ok(request) => request,
             // The other end is about to be closed.
             Err(Refusal::UnknownPeerHolder) if Instant::now() < self.deadline => {
-                return self.retry(doors, call);
+                return self.retry(supervisor, call);
             }
-            Err(refusal) => return self.fail(doors, call, refusal),
+            Err(refusal) => return self.fail(supervisor, call, refusal),
         };
-        let raising = match self.async_ends(doors, thing) {
+        let raising = match self.async_ends(supervisor, thing) {
             Ok(raising) => raising,
-            Err(refusal) => return self.fail(doors, call, refusal),
+            Err(refusal) => return self.fail(supervisor, call, refusal),
         };
         let is_pair = matches!(self.objects[thing], Object::Pair(_));
         let of_thing = self.ends.iter().filter(|end| end.thing == thing);
         let handles: Vec<u64> = of_thing.map(|end| end.handle).collect();
         let what = (HandleOp::Make, handles[0], (0, 0, 0));
-        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
+        let then = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
-                return self.fail(doors, call, refusal);
+                return self.fail(supervisor, call, refusal);
             }
             for &handle in &handles {
-                doors.mount.files.handles.add(handle, true, 0);
+                supervisor.mount.files.handles.add(handle, true, 0);
                 if is_pair {
-                    doors.mount.files.handles.mark_pair(handle);
+                    supervisor.mount.files.handles.mark_pair(handle);
                 }
             }
             self.turn.made.extend(handles);
-            let next =
-                move |moving: Self, doors: &Arc<SupervisorState>, call| moving.make(doors, call, thing + 1);
-            self.enable_async(doors, call, raising, Box::new(next));
+            let next = move |moving: Self, supervisor: &Arc<SupervisorState>, call| {
+                moving.make(supervisor, call, thing + 1)
+            };
+            self.enable_async(supervisor, call, raising, Box::new(next));
         };
-        ask(doors, call, what, (&request, 0), Box::new(then));
+        ask(supervisor, call, what, (&request, 0), Box::new(then));
     }
 
     /// Creates a memfd with the same contents at home.
-    fn make_memory(self, doors: &Arc<SupervisorState>, call: Call, thing: usize) {
+    fn make_memory(self, supervisor: &Arc<SupervisorState>, call: Call, thing: usize) {
         let has = |pid: u32| {
             let mut holdings = self.holdings.iter();
             holdings.find(|holding| (holding.object, holding.pid) == (thing, pid))
         };
         let mut mappings = self.mappings.iter().filter(|mapping| mapping.object == thing);
         if mappings.any(|mapping| has(mapping.pid).is_none()) {
-            return self.fail(doors, call, Refusal::OnlyMapped);
+            return self.fail(supervisor, call, Refusal::OnlyMapped);
         }
         let Some(&DescriptorRef { number, flags, .. }) = has(call.pid) else {
-            return self.fail(doors, call, Refusal::Failed(libc::EBADF));
+            return self.fail(supervisor, call, Refusal::Failed(libc::EBADF));
         };
         let link = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).unwrap_or_default();
         let link = link.into_os_string().into_encoded_bytes();
-        let then = move |doors: &Arc<SupervisorState>, call: Call, copied: Result<Copied, Refusal>| {
+        let then = move |supervisor: &Arc<SupervisorState>, call: Call, copied: Result<Copied, Refusal>| {
             let Copied { handle, size, offset } = match copied {
                 Ok(copied) => copied,
-                Err(refusal) => return self.fail(doors, call, refusal),
+                Err(refusal) => return self.fail(supervisor, call, refusal),
             };
-            doors.mount.files.handles.add(handle, false, offset);
-            doors.mount.files.handles.set_size(handle, size);
-            self.made_file(doors, call, thing, (handle, flags, offset));
+            supervisor.mount.files.handles.add(handle, false, offset);
+            supervisor.mount.files.handles.set_size(handle, size);
+            self.made_file(supervisor, call, thing, (handle, flags, offset));
         };
-        memory::copy(doors, call, (number, &link), Box::new(then));
+        memory::copy(supervisor, call, (number, &link), Box::new(then));
     }
 
     /// Records the file that home has opened for object `thing`, and continues with the next object.
     fn made_file(
         mut self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         call: Call,
         thing: usize,
         (handle, flags, offset): (u64, u32, i64),
@@ -497,16 +503,16 @@ impl Promotion {
             flags,
             offset: Some(offset),
         });
-        self.make(doors, call, thing + 1);
+        self.make(supervisor, call, thing + 1);
     }
 
-    fn request_for(&mut self, doors: &SupervisorState, thing: usize) -> Result<Vec<u8>, Refusal> {
+    fn request_for(&mut self, supervisor: &SupervisorState, thing: usize) -> Result<Vec<u8>, Refusal> {
         let mut flags = [0; 2];
         let mut ends = [0; 2];
         for end in 0..2 {
             if let Some(holding) = self.first(thing, end) {
                 flags[end] = holding.flags;
-                ends[end] = doors.installer.new_handles(1);
+                ends[end] = supervisor.installer.new_handles(1);
                 self.ends.push(End {
                     thing,
                     end,
@@ -564,7 +570,8 @@ impl Promotion {
             }
             Object::Pair(sockets) => {
                 let files = [self.copy(thing, 0).transpose()?, self.copy(thing, 1).transpose()?];
-                let (kind, pair) = pairs::capture(&SockDiag::of_sandbox(&doors.installer)?, sockets, &files)?;
+                let (kind, pair) =
+                    pairs::capture(&SockDiag::of_sandbox(&supervisor.installer)?, sockets, &files)?;
                 making.kind = (Kind::Pair as u32).into();
                 making.value = u64::from(kind).into();
                 pieces = wire::encode(&pair).map_err(|_| Refusal::TooLarge)?;
@@ -589,34 +596,35 @@ impl Promotion {
 
     /// Gives home's agent process a duplicate of each new open file that other guests share, starting at
     /// `index`, so that their deputies can get it.
-    fn share(mut self, doors: &Arc<SupervisorState>, call: Call, index: usize) {
+    fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
-            return self.inject_waits(doors, call);
+            return self.inject_waits(supervisor, call);
         };
         if !self.is_shared(&end) {
-            return self.share(doors, call, index + 1);
+            return self.share(supervisor, call, index + 1);
         }
-        doors.mount.files.handles.set_shared(end.handle);
-        let then = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
+        supervisor.mount.files.handles.set_shared(end.handle);
+        let then = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             if let Err(refusal) = result {
-                return self.fail(doors, call, refusal);
+                return self.fail(supervisor, call, refusal);
             }
             self.turn.copied.push(end.handle);
-            self.share(doors, call, index + 1);
+            self.share(supervisor, call, index + 1);
         };
         let what = (HandleOp::Share, end.handle, (0, 0, 0));
-        ask(doors, call, what, (&[], 0), Box::new(then));
+        ask(supervisor, call, what, (&[], 0), Box::new(then));
     }
 }
 
 /// Fails a send with `EOPNOTSUPP` because an attached object cannot be moved to home, and reports the reason
 /// to the user.
-pub(super) fn refuse(doors: &SupervisorState, call: Call, refusal: Refusal) {
-    let told = doors
-        .mount
-        .home
-        .refused(call.pid, survey::REFUSED, libc::EOPNOTSUPP, refusal.to_string());
-    if let Err(error) = told {
+pub(super) fn refuse(supervisor: &SupervisorState, call: Call, refusal: Refusal) {
+    let sent =
+        supervisor
+            .mount
+            .home
+            .refused(call.pid, survey::REFUSED, libc::EOPNOTSUPP, refusal.to_string());
+    if let Err(error) = sent {
         debug!("notifying home: {error}");
     }
     let reply = Reply {
@@ -625,5 +633,5 @@ pub(super) fn refuse(doors: &SupervisorState, call: Call, refusal: Refusal) {
         data: Vec::new(),
         lease: None,
     };
-    complete_call(doors, call, &reply);
+    complete_call(supervisor, call, &reply);
 }

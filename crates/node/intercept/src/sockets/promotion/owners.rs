@@ -23,7 +23,11 @@ type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 impl Promotion {
     /// Returns the operations that recreate at home the `O_ASYNC` flag, signal owner and signal number of
     /// each open file of object `thing`.
-    pub(super) fn async_ends(&self, doors: &SupervisorState, thing: usize) -> Result<Vec<AsyncEnd>, Refusal> {
+    pub(super) fn async_ends(
+        &self,
+        supervisor: &SupervisorState,
+        thing: usize,
+    ) -> Result<Vec<AsyncEnd>, Refusal> {
         let mut found = Vec::new();
         for end in self.ends.iter().filter(|end| end.thing == thing) {
             let (Some(holding), Some(copy)) = (self.first(thing, end.end), self.copy(thing, end.end)) else {
@@ -39,7 +43,11 @@ impl Promotion {
                 ));
             }
             if id != 0 {
-                let pid = doors.mount.guests.pid_of(id).filter(|_| kind != owner::GROUP);
+                let pid = supervisor
+                    .mount
+                    .guests
+                    .pid_of(id)
+                    .filter(|_| kind != owner::GROUP);
                 let pid = pid.ok_or(Refusal::Signals)?;
                 found.push((
                     HandleOp::Control,
@@ -57,19 +65,20 @@ impl Promotion {
     /// Sends home the operations in `raising`, which set the signal owner and `O_ASYNC` on files moved there.
     pub(super) fn enable_async(
         self,
-        doors: &Arc<SupervisorState>,
+        supervisor: &Arc<SupervisorState>,
         call: Call,
         mut raising: Vec<AsyncEnd>,
         then: Then,
     ) {
         let Some(operation) = raising.pop() else {
-            return then(self, doors, call);
+            return then(self, supervisor, call);
         };
         let next =
-            move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| match result {
-                Ok(_) => self.enable_async(doors, call, raising, then),
-                Err(refusal) => self.fail(doors, call, refusal),
+            move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| match result
+            {
+                Ok(_) => self.enable_async(supervisor, call, raising, then),
+                Err(refusal) => self.fail(supervisor, call, refusal),
             };
-        ask(doors, call, operation, (&[], 0), Box::new(next));
+        ask(supervisor, call, operation, (&[], 0), Box::new(next));
     }
 }

@@ -178,9 +178,9 @@ fn of_messages(
     let mut weight_seen = 0;
     let _one_after_the_other = OptionGuard::new(socket, libc::SO_PEEK_OFF, 0)?;
     scale.allow(other)?;
-    let mut room = vec![0; weight];
+    let mut buffer = vec![0; weight];
     while weight_seen < weight {
-        let Some(seen) = pairs::peek(socket, &mut room).map_err(failed)? else {
+        let Some(seen) = pairs::peek(socket, &mut buffer).map_err(failed)? else {
             return Err(Refusal::HiddenMessages);
         };
         if seen.sender.is_some() {
@@ -189,7 +189,7 @@ fn of_messages(
         if seen.is_truncated {
             return Err(Refusal::HiddenMessages);
         }
-        let message = room[..seen.count].to_vec();
+        let message = buffer[..seen.count].to_vec();
         weight_seen += scale.charge_for(&message)?;
         messages.push(message);
     }
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_keeps_what_was_looked_at() {
+    fn peeking_preserves_stream_contents() {
         let (one, other) = UnixStream::pair().unwrap();
         for _ in 0..100 {
             rustix::io::write(&one, b"some ").unwrap();
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_stay_apart() {
+    fn message_boundaries_are_preserved() {
         let _starting = STARTING.lock();
         let (one, other) = UnixDatagram::pair().unwrap();
         let large = vec![7; 100_000];
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_end_is_known() {
+    fn closed_peer_is_detected() {
         let _starting = STARTING.lock();
         let (one, other) = UnixStream::pair().unwrap();
         rustix::io::write(&one, b"last").unwrap();
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_had_again_is_refused() {
+    fn unreproducible_state_is_refused() {
         let (one, other) = UnixStream::pair().unwrap();
         rustix::net::sockopt::set_socket_passcred(&one, true).unwrap();
         assert!(look_both(&one, &other).is_ok());

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_knows_pairs() {
+    fn kernel_reports_socket_peers() {
         let _starting = STARTING.lock();
         let peers = SockDiag::here();
         let (one, other) = UnixStream::pair().unwrap();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_answer_says_nothing() {
+    fn malformed_reply_yields_no_peer() {
         assert_eq!(read(&[], 1), None);
         assert_eq!(read(&[0; 32], 1), None);
     }

@@ -27,14 +27,19 @@ pub(super) fn is_possible(link: &[u8]) -> bool {
 }
 
 /// Asks home to create an equivalent of the sender's timerfd, signalfd or `epoll` instance.
-pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u32, &[u8]), then: OnCopied) {
-    let handle = doors.installer.new_handles(1);
-    let request = memory::open(doors, &call, number).and_then(|file| {
+pub(super) fn copy(
+    supervisor: &Arc<SupervisorState>,
+    call: Call,
+    (number, link): (u32, &[u8]),
+    then: OnCopied,
+) {
+    let handle = supervisor.installer.new_handles(1);
+    let request = memory::open(supervisor, &call, number).and_then(|file| {
         let descriptor = look_up(call.tid, number).ok_or(Refusal::Failed(libc::EBADF))?;
         let (kind, value, contents) = match link {
             TIMER => (Kind::Timer, 0, setting_of(&file)?),
             SIGNALS => (Kind::Signals, signals_of(&file)?, Vec::new()),
-            _ => (Kind::Epoll, 0, watched_by(doors, call.pid, number)?),
+            _ => (Kind::Epoll, 0, watched_by(supervisor, call.pid, number)?),
         };
         let making = ObjectSpec {
             kind: (kind as u32).into(),
@@ -47,18 +52,18 @@ pub(super) fn copy(doors: &Arc<SupervisorState>, call: Call, (number, link): (u3
     });
     let request = match request {
         Ok(request) => request,
-        Err(refusal) => return then(doors, call, Err(refusal)),
+        Err(refusal) => return then(supervisor, call, Err(refusal)),
     };
-    let made = move |doors: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
+    let made = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
         let copied = result.map(|_| Copied {
             handle,
             size: 0,
             offset: 0,
         });
-        then(doors, call, copied);
+        then(supervisor, call, copied);
     };
     ask(
-        doors,
+        supervisor,
         call,
         (HandleOp::Make, handle, (0, 0, 0)),
         (&request, 0),
@@ -80,13 +85,13 @@ pub(super) fn signals_of(file: &OwnedFd) -> Result<u64, Refusal> {
 }
 
 /// Encodes the interest list of an `epoll` instance. Every entry must be a home object.
-fn watched_by(doors: &SupervisorState, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
-    let leader = doors
+fn watched_by(supervisor: &SupervisorState, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
+    let leader = supervisor
         .mount
         .guests
         .leader_of(pid)
         .ok_or(Refusal::Failed(libc::ESRCH))?;
-    let handles = &doors.mount.files.handles;
+    let handles = &supervisor.mount.files.handles;
     let watched = |(number, which, events, data)| {
         if !is_watched((leader, number), (leader, epoll), (number, which)) {
             return Err(Refusal::Watched);
@@ -96,7 +101,7 @@ fn watched_by(doors: &SupervisorState, pid: u32, epoll: u32) -> Result<Vec<u8>, 
             _ => None,
         };
         let handle = handle.ok_or(Refusal::Kind("an object watched by epoll"))?;
-        handles.streams.untrack(&doors.mount, handle);
+        handles.streams.untrack(&supervisor.mount, handle);
         Ok(EpollEntry { handle, events, data })
     };
     let all: Result<Vec<_>, _> = targets(leader, epoll).into_iter().map(watched).collect();
@@ -138,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_tell_how_they_are_set() {
+    fn timer_settings_are_read() {
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC).unwrap();
         let unset = timer_of(&timer).unwrap();
         assert_eq!(

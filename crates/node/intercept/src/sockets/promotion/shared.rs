@@ -28,7 +28,7 @@ pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Sen
 /// Moves a guest's shared objects to home while one of its threads [waits in an injected
 /// call](afield_trace::InjectedCall::take), then resumes that thread.
 pub fn promote_shared(
-    doors: &Arc<SupervisorState>,
+    supervisor: &Arc<SupervisorState>,
     (pid, waiting): (u32, BlockedThread),
     SharedDescriptors { files, own }: SharedDescriptors,
     then: OnSharedPromoted,
@@ -47,14 +47,14 @@ pub fn promote_shared(
         object: None,
         cache_effect: CacheEffect::None,
     };
-    let done = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
+    let done = move |supervisor: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| {
         let nothing = Reply {
             result: 0,
             notes: 0,
             data: Vec::new(),
             lease: None,
         };
-        complete_call(doors, call, &nothing);
+        complete_call(supervisor, call, &nothing);
         then(moved.map(drop).map_err(|refusal| migration::Refusal {
             why: refusal.to_string(),
             is_temporary: refusal.is_temporary(),
@@ -71,7 +71,7 @@ pub fn promote_shared(
         })
         .collect();
     if files.is_empty() {
-        return begin(doors, call, own, Box::new(done));
+        return begin(supervisor, call, own, Box::new(done));
     }
     let files: Vec<SharedFile> = files
         .into_iter()
@@ -82,10 +82,10 @@ pub fn promote_shared(
             inode: node,
         })
         .collect();
-    let go_on = move |doors: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved
-    {
-        Ok(_) if !own.is_empty() => begin(doors, call, own, Box::new(done)),
-        moved => done(doors, call, moved),
-    };
-    begin_files(doors, call, &files, Box::new(go_on));
+    let go_on =
+        move |supervisor: &Arc<SupervisorState>, call: Call, moved: Result<Promoted, Refusal>| match moved {
+            Ok(_) if !own.is_empty() => begin(supervisor, call, own, Box::new(done)),
+            moved => done(supervisor, call, moved),
+        };
+    begin_files(supervisor, call, &files, Box::new(go_on));
 }

@@ -113,12 +113,12 @@ pub(super) struct References {
 /// that is already quiesced (`still`); in other guests it may be transient. A guest that ran during the scan
 /// may have renumbered or passed on a descriptor, so it must be quiesced before it can be ruled out.
 pub(super) fn find_references(
-    doors: &SupervisorState,
+    supervisor: &SupervisorState,
     sender: i32,
     (things, own_promises): (&[Object], &[u64]),
     still: &BTreeSet<u32>,
 ) -> Result<References, Refusal> {
-    let guests = guests(doors);
+    let guests = guests(supervisor);
     let asleep = CpuSnapshot::of(guests.iter().filter(|guest| !still.contains(&guest.pid)));
     let mut found = Vec::new();
     let mut epolls = Vec::new();
@@ -132,7 +132,7 @@ pub(super) fn find_references(
                 }
             }
         }
-        doors.in_flight.check(own_promises, |file, link| {
+        supervisor.in_flight.check(own_promises, |file, link| {
             // Use the thread id: the main thread may have a different descriptor table.
             let own = (rustix::thread::gettid().as_raw_nonzero().get(), file);
             if link.starts_with(b"socket:[") && has_queued_descriptors(own.0, own.1) || link == EPOLL {
@@ -163,7 +163,7 @@ pub(super) fn find_references(
     unclear.extend(asleep.ran_since());
     // Include guests created during the scan.
     let known: BTreeSet<u32> = guests.iter().map(|guest| guest.pid).collect();
-    let now = doors.mount.guests.leaders().into_iter().map(|(pid, _)| pid);
+    let now = supervisor.mount.guests.leaders().into_iter().map(|(pid, _)| pid);
     unclear.extend(now.filter(|pid| !known.contains(pid)));
     let mut pids: BTreeSet<u32> = found.iter().map(|holding| holding.pid).collect();
     pids.extend(mappings.iter().map(|mapping| mapping.pid));
@@ -200,8 +200,8 @@ pub(super) struct Guest {
     shares: bool,
 }
 
-fn guests(doors: &SupervisorState) -> Vec<Guest> {
-    let register = doors.mount.guests.lock();
+fn guests(supervisor: &SupervisorState) -> Vec<Guest> {
+    let register = supervisor.mount.guests.lock();
     let pids = register.pids().into_iter();
     pids.filter_map(|pid| {
         let process = register.process(pid)?;
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_tells_what_is_watched() {
+    fn epoll_watches_are_read_from_the_kernel() {
         let (from, to) = pipe_with(PipeFlags::CLOEXEC).unwrap();
         let counter = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
         let instance = epoll::create(CreateFlags::CLOEXEC).unwrap();
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_in_common_is_mapped_anew() {
+    fn only_shared_mappings_are_remapped() {
         let maps = "7f0000000000-7f0000002000 rw-s 00001000 00:01 77                         /memfd:a name (deleted)\n\
                     7f0000003000-7f0000004000 r--p 00000000 00:01 77                         /memfd:a name (deleted)\n\
                     7f0000005000-7f0000006000 r--s 00000000 00:01 78                         /memfd:a name (deleted)\n\
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn things_have_names() {
+    fn objects_have_descriptions() {
         assert_eq!(Object::of(b"pipe:[123]", 4), Ok(Object::Pipe(123)));
         assert_eq!(Object::of(b"anon_inode:[eventfd]", 4), Ok(Object::Counter(4)));
         for other in [

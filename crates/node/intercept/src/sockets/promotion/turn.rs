@@ -43,31 +43,31 @@ impl Promotions {
     /// finished.
     pub(super) fn enter(
         &self,
-        doors: &SupervisorState,
+        supervisor: &SupervisorState,
         call: Call,
         begin: impl FnOnce(&Arc<SupervisorState>, Call) + Send + 'static,
     ) {
         let way = (call.pid, Arc::clone(&call.listener), call.notification);
         self.state().senders.insert(call.tid, way);
-        self.queue(doors, Box::new(move |doors| begin(doors, call)));
+        self.queue(supervisor, Box::new(move |supervisor| begin(supervisor, call)));
     }
 
     /// Runs `begin` when earlier operations have finished. The new operation lasts until its [`QuiesceGuard`] is
     /// dropped.
-    pub(super) fn queue(&self, doors: &SupervisorState, begin: MemoryTask) {
+    pub(super) fn queue(&self, supervisor: &SupervisorState, begin: MemoryTask) {
         let mut state = self.state();
         match std::mem::replace(&mut state.taken, true) {
             true => state.waiting.push_back(begin),
-            false => doors.with_memory(begin),
+            false => supervisor.with_memory(begin),
         }
     }
 
-    fn leave(&self, doors: &SupervisorState, tid: i32) {
-        doors.tracer.clear_expected();
+    fn leave(&self, supervisor: &SupervisorState, tid: i32) {
+        supervisor.tracer.clear_expected();
         let mut state = self.state();
         state.senders.remove(&tid);
         match state.waiting.pop_front() {
-            Some(begin) => doors.with_memory(begin),
+            Some(begin) => supervisor.with_memory(begin),
             None => state.taken = false,
         }
     }
@@ -99,12 +99,12 @@ impl SupervisorState {
         (sender, later): (Option<i32>, bool),
         then: impl FnOnce(&Arc<Self>, bool) + Send + 'static,
     ) {
-        let doors = Arc::clone(self);
+        let supervisor = Arc::clone(self);
         self.tracer.send(Order::Quiesce {
             pids,
             sender,
             later,
-            then: Task(Box::new(move |there| then(&doors, there))),
+            then: Task(Box::new(move |there| then(&supervisor, there))),
         });
     }
 
@@ -115,25 +115,26 @@ impl SupervisorState {
         calls: Vec<(u32, Vec<InjectedCall>)>,
         then: impl FnOnce(&Arc<Self>, Vec<BlockedThread>) + Send + 'static,
     ) {
-        let doors = Arc::clone(self);
-        let then = Task(Box::new(move |waiting| then(&doors, waiting)) as OnInjected);
+        let supervisor = Arc::clone(self);
+        let then = Task(Box::new(move |waiting| then(&supervisor, waiting)) as OnInjected);
         self.tracer.send(Order::InjectCalls { calls, then });
     }
 }
 
 /// Waits up to `limit` for the exclusive right to quiesce guests.
-pub fn acquire_guard(doors: &Arc<SupervisorState>, limit: Duration) -> Option<QuiesceGuard> {
+pub fn acquire_guard(supervisor: &Arc<SupervisorState>, limit: Duration) -> Option<QuiesceGuard> {
     let (sender, turns) = channel();
     // If the caller has timed out, the guard is dropped immediately.
-    let begin = move |doors: &Arc<SupervisorState>| drop(sender.send(QuiesceGuard::without_sender(doors)));
-    doors.promotions.queue(doors, Box::new(begin));
+    let begin =
+        move |supervisor: &Arc<SupervisorState>| drop(sender.send(QuiesceGuard::without_sender(supervisor)));
+    supervisor.promotions.queue(supervisor, Box::new(begin));
     turns.recv_timeout(limit).ok()
 }
 
 /// Guard for the exclusive right to quiesce guests. Dropping it resumes them and closes any home objects that
 /// were created but not installed.
 pub struct QuiesceGuard {
-    pub(super) doors: Arc<SupervisorState>,
+    pub(super) supervisor: Arc<SupervisorState>,
     pub(super) pid: u32,
     pub(super) tid: i32,
     /// Handles of new objects that only the sender's deputy holds so far.
@@ -147,9 +148,9 @@ pub struct QuiesceGuard {
 
 impl QuiesceGuard {
     /// Creates the guard for an operation that pauses guests but was not triggered by a guest's system call.
-    pub(super) fn without_sender(doors: &Arc<SupervisorState>) -> Self {
+    pub(super) fn without_sender(supervisor: &Arc<SupervisorState>) -> Self {
         Self {
-            doors: Arc::clone(doors),
+            supervisor: Arc::clone(supervisor),
             pid: 0,
             tid: 0,
             made: Vec::new(),
@@ -162,7 +163,7 @@ impl QuiesceGuard {
     /// after `limit`.
     pub fn quiesce(&self, pid: u32, limit: Duration) -> bool {
         let (sender, still) = channel();
-        self.doors.quiesce(vec![pid], (None, false), move |_, _| {
+        self.supervisor.quiesce(vec![pid], (None, false), move |_, _| {
             // The caller may have timed out.
             let _ = sender.send(());
         });
@@ -183,11 +184,11 @@ impl QuiesceGuard {
     /// Closes the objects created at home that no guest has received.
     pub(super) fn undo(&mut self) {
         for handle in self.made.drain(..) {
-            self.doors.close_object(self.pid, handle);
-            self.doors.mount.files.handles.forget(handle);
+            self.supervisor.close_object(self.pid, handle);
+            self.supervisor.mount.files.handles.forget(handle);
         }
         for handle in self.copied.drain(..) {
-            if let Err(error) = self.doors.mount.home.released(handle) {
+            if let Err(error) = self.supervisor.mount.home.released(handle) {
                 debug!("notifying home: {error}");
             }
         }
@@ -198,7 +199,7 @@ impl Drop for QuiesceGuard {
     fn drop(&mut self) {
         self.release_waiters();
         self.undo();
-        self.doors.tracer.send(Order::EndQuiesce);
-        self.doors.promotions.leave(&self.doors, self.tid);
+        self.supervisor.tracer.send(Order::EndQuiesce);
+        self.supervisor.promotions.leave(&self.supervisor, self.tid);
     }
 }

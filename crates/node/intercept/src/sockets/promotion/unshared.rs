@@ -49,7 +49,7 @@ impl Kind {
 /// Inspects the node-local objects of a stopped guest, identified by its leader thread.
 #[derive(Debug, Clone, Copy)]
 pub struct UnsharedObjects<'a> {
-    pub doors: &'a SupervisorState,
+    pub supervisor: &'a SupervisorState,
     pub leader: i32,
 }
 
@@ -57,7 +57,8 @@ impl UnsharedObjects<'_> {
     /// Returns the inodes of both ends of a socket pair, with 0 for a closed end.
     pub fn ends_of(&self, link: &[u8]) -> Result<[u64; 2], String> {
         let socket = socket_in(link).ok_or("no socket")?;
-        let peers = SockDiag::of_sandbox(&self.doors.installer).map_err(|refusal| refusal.to_string())?;
+        let peers =
+            SockDiag::of_sandbox(&self.supervisor.installer).map_err(|refusal| refusal.to_string())?;
         pairs::ends_of(&peers, socket).map_err(|refusal| refusal.to_string())
     }
 
@@ -118,8 +119,11 @@ impl UnsharedObjects<'_> {
                 if ends.iter().flatten().any(have_come) {
                     return Err(Refusal::InFlight);
                 }
-                let (kind, pair) =
-                    pairs::capture(&SockDiag::of_sandbox(&self.doors.installer)?, sockets, &files)?;
+                let (kind, pair) = pairs::capture(
+                    &SockDiag::of_sandbox(&self.supervisor.installer)?,
+                    sockets,
+                    &files,
+                )?;
                 rest = wire::encode(&pair).map_err(|_| Refusal::TooLarge)?;
                 (Made::Pair, u64::from(kind))
             }
@@ -144,7 +148,7 @@ impl UnsharedObjects<'_> {
     /// Finds a guest other than `pid` that shares one of `things`, given as descriptor number and link
     /// target. Returns that number and the guest's pid.
     pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> Option<(u32, u32)> {
-        for (other, thread) in self.doors.mount.guests.leaders() {
+        for (other, thread) in self.supervisor.mount.guests.leaders() {
             if other == pid || things.is_empty() {
                 continue;
             }

@@ -15,7 +15,7 @@ use zerocopy::IntoBytes;
 
 use super::state::State;
 use super::touched::Modifications;
-use super::{Coherence, early_answers, lock};
+use super::{Coherence, lock, prefetched_replies};
 use crate::fs::Request;
 use crate::session::Shared;
 
@@ -145,7 +145,7 @@ impl Coherence {
             (closings, back)
         };
         self.close(shared, closings);
-        early_answers::release(shared, back);
+        prefetched_replies::release(shared, back);
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_given_to_whom_home_has_given_some() {
+    fn async_chown_requires_a_previously_accepted_owner() {
         let mut given = AcceptedOwners::new();
         let owner = set(set_flag::UID | set_flag::GID);
         // The owner is unchanged.

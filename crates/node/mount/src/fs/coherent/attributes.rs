@@ -159,7 +159,7 @@ mod tests {
     };
 
     #[test]
-    fn what_reading_changes_is_known_until_then() {
+    fn settled_attributes_are_cached_until_expiry() {
         let mut settled = AttributeCache::default();
         let now = Instant::now();
         settled.learn(7, &SETTLED, false, now);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_change_has_left_is_known_until_it_is_read() {
+    fn post_op_attributes_are_cached_until_a_read() {
         let mut settled = AttributeCache::default();
         let now = Instant::now();
         let attributes = Attributes { flags: 0, ..SETTLED };
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_what_is_written_is_known() {
+    fn writes_update_the_cached_size() {
         let mut settled = AttributeCache::default();
         let now = Instant::now();
         settled.written(7, 10);

@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_opens_when_what_takes_long_is_done() {
+    fn gate_opens_after_slow_invalidations_finish() {
         let barrier = Arc::new(Barrier::default());
         let (release, held) = mpsc::channel::<()>();
         let (opened, opens) = mpsc::channel();
         let telling = Arc::clone(&barrier);
-        let told = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&told);
+        let notified = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&notified);
         thread::spawn(move || {
             telling.run(
                 |_| {
@@ -267,6 +267,6 @@ mod tests {
             opens.recv().unwrap();
         }
         assert!(opens.try_recv().is_err());
-        assert!(told.load(Ordering::SeqCst) >= 2);
+        assert!(notified.load(Ordering::SeqCst) >= 2);
     }
 }

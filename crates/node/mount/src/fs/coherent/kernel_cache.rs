@@ -432,13 +432,13 @@ impl KernelCache {
             let Some(known) = self.nodes.get_mut(&node) else {
                 continue;
             };
-            let look = Invalidation::Revalidate { node, attributes };
+            let revalidate = Invalidation::Revalidate { node, attributes };
             match std::mem::take(&mut known.length) {
                 SizeState::Current => continue,
                 SizeState::Changed => {}
-                SizeState::Stale => before.push(look.clone()),
+                SizeState::Stale => before.push(revalidate.clone()),
             }
-            after.push(look);
+            after.push(revalidate);
         }
         for node in std::mem::take(&mut self.changed) {
             if let Some(known) = self.nodes.get_mut(&node)
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_is_told_nobody() {
+    fn uncached_inodes_are_not_invalidated() {
         let mut kept = KernelCache::default();
         assert!(changed(&mut kept, Change::Attributes { inode: 7 }).is_empty());
         let change = Change::Name {
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_mounts_are_on_are_not_given_up() {
+    fn mount_points_are_not_invalidated() {
         let mut kept = KernelCache::default();
         kept.count(5, Some(ROOT_INODE), true);
         kept.anchor(ROOT_INODE, b"mnt");
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn those_are_told_who_may_know() {
+    fn possibly_cached_entries_are_invalidated() {
         let mut kept = KernelCache::default();
         assert_eq!(kept.connections(ROOT_INODE), ConnectionSet::ROOT);
         assert_eq!(kept.connections(5), ConnectionSet::ALL);
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_name_is_relied_on_where_it_is() {
+    fn renamed_entry_is_tracked_at_its_new_location() {
         let mut kept = KernelCache::default();
         for node in [2, 3] {
             kept.count(node, Some(ROOT_INODE), true);
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_everything_but_what_holds_mounts() {
+    fn full_invalidation_spares_mount_points() {
         let mut kept = KernelCache::default();
         kept.anchor(ROOT_INODE, b"dev");
         assert!(!kept.cache_entry(ROOT_INODE, b"dev", 4));
@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_has_changed_is_looked_at() {
+    fn changed_file_is_revalidated() {
         let mut kept = KernelCache::default();
         kept.count(5, Some(ROOT_INODE), true);
         let now = |size| {
@@ -668,7 +668,7 @@ mod tests {
             };
             vec![FreshAttributes { inode: 5, attributes }]
         };
-        let look = |size| {
+        let revalidate = |size| {
             let FreshAttributes {
                 inode: node,
                 attributes,
@@ -680,12 +680,12 @@ mod tests {
         changed(&mut kept, Change::Attributes { inode: 5 });
         assert_eq!(kept.revalidations(now(1)), (none(), none()));
         changed(&mut kept, Change::Contents { inode: 5 });
-        assert_eq!(kept.revalidations(now(2)), (none(), look(2)));
+        assert_eq!(kept.revalidations(now(2)), (none(), revalidate(2)));
         // Home sent no attributes, so the next invalidation must be preceded by a revalidation.
         changed(&mut kept, Change::Contents { inode: 5 });
         assert_eq!(kept.revalidations(Vec::new()), (none(), none()));
         changed(&mut kept, Change::Attributes { inode: 5 });
-        assert_eq!(kept.revalidations(now(3)), (look(3), look(3)));
+        assert_eq!(kept.revalidations(now(3)), (revalidate(3), revalidate(3)));
         changed(&mut kept, Change::Attributes { inode: 5 });
         assert_eq!(kept.revalidations(now(3)), (none(), none()));
         // Home counts neither revalidation lookups nor their forgets.

@@ -196,7 +196,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Encodes pairs of name and inode as home would send them.
-    pub fn said(entries: &[(&str, u64)]) -> Vec<u8> {
+    pub fn encode_entries(entries: &[(&str, u64)]) -> Vec<u8> {
         let mut body = Vec::new();
         for (number, (name, node)) in entries.iter().enumerate() {
             let valid = if *node == 0 { 0 } else { FOREVER_SECONDS };
@@ -223,8 +223,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn names_are_answered() {
-        let body = said(&[(".", 0), ("a", 7), ("fifo", 0), ("b", 8)]);
+    fn lookups_are_served_from_the_listing() {
+        let body = encode_entries(&[(".", 0), ("a", 7), ("fifo", 0), ("b", 8)]);
         let mut listing = Listing::parse(&body, true).unwrap();
         assert_eq!(listing.take(b"a").map(|entry| entry.node), Some(7));
         // `a` has already been taken, and `fifo` never had attributes.
@@ -237,8 +237,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn names_that_change_are_not_known_and_others_are() {
-        let mut listing = Listing::parse(&said(&[("a", 7), ("b", 8)]), true).unwrap();
+    fn only_changed_names_become_unknown() {
+        let mut listing = Listing::parse(&encode_entries(&[("a", 7), ("b", 8)]), true).unwrap();
         let before = listing.bytes();
         assert_eq!(listing.invalidate_name(b"new"), None);
         assert!(listing.bytes() > before);
@@ -257,7 +257,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn in_a_new_directory_there_is_no_name() {
+    fn new_directory_is_empty() {
         let mut listing = Listing::empty();
         assert_eq!(listing.take(b"a").map(|entry| entry.node), Some(0));
         assert_eq!(
@@ -270,7 +270,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_listing_is_given_in_parts() {
-        let body = said(&[("a", 7), ("bb", 8), ("c", 9)]);
+        let body = encode_entries(&[("a", 7), ("bb", 8), ("c", 9)]);
         let mut listing = Listing::parse(&body, true).unwrap();
         let each = entry_bytes(size_of::<DirectoryEntryPlus>(), 2);
         let (first, given) = listing.read_entries(0, 2 * each, true).unwrap();
@@ -290,16 +290,16 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_input_is_rejected() {
         for entries in [
             &[("a/b", 0)][..],
             &[("", 0)],
             &[(".", 7)],
             &[("a", RESERVED_BITS)],
         ] {
-            assert!(Listing::parse(&said(entries), true).is_none());
+            assert!(Listing::parse(&encode_entries(entries), true).is_none());
         }
-        let good = said(&[("a", 7)]);
+        let good = encode_entries(&[("a", 7)]);
         for length in 1..good.len() {
             assert!(Listing::parse(&good[..length], true).is_none(), "{length}");
         }

@@ -64,7 +64,7 @@ use zerocopy::IntoBytes;
 
 use super::connections::{self, ConnectionSet};
 use super::owners::Owner;
-use super::{Files, Outcome, Request, data_reply, error_reply, lock, prefetch as early_answers};
+use super::{Files, Outcome, Request, data_reply, error_reply, lock, prefetch as prefetched_replies};
 use crate::fs::revalidator::Revalidator;
 use crate::session::Shared;
 use effects::{ReplyEffect, reply_effect};
@@ -186,8 +186,8 @@ impl Coherence {
         if let Some(errno) = state.answers.get(node, &question) {
             return Some(errno);
         }
-        let told = prefetch::PrefetchKey::Query(node, question.clone());
-        let errno = state.prefetched.take(&told)?.err()?;
+        let key = prefetch::PrefetchKey::Query(node, question.clone());
+        let errno = state.prefetched.take(&key)?.err()?;
         let now = state.answers.now();
         state.answers.learn(node, question, errno, now);
         Some(errno)
@@ -293,7 +293,7 @@ impl Coherence {
             outcome
         };
         self.close(shared, closings);
-        early_answers::release(shared, back);
+        prefetched_replies::release(shared, back);
         Ok(outcome)
     }
 
@@ -583,7 +583,7 @@ impl Coherence {
         };
         self.close(shared, idle.closings);
         self.release(shared, idle.to_suspend, release_flag::SUSPEND);
-        early_answers::release(shared, back);
+        prefetched_replies::release(shared, back);
         self.report_opened(shared);
     }
 
@@ -713,12 +713,12 @@ impl Files {
         let NotifierDescriptors {
             devices,
             liveness: _telling,
-            revalidator: looker,
+            revalidator: revalidator_pid,
         } = by;
-        let mut looker = Revalidator::new(looker);
+        let mut revalidator_pid = Revalidator::new(revalidator_pid);
         let tell = |notice: Invalidation| {
             if let Invalidation::Revalidate { node, attributes } = notice {
-                return self.coherent.revalidate(&mut looker, node, attributes);
+                return self.coherent.revalidate(&mut revalidator_pid, node, attributes);
             }
             for device in connections::select(&devices, self.coherent.connections(&notice)) {
                 KernelNotifier(device).invalidate(&notice);

@@ -7,7 +7,7 @@
 //! link order.
 //!
 //! The limits are 1 MiB per file and 32 MiB in total. The owner can also open such a file for reading without
-//! waiting, if its mode and attributes allow it: the open is sent to home in link order (`OPEN_PROMISED`),
+//! waiting, if its mode and attributes allow it: the open is sent to home in link order (`OPEN_ASYNC`),
 //! and only requests that need home's file handle wait for the reply. The cache is disabled in a session
 //! whose guests use `inotify`, because they would miss read events.
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read() {
+    fn buffered_writes_read_back() {
         let mut drafts = NewFileCache::default();
         assert_eq!(drafts.read(7, 0, 10), None);
         drafts.write(7, 0, b"unknown");
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn retained_state_is_bounded() {
         let mut drafts = NewFileCache::default();
         drafts.begin(1);
         drafts.write(1, FILE_BYTES_MAX as u64 - 1, b"ab");

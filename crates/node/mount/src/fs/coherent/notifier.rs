@@ -40,11 +40,11 @@ impl NotifierDescriptors {
     pub fn keep_only(numbers: &[RawFd]) -> io::Result<Self> {
         let mut kept = namespaces::keep_only(numbers)?.into_iter();
         let mut next = || kept.next().ok_or(io::ErrorKind::InvalidInput);
-        let (telling, looker) = (next()?, next()?);
+        let (telling, revalidator_pid) = (next()?, next()?);
         Ok(Self {
             devices: kept.collect(),
             liveness: telling,
-            revalidator: looker,
+            revalidator: revalidator_pid,
         })
     }
 }

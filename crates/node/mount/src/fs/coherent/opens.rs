@@ -322,7 +322,7 @@ mod tests {
     };
 
     #[test]
-    fn while_somebody_watches_a_file_is_closed_with_its_last_user() {
+    fn watched_file_closes_with_its_last_user() {
         let mut opens = OpenFileCache::default();
         let first = opens.hold(WAY, 40).unwrap();
         opens.close_at_once();
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_file_is_lent_until_it_is_doubted() {
+    fn cached_handle_is_reused_until_invalidated() {
         let mut opens = OpenFileCache::default();
         assert_eq!(opens.open(WAY), None);
         let first = opens.hold(WAY, 40).unwrap();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_is_kept_or_not() {
+    fn async_open_completes_or_fails() {
         let mut opens = OpenFileCache::default();
         let [kept, closed, broken] = [(); 3].map(|()| opens.promise());
         assert!(opens.is_promised(kept) && opens.home(kept).is_none() && opens.own(kept).is_none());
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_uses_is_closed_after_a_while() {
+    fn unused_handles_expire() {
         let mut opens = OpenFileCache::default();
         let open = opens.hold(WAY, 40).unwrap();
         assert_eq!(opens.trim(0), Idle::default());
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rests_is_lent_until_it_is_doubted() {
+    fn idle_handle_is_reused_until_invalidated() {
         let mut opens = OpenFileCache::default();
         let open = opens.hold(WAY, 40).unwrap();
         opens.release(open).unwrap();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_bounded() {
+    fn cached_handles_are_bounded() {
         let mut opens = OpenFileCache::default();
         let mut closed = 0;
         for node in 0..2 * CACHED_HANDLES_MAX as u64 {

@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_is_not_believed() {
+    fn changes_discard_prefetched_replies() {
         let fill = || {
             let mut early = PrefetchCache::default();
             early.hold(name(1, "a"), Ok(vec![]), HomeResource::Node(7));
@@ -627,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wants_is_given_back() {
+    fn unused_prefetches_are_released() {
         let mut early = PrefetchCache::default();
         early.hold(name(1, "a"), Ok(vec![]), HomeResource::Node(7));
         for _ in 0..EXPIRY_TICKS {
@@ -724,7 +724,7 @@ mod tests {
             let text = number.to_string();
             match home.random(9) {
                 0 | 1 => {
-                    let said = [
+                    let words = [
                         node,
                         home.name_version(directory, number),
                         home.version(directory),
@@ -733,7 +733,7 @@ mod tests {
                     *home.counted.entry(node).or_default() += 1;
                     let back = early.hold(
                         name(directory, &text),
-                        Ok(said.as_bytes().to_vec()),
+                        Ok(words.as_bytes().to_vec()),
                         HomeResource::Node(node),
                     );
                     home.give(seed, back);
@@ -742,10 +742,10 @@ mod tests {
                     home.handles += 1;
                     let handle = home.handles;
                     home.open.insert(handle);
-                    let said = [handle, home.version(node)];
+                    let words = [handle, home.version(node)];
                     let back = early.hold(
                         open(node, false),
-                        Ok(said.as_bytes().to_vec()),
+                        Ok(words.as_bytes().to_vec()),
                         file(node, handle),
                     );
                     home.give(seed, back);
@@ -758,24 +758,24 @@ mod tests {
                     }
                     let entries: Vec<(&str, u64)> =
                         entries.iter().map(|(name, node)| (&**name, *node)).collect();
-                    let listing = Listing::parse(&listing::tests::said(&entries), true).unwrap();
+                    let listing = Listing::parse(&listing::tests::encode_entries(&entries), true).unwrap();
                     let back = early.hold_listing(directory, listing);
                     home.give(seed, back);
                 }
                 4 | 5 => match early.take(&name(directory, &text)) {
                     Some(Ok(body)) if body.len() == 32 => {
-                        let said: Vec<u64> = body
+                        let words: Vec<u64> = body
                             .chunks(8)
                             .map(|word| u64::from_ne_bytes(word.try_into().unwrap()))
                             .collect();
                         let now = [
-                            said[0],
+                            words[0],
                             home.name_version(directory, number),
                             home.version(directory),
-                            home.version(said[0]),
+                            home.version(words[0]),
                         ];
-                        assert_eq!(said, now, "seed {seed}");
-                        home.give(seed, vec![HomeResource::Node(said[0])]);
+                        assert_eq!(words, now, "seed {seed}");
+                        home.give(seed, vec![HomeResource::Node(words[0])]);
                     }
                     Some(Ok(body)) => {
                         let entry = EntryReply::read_from_bytes(&body).unwrap();

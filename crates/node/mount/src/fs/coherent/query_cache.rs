@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_hold_until_a_change() {
+    fn replies_are_cached_until_a_change() {
         let mut answers = QueryCache::default();
         let (readable, executable) = (InodeQuery::Access(4), InodeQuery::Access(1));
         let asked = answers.now();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_before_a_change_is_not_learned_after_it() {
+    fn reply_that_races_a_change_is_not_cached() {
         let mut answers = QueryCache::default();
         let asked = answers.now();
         answers.invalidate_for(Opcode::SetAttributes, 9);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_change_has_to_do_with_is_forgotten() {
+    fn change_evicts_related_entries() {
         let mut answers = QueryCache::default();
         let asked = answers.now();
         answers.learn(7, InodeQuery::Access(4), 0, asked);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_lasts_is_learned() {
+    fn only_stable_replies_are_cached() {
         let mut answers = QueryCache::default();
         let asked = answers.now();
         answers.learn(7, InodeQuery::Access(4), libc::EIO, asked);

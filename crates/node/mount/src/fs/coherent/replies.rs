@@ -16,7 +16,7 @@ use super::kernel_cache::{Contents, Invalidation};
 use super::opens::OpenKey;
 use super::state::{LINKS_BYTES_MAX, State};
 use super::touched::Modifications;
-use super::{Coherence, Delivery, OWN_REQUEST, early_answers, is_reading};
+use super::{Coherence, Delivery, OWN_REQUEST, is_reading, prefetched_replies};
 use crate::fs::connections::connection_of;
 use crate::fs::{OWN_DEVICES, Request, error_reply, lock};
 use crate::session::Shared;
@@ -96,7 +96,7 @@ impl Coherence {
             }
         }
         self.close_later(shared, closings);
-        early_answers::release_later(shared, back);
+        prefetched_replies::release_later(shared, back);
         Ok(notices)
     }
 
@@ -139,7 +139,7 @@ impl Coherence {
             .filter(|after| !passing && state.is_fresh(after.inode, sent.changes))
             .collect();
         let back = state.touch(&sent.touched);
-        early_answers::release_later(shared, back);
+        prefetched_replies::release_later(shared, back);
         if is_reading(sent.opcode) {
             state.read(sent.node);
         }

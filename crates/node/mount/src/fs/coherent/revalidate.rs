@@ -48,15 +48,15 @@ impl Revalidation {
 
 impl Coherence {
     /// Makes the kernel look up a file, and waits until it has received `attributes`.
-    pub(super) fn revalidate(&self, looker: &mut Revalidator, node: u64, attributes: Attributes) {
+    pub(super) fn revalidate(&self, revalidator: &mut Revalidator, node: u64, attributes: Attributes) {
         if !lock(&self.state).kernel_cache.is_known(node) {
             return;
         }
         let connections = self.connections_of(&[node]);
         *lock(&self.revalidation.current) = Some((node, attributes));
-        let looked = looker.process().and_then(|process| {
+        let looked = revalidator.process().and_then(|process| {
             self.revalidation.process.store(process, Ordering::SeqCst);
-            looker.revalidate(node, connections)
+            revalidator.revalidate(node, connections)
         });
         if let Err(error) = looked {
             // The sandbox is shutting down.

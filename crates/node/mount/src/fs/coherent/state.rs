@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_home_says_while_a_guest_reads_tells_no_time_of_access() {
+    fn atime_is_not_cached_during_a_guest_read() {
         let mut state = State::default();
         let attributes = Attributes {
             size: 5,

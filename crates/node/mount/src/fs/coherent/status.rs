@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_knows_the_birth_knows_all() {
+    fn cached_birth_time_completes_statx() {
         let mut births = BirthTimes::default();
         let attributes = Attributes {
             size: 7,

@@ -102,13 +102,13 @@ impl FileManifest {
 
     /// Returns whether the size and hashes that home now reports match the recorded ones. If home sent
     /// neither hashes nor data, only the size is compared.
-    pub fn matches(&self, said: &Contents<'_>) -> bool {
-        let is_known = |told: &[Hash]| {
+    pub fn matches(&self, announced: &Contents<'_>) -> bool {
+        let is_known = |received: &[Hash]| {
             let known = lock(&self.hashes);
-            known.iter().flatten().eq(told) && known.len() == told.len()
+            known.iter().flatten().eq(received) && known.len() == received.len()
         };
-        self.size == said.size
-            && match said.info {
+        self.size == announced.size
+            && match announced.info {
                 ContentInfo::Nothing => true,
                 ContentInfo::Hashes(hashes) => is_known(hashes),
                 ContentInfo::Inline(whole) => is_known(&[hash(whole)]),

@@ -228,26 +228,26 @@ impl ContentCache {
     /// to an open, and strips them from `reply`.
     pub fn opened(&self, node: u64, reply: &mut Vec<u8>, read_only: bool) -> Result<(), LinkError> {
         let at = size_of::<ReplyHeader>() + size_of::<OpenReply>();
-        let Some((open, said)) = reply
+        let Some((open, received)) = reply
             .get(size_of::<ReplyHeader>()..)
             .and_then(|body| OpenReply::read_from_prefix(body).ok())
         else {
             return Ok(());
         };
         let keeps = open.open_flags & open_reply_flag::KEEP_CACHE != 0;
-        if said.is_empty() || !keeps || !read_only {
+        if received.is_empty() || !keeps || !read_only {
             if read_only {
                 self.changed(node);
             }
         } else {
-            let said = contents::decode(said)?;
+            let received = contents::decode(received)?;
             let mut table = lock(&self.table);
             match table.files.get(&node) {
                 Some(State::Written) => {}
-                Some(State::Known(known)) if known.matches(&said) => {}
+                Some(State::Known(known)) if known.matches(&received) => {}
                 _ => {
-                    let known = Arc::new(FileManifest::new(said.size, said.path));
-                    match said.info {
+                    let known = Arc::new(FileManifest::new(received.size, received.path));
+                    match received.info {
                         ContentInfo::Nothing => {}
                         ContentInfo::Hashes(hashes) => known.set_hashes(hashes),
                         // At most half a piece, so hashing it here costs no more than passing it to another

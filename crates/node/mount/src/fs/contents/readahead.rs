@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_behind_the_first_read_is_asked_for() {
+    fn first_read_prefetches_the_remainder() {
         for bytes in [1, KERNEL, KERNEL + 1, 1 << 20, (100 << 20) + 5] {
             let first = KERNEL.min(bytes).div_ceil(PIECE);
             assert_eq!(read_all(bytes), bytes.div_ceil(PIECE) - first, "{bytes}");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_asked_for_if_reads_do_not_follow_each_other() {
+    fn random_reads_do_not_trigger_readahead() {
         let mut readahead = Readahead::<()>::default();
         for offset in [5 * KERNEL, 3 * KERNEL, 2 * KERNEL, 90 * KERNEL, u64::MAX - 1] {
             assert!(readahead.follow((offset, KERNEL), 1 << 30, |_| true).is_empty());
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_at_hand_is_left_out() {
+    fn cached_chunks_are_skipped() {
         let mut readahead = Readahead::<()>::default();
         let ranges = readahead.follow((0, PIECE), 1 << 20, |piece| piece != 2);
         assert_eq!(ranges, [1..2, 3..5]);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_told() {
+    fn waiters_are_notified() {
         let mut readahead = Readahead::default();
         let ranges = readahead.follow((0, PIECE), 1 << 20, |_| true);
         assert!(ranges.into_iter().flatten().eq([1, 2, 3, 4]));

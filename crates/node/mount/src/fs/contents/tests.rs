@@ -26,7 +26,7 @@ fn body(reply: &[u8]) -> &[u8] {
 }
 
 #[test]
-fn a_reply_is_cut_from_pieces() {
+fn reply_is_assembled_from_chunks() {
     let file = data(3 * CHUNK_BYTES + 100);
     let pieces: Vec<Arc<[u8]>> = file.chunks(CHUNK_BYTES).map(Arc::from).collect();
     let known = Arc::new(FileManifest::new(file.len() as u64, b""));
@@ -58,7 +58,7 @@ fn a_reply_is_cut_from_pieces() {
 }
 
 #[test]
-fn what_is_asked_of_home_is_whole_pieces() {
+fn requests_to_home_are_chunk_aligned() {
     let request = |offset, size| {
         let mut request = RequestHeader::default().as_bytes().to_vec();
         let read = ReadRequest {
@@ -91,7 +91,7 @@ fn what_is_asked_of_home_is_whole_pieces() {
 }
 
 #[test]
-fn only_whole_pieces_of_this_file_are_taken_in() {
+fn only_whole_chunks_of_this_file_are_accepted() {
     let file = data(2 * CHUNK_BYTES + 100);
     let known = FileManifest::new(file.len() as u64, b"");
     let whole = |from: usize, end: usize| -> Vec<u64> {
@@ -115,7 +115,7 @@ fn only_whole_pieces_of_this_file_are_taken_in() {
 }
 
 #[test]
-fn what_home_has_told_is_not_replaced() {
+fn manifest_from_home_is_not_replaced() {
     let known = FileManifest::new(2 * CHUNK_BYTES as u64, b"");
     assert!(known.hashes(0, 1).is_none());
     let (right, wrong) = (hash(b"right"), hash(b"wrong"));
@@ -128,7 +128,7 @@ fn what_home_has_told_is_not_replaced() {
 }
 
 #[test]
-fn only_root_s_public_files_are_the_system_s() {
+fn only_public_root_owned_files_are_system_files() {
     // This file exists on every system, but may be a symbolic link.
     let path = std::fs::canonicalize("/usr/bin/env").unwrap();
     let env = std::fs::read(&path).unwrap();

@@ -22,16 +22,16 @@ type ScanTask = Box<dyn FnOnce() + Send>;
 pub struct DescriptorScanner(OnceLock<Mutex<Sender<ScanTask>>>);
 
 impl DescriptorScanner {
-    fn submit(&self, look: ScanTask) {
-        let looker = self.0.get_or_init(|| {
-            let (sender, looks) = channel::<ScanTask>();
-            if let Err(error) = session::start("closing", move || looks.into_iter().for_each(|look| look())) {
+    fn submit(&self, task: ScanTask) {
+        let scanner = self.0.get_or_init(|| {
+            let (sender, tasks) = channel::<ScanTask>();
+            if let Err(error) = session::start("closing", move || tasks.into_iter().for_each(|task| task())) {
                 tracing::warn!("thread: {error}");
             }
             Mutex::new(sender)
         });
         // The thread is unavailable, so scan on this one.
-        if let Err(refused) = lock(looker).send(look) {
+        if let Err(refused) = lock(scanner).send(task) {
             (refused.0)();
         }
     }

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_count_until_something_comes() {
+    fn filled_pages_are_valid_until_the_next_message() {
         let mapped = MappedObjects::default();
         assert!(mapped.outdated(None).is_empty());
         mapped.filled(1);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_others_have_sent_is_waited_for() {
+    fn only_data_from_other_senders_is_awaited() {
         let mapped = MappedObjects::default();
         mapped.sent(7, 5);
         mapped.sent(7, 5);

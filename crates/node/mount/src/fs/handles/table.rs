@@ -82,19 +82,19 @@ impl ObjectState {
         self.several || self.offset == offset
     }
 
-    fn record_notification(&mut self, pid: u32, look: ReadinessSample) {
+    fn record_notification(&mut self, pid: u32, sample: ReadinessSample) {
         let place = self
             .last_notifications
             .iter()
             .position(|(process, _)| *process == pid);
         self.last_notifications[..=place.unwrap_or(NOTIFIERS_MAX - 1)].rotate_right(1);
-        self.last_notifications[0] = (pid, look.number);
+        self.last_notifications[0] = (pid, sample.number);
     }
 
     /// Returns whether the deputy of `pid` has already sent a notification at least as recent as the sample
-    /// `look`.
-    fn was_notified_since(&self, pid: u32, look: ReadinessSample) -> bool {
-        let later = |&(process, number): &(u32, u32)| process == pid && !look.is_newer_than(number);
+    /// `sample`.
+    fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
+        let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
     }
 }
@@ -335,18 +335,18 @@ impl Handles {
     }
 
     /// Updates an object's cached readiness from a reply. `None` invalidates it.
-    pub fn update_readiness(&self, handle: u64, pid: u32, look: Option<ReadinessSample>) {
-        if let Some(look) = look {
-            self.streams.record_readiness(handle, look.events);
+    pub fn update_readiness(&self, handle: u64, pid: u32, sample: Option<ReadinessSample>) {
+        if let Some(sample) = sample {
+            self.streams.record_readiness(handle, sample.events);
         }
-        self.change(handle, |known| match look {
+        self.change(handle, |known| match sample {
             // A newer sample has already arrived.
-            Some(look) if known.watcher == pid && !look.is_newer_than(known.sample_number) => {}
+            Some(sample) if known.watcher == pid && !sample.is_newer_than(known.sample_number) => {}
             // The sample is stale and another deputy is the watcher, so home must be polled.
-            Some(look) if known.was_notified_since(pid, look) => known.ready = None,
-            Some(look) => {
-                known.ready = Some(look.events);
-                known.sample_number = look.number;
+            Some(sample) if known.was_notified_since(pid, sample) => known.ready = None,
+            Some(sample) => {
+                known.ready = Some(sample.events);
+                known.sample_number = sample.number;
                 known.watcher = pid;
             }
             None => known.ready = None,
@@ -354,21 +354,21 @@ impl Handles {
     }
 
     /// Applies a readiness notification from the deputy of `pid`.
-    pub fn notify_ready(&self, handle: u64, pid: u32, look: ReadinessSample) {
-        self.streams.record_readiness(handle, look.events);
+    pub fn notify_ready(&self, handle: u64, pid: u32, sample: ReadinessSample) {
+        self.streams.record_readiness(handle, sample.events);
         self.change(handle, |known| {
-            known.record_notification(pid, look);
+            known.record_notification(pid, sample);
             if known.watcher != pid {
                 known.ready = None;
                 return;
             }
-            if !look.is_newer_than(known.sample_number) {
+            if !sample.is_newer_than(known.sample_number) {
                 return;
             }
-            known.sample_number = look.number;
+            known.sample_number = sample.number;
             // Home sends no further notifications for a broken connection.
-            let broken = look.events & (libc::POLLHUP | libc::POLLERR) as u32 != 0;
-            known.ready = known.ready.filter(|_| !broken).map(|_| look.events);
+            let broken = sample.events & (libc::POLLHUP | libc::POLLERR) as u32 != 0;
+            known.ready = known.ready.filter(|_| !broken).map(|_| sample.events);
         });
     }
 
@@ -443,34 +443,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_seen_last_counts() {
+    fn newest_readiness_sample_wins() {
         let handles = Handles::new((0, 0));
-        let look = |events, number| ReadinessSample { events, number };
+        let sample = |events, number| ReadinessSample { events, number };
         let ready = || handles.get(1).unwrap().ready;
         handles.add(1, true, 0);
-        handles.notify_ready(1, 7, look(1, u32::MAX - 1));
+        handles.notify_ready(1, 7, sample(1, u32::MAX - 1));
         assert_eq!(ready(), None);
-        handles.update_readiness(1, 7, Some(look(4, u32::MAX)));
+        handles.update_readiness(1, 7, Some(sample(4, u32::MAX)));
         // A stale notification arrives after a newer reply, then a stale reply after a newer notification.
-        handles.update_readiness(1, 7, Some(look(4, 1)));
-        handles.notify_ready(1, 7, look(5, 0));
+        handles.update_readiness(1, 7, Some(sample(4, 1)));
+        handles.notify_ready(1, 7, sample(5, 0));
         assert_eq!(ready(), Some(4));
-        handles.notify_ready(1, 7, look(5, 3));
-        handles.update_readiness(1, 7, Some(look(4, 2)));
+        handles.notify_ready(1, 7, sample(5, 3));
+        handles.update_readiness(1, 7, Some(sample(4, 2)));
         assert_eq!(ready(), Some(5));
         // Each deputy has its own sequence numbers.
-        handles.notify_ready(1, 8, look(1, 9));
+        handles.notify_ready(1, 8, sample(1, 9));
         assert_eq!(ready(), None);
         // An older "not ready" sample arrives after the notification, and must not make a poller block.
-        handles.update_readiness(1, 8, Some(look(0, 8)));
+        handles.update_readiness(1, 8, Some(sample(0, 8)));
         assert_eq!(ready(), None);
-        handles.update_readiness(1, 8, Some(look(4, 10)));
+        handles.update_readiness(1, 8, Some(sample(4, 10)));
         assert_eq!(ready(), Some(4));
-        handles.notify_ready(1, 7, look(1, 4));
-        handles.update_readiness(1, 8, Some(look(0, 9)));
+        handles.notify_ready(1, 7, sample(1, 4));
+        handles.update_readiness(1, 8, Some(sample(0, 9)));
         assert_eq!(ready(), None);
-        handles.update_readiness(1, 8, Some(look(4, 11)));
-        handles.notify_ready(1, 8, look(libc::POLLHUP as u32, 12));
+        handles.update_readiness(1, 8, Some(sample(4, 11)));
+        handles.notify_ready(1, 8, sample(libc::POLLHUP as u32, 12));
         assert_eq!(ready(), None);
     }
 }

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_does_is_expected_again() {
+    fn lock_pattern_is_predicted_to_repeat() {
         let mut table = Table::default();
         assert_eq!(way(libc::O_RDWR | libc::O_EXCL, 0o600), None);
         let private = way(libc::O_RDWR | libc::O_CREAT, libc::S_IFREG | 0o600).unwrap();
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_nobody_asks_for_is_given_back() {
+    fn unclaimed_lock_is_released() {
         let mut table = Table::default();
         let way = way(libc::O_RDWR, 0o600).unwrap();
         assert!(made(&mut table, 1, way));

@@ -335,17 +335,17 @@ impl Home {
         if found.is_none() && truncates_read_only(&request) {
             let node = request.header.node;
             // The kernel would check for `ETXTBSY` only after home has truncated the file.
-            let look = move |shared: &Shared| match is_executed(shared, node) {
+            let inspect = move |shared: &Shared| match is_executed(shared, node) {
                 true => Err(libc::ETXTBSY),
                 false => Ok(Inspection::Unexecuted),
             };
-            return Ok(deferred::defer(shared, &request, look));
+            return Ok(deferred::defer(shared, &request, inspect));
         }
         if found.is_none()
             && let Some((leader, file)) = shared.files.proc.merged_file_of(shared, &request)
         {
-            let look = move |_: &Shared| Ok(Inspection::NodeText(file.of_node(leader)));
-            return Ok(deferred::defer(shared, &request, look));
+            let inspect = move |_: &Shared| Ok(Inspection::NodeText(file.of_node(leader)));
+            return Ok(deferred::defer(shared, &request, inspect));
         }
         if request.opcode == Opcode::Poll
             && let Ok(poll) = request.record::<PollRequest>()

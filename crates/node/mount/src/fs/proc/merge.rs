@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn each_field_is_from_where_it_is_true() {
+    fn fields_come_from_the_authoritative_machine() {
         let merged = stat(&line(7, "S", 1000), &line(9, "R", 2000), false).unwrap();
         let merged = String::from_utf8(merged).unwrap();
         let fields: Vec<&str> = merged.split_whitespace().collect();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_from_where_they_are_true() {
+    fn keys_come_from_the_authoritative_machine() {
         let home = "Name:\tsleep\nState:\tS (sleeping)\nPPid:\t12\nVmRSS:\t1 kB\nThreads:\t2\nSigBlk:\tff\n";
         let node =
             "Name:\tsleep\nState:\tt (tracing stop)\nPPid:\t1\nVmRSS:\t9 kB\nThreads:\t1\nSigBlk:\t00\n";

@@ -467,7 +467,7 @@ fn look_up_unfollowed(
     name: &'static str,
     (tid, path): (i32, u64),
 ) {
-    let door = Arc::clone(shared);
+    let fuse_server = Arc::clone(shared);
     shared.with_memory(Box::new(move |_| {
         let reply = match is_last(name, tid, path) {
             false => entry(header.unique, node),
@@ -478,14 +478,14 @@ fn look_up_unfollowed(
                     bytes: &mut bytes,
                     data: None,
                 };
-                match door.files.home.request(&door, request) {
+                match fuse_server.files.home.request(&fuse_server, request) {
                     Ok(Outcome::Reply(reply)) => reply,
                     Ok(Outcome::Later | Outcome::Instead(_) | Outcome::Promised { .. }) => return,
                     Err(errno) => error_reply(header.unique, errno),
                 }
             }
         };
-        door.files.reply(&reply);
+        fuse_server.files.reply(&reply);
     }));
 }
 
@@ -508,11 +508,11 @@ fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result
         libc::SYS_readlink => [libc::AT_FDCWD as u64, arguments[0], arguments[1], arguments[2]],
         libc::SYS_readlinkat => [arguments[0], arguments[1], arguments[2], arguments[3]],
         libc::SYS_chdir if leads_to_descriptors => {
-            let door = Arc::clone(shared);
+            let fuse_server = Arc::clone(shared);
             let reply = data_reply(unique, &[followed.as_bytes()]);
             shared.session.order(TracerCommand::WatchLinks {
                 tid,
-                then: Box::new(move || door.files.reply(&reply)),
+                then: Box::new(move || fuse_server.files.reply(&reply)),
             });
             return Ok(Outcome::Later);
         }
@@ -565,7 +565,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_name_their_links() {
+    fn inodes_identify_their_links() {
         let links = [
             Link::Own,
             Link::OwnThread,

@@ -60,7 +60,7 @@ fn a_small_frame_overtakes_bulk_that_was_there_before() {
 }
 
 #[test]
-fn a_flood_for_one_does_not_stall_another() {
+fn flooded_lane_does_not_stall_another() {
     let (mut home, mut node) = (up(Limits::default()), up(Limits::default()));
     let bulk = vec![7; 100 << 10];
     for id in 0..100 {
@@ -108,7 +108,7 @@ fn ordered_bulk_does_not_starve_data() {
 }
 
 #[test]
-fn who_does_not_take_is_not_sent_more_than_there_is_room_for() {
+fn sender_respects_receiver_credit() {
     let limits = Limits {
         window_bytes: 100_000,
         ..Limits::default()
@@ -153,7 +153,7 @@ fn piece(number: u64, flags: u8, slot: u32, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_peer_that_does_not_keep_to_the_protocol_is_found_out() {
+fn protocol_violations_are_detected() {
     let head = |length| frame::encode_head(Kind::Call, 1, length).unwrap();
     let refused = |records: &[Vec<u8>]| {
         let mut core = up(Limits {

@@ -85,9 +85,9 @@ fn run(seed: u64) -> u64 {
     let send_every = 1 + random.below(6);
     let take_every = [1 + random.below(3), 1 + random.below(12)];
     let bound = bytes_max(&limits, frame_max);
-    let mut world = Simulator::new(seed, limits.clone(), faults);
+    let mut simulation = Simulator::new(seed, limits.clone(), faults);
     let steps = 500 + random.below(4000);
-    let mut work = |world: &mut Simulator, sends: bool| {
+    let mut work = |simulation: &mut Simulator, sends: bool| {
         for end in [HOME, NODE] {
             if sends && random.one_in(send_every) {
                 for _ in 0..random.below(4) {
@@ -97,84 +97,85 @@ fn run(seed: u64) -> u64 {
                         _ => 0,
                     };
                     let most = 1 + random.below(frame_max as u64 - 50);
-                    world.send(end, class, random.below(most) as usize);
+                    simulation.send(end, class, random.below(most) as usize);
                 }
             }
             if random.one_in(take_every[end]) {
                 for _ in 0..random.below(6) {
-                    world.take(end);
+                    simulation.take(end);
                 }
             }
         }
-        world.step();
+        simulation.step();
     };
     for _ in 0..steps {
-        work(&mut world, true);
+        work(&mut simulation, true);
     }
     match ending {
         Ending::Settles => {
-            let faults = std::mem::take(&mut world.faults);
-            let until = world.now + 120_000_000;
-            while !world.is_settled() {
+            let faults = std::mem::take(&mut simulation.faults);
+            let until = simulation.now + 120_000_000;
+            while !simulation.is_settled() {
                 assert!(
-                    world.now < until,
+                    simulation.now < until,
                     "everything arrives in the end: {limits:?} {faults:?}"
                 );
                 assert!(
-                    !world.ends.iter().any(|end| end.dead),
+                    !simulation.ends.iter().any(|end| end.dead),
                     "neither side gives up early"
                 );
-                work(&mut world, false);
+                work(&mut simulation, false);
             }
         }
         Ending::Close(end) => {
-            world.faults = Faults::default();
-            if let Some(core) = &mut world.ends[end].core {
+            simulation.faults = Faults::default();
+            if let Some(core) = &mut simulation.ends[end].core {
                 core.close();
             }
-            let until = world.now + 120_000_000;
-            while !world.ends[1 - end].closed {
-                assert!(world.now < until, "the peer is notified of the close");
-                work(&mut world, false);
+            let until = simulation.now + 120_000_000;
+            while !simulation.ends[1 - end].closed {
+                assert!(simulation.now < until, "the peer is notified of the close");
+                work(&mut simulation, false);
             }
-            while world.take(1 - end) {}
-            let sent = &world.ends[end].sender;
+            while simulation.take(1 - end) {}
+            let sent = &simulation.ends[end].sender;
             assert_eq!(
-                world.ends[1 - end].taken,
+                simulation.ends[1 - end].taken,
                 sent.ordered + sent.data.iter().sum::<u64>(),
                 "everything before the end has come"
             );
         }
         Ending::Partition | Ending::Crash(_) => {
             if let Ending::Crash(end) = ending {
-                world.ends[end].core = None;
-                world.unknown = end == NODE;
+                simulation.ends[end].core = None;
+                simulation.unknown = end == NODE;
             }
-            world.partition = ending == Ending::Partition || world.ends[HOME].core.is_none();
-            world.faults = Faults {
+            simulation.partition = ending == Ending::Partition || simulation.ends[HOME].core.is_none();
+            simulation.faults = Faults {
                 half_open: 1,
                 ..Faults::default()
             };
             // Worst case: silence timeout plus grace period plus clock drift.
-            let until = world.now + (limits.silence_max + limits.grace).as_micros() as u64 * 5 / 4 + 100_000;
-            while world.ends.iter().any(|end| end.core.is_some() && !end.dead) {
-                assert!(world.now < until, "both ends agree that it is over");
-                work(&mut world, true);
+            let until =
+                simulation.now + (limits.silence_max + limits.grace).as_micros() as u64 * 5 / 4 + 100_000;
+            while simulation.ends.iter().any(|end| end.core.is_some() && !end.dead) {
+                assert!(simulation.now < until, "both ends agree that it is over");
+                work(&mut simulation, true);
             }
         }
     }
     for end in [HOME, NODE] {
-        let held = world.held_max[end];
+        let held = simulation.held_max[end];
         assert!(held <= bound, "{held} bytes held, at most {bound}: {limits:?}");
     }
     if ending == Ending::Settles {
-        for end in &world.ends {
+        for end in &simulation.ends {
             let traffic = end.core.as_ref().expect("it lives").traffic();
             assert_eq!(traffic.waiting_bytes, 0, "nothing is left over");
         }
     }
     drop(named);
-    world.events
+    simulation.events
 }
 
 #[test]

@@ -159,7 +159,7 @@ impl Simulator {
             .started(limits)
         };
         let ends = [end(limits.clone()), end(limits.clone())];
-        let mut world = Self {
+        let mut simulation = Self {
             random,
             now: 0,
             ends,
@@ -172,16 +172,16 @@ impl Simulator {
             partition: false,
             held_max: [0; 2],
         };
-        let home = Handshake::home_new(world.limits.clone());
-        let node = Handshake::node_new(world.limits.clone(), SessionId([1; 16]), world.secret);
+        let home = Handshake::home_new(simulation.limits.clone());
+        let node = Handshake::node_new(simulation.limits.clone(), SessionId([1; 16]), simulation.secret);
         // No faults on the first connection: if it failed, there would be no session.
-        let faults = std::mem::take(&mut world.faults);
-        world.connect(home, node);
-        while world.ends.iter().any(|end| end.on.is_none()) {
-            world.step();
+        let faults = std::mem::take(&mut simulation.faults);
+        simulation.connect(home, node);
+        while simulation.ends.iter().any(|end| end.on.is_none()) {
+            simulation.step();
         }
-        world.faults = faults;
-        world
+        simulation.faults = faults;
+        simulation
     }
 
     fn connect(&mut self, home: Handshake, node: Handshake) {
@@ -495,14 +495,14 @@ impl Simulator {
         };
         let connection = &mut self.connections[index];
         loop {
-            let room = connection
+            let capacity = connection
                 .capacity
                 .saturating_sub(connection.pipes[end].in_flight_bytes);
             let mut bytes = Vec::new();
             for slice in core.transmit() {
                 bytes.extend_from_slice(&slice);
             }
-            bytes.truncate(room);
+            bytes.truncate(capacity);
             if bytes.is_empty() {
                 return;
             }

@@ -1,7 +1,8 @@
 //! Classifies the descriptors of a native process that is about to move to a node.
 //!
-//! Most open files stay at home, with the deputy. Those that only work in the process itself (epoll instances, signalfds, its
-//! own files of `/proc`) are created again on the node, and so are its private pipes. Any other type refuses the move.
+//! Open files normally stay at home, with the deputy. Files tied to the process itself (epoll instances,
+//! signalfds, its own `/proc` files) and private pipes are recreated on the node. Any other type prevents the
+//! move.
 
 mod holders;
 

@@ -15,7 +15,7 @@ fn full() -> (TcpStream, TcpStream, Streams, usize) {
     rustix::net::sockopt::set_socket_send_buffer_size(&guest, 4096).unwrap();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     let written = fill(&streams, &guest);
     (guest, peer, streams, written)
 }
@@ -36,17 +36,17 @@ fn call(streams: &Streams, id: u64, number: u32, argument: i32) -> Disposition {
 fn read(mut peer: TcpStream, streams: &Streams) -> usize {
     let reader = std::thread::spawn(move || peer.read_to_end(&mut Vec::new()));
     while !reader.is_finished() {
-        told(streams);
+        stream_updates(streams);
     }
     reader.join().unwrap().unwrap()
 }
 
 #[test]
-fn what_comes_is_told_and_read_meanwhile() {
+fn input_is_delivered_while_output_is_full() {
     let (guest, mut peer, streams, _) = full();
-    told(&streams);
+    stream_updates(&streams);
     peer.write_all(b"read me first").unwrap();
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     assert_eq!(news.data, b"read me first");
     assert_eq!(news.head.flags.get() & (WRITES_PENDING | UNKNOWN), WRITES_PENDING);
@@ -73,7 +73,7 @@ fn what_comes_is_told_and_read_meanwhile() {
 }
 
 #[test]
-fn who_does_not_wait_writes_nothing() {
+fn nonblocking_write_writes_nothing() {
     let (_guest, _peer, streams, _) = full();
     let mut header = operation(HandleOp::Write, libc::O_NONBLOCK);
     let write = streams.pass_operation(HandleOp::Write, &header, 60, header.as_bytes());
@@ -85,7 +85,7 @@ fn who_does_not_wait_writes_nothing() {
 }
 
 #[test]
-fn who_is_interrupted_waits_no_longer() {
+fn interrupt_ends_a_blocked_write() {
     let (_guest, _peer, streams, _) = full();
     for id in [60, 61] {
         assert_eq!(ask(&streams, HandleOp::Write, id), Disposition::Kept);
@@ -96,7 +96,7 @@ fn who_is_interrupted_waits_no_longer() {
 }
 
 #[test]
-fn the_end_comes_behind_what_was_written() {
+fn eof_follows_buffered_data() {
     let (guest, peer, streams, written) = full();
     assert_eq!(ask(&streams, HandleOp::Write, 60), Disposition::Kept);
     let Disposition::Ended(writers) = call(&streams, 61, nr::SHUTDOWN, libc::SHUT_WR) else {
@@ -113,14 +113,14 @@ fn the_end_comes_behind_what_was_written() {
 }
 
 #[test]
-fn a_peer_that_does_not_read_is_not_waited_for_for_ever() {
+fn stalled_peer_times_out() {
     let (guest, _peer, streams, _) = full();
     assert!(streams.pass_close(HANDLE, PID, b"close"));
     assert_ne!(sockopt::tcp_user_timeout(&guest), Ok(0));
 }
 
 #[test]
-fn who_breaks_off_takes_back_what_was_written() {
+fn abort_discards_buffered_data() {
     let (guest, mut peer, streams, written) = full();
     sockopt::set_socket_linger(&guest, Some(Duration::ZERO)).unwrap();
     assert!(!streams.pass_close(HANDLE, PID, b"close"));

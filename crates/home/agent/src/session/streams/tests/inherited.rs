@@ -33,32 +33,38 @@ fn exit() -> Exit {
 }
 
 #[test]
-fn what_is_printed_arrives_and_counts() {
+fn output_is_delivered_and_counted() {
     let streams = Streams::new(None).unwrap();
     let (mut reader, writer) = output(&streams);
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let first = only(&payload).head;
     assert_eq!((first.flags.get(), first.ready.get()), (FULL_STATE | OUTPUT, OUT));
-    let room = first.limit.get() as usize;
-    assert!(streams.append(HANDLE, Some(PID), &vec![b'x'; room]).unwrap());
+    let credit = first.limit.get() as usize;
+    assert!(streams.append(HANDLE, Some(PID), &vec![b'x'; credit]).unwrap());
     assert!(is_clear(&streams));
     // The pipe has not been read, so there is no new credit and further writes go through the deputy.
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     assert!(!streams.defer_exit(exit()));
-    reader.read_exact(&mut vec![0; room]).unwrap();
+    reader.read_exact(&mut vec![0; credit]).unwrap();
     streams.append(HANDLE, Some(PID), b"more").unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), FULL_STATE | OUTPUT);
+    assert_eq!(
+        only(&stream_updates(&streams)).head.flags.get(),
+        FULL_STATE | OUTPUT
+    );
     drop(reader);
     await_hang_up(&writer);
-    assert_eq!(only(&told(&streams)).head.flags.get() & UNKNOWN, UNKNOWN);
+    assert_eq!(
+        only(&stream_updates(&streams)).head.flags.get() & UNKNOWN,
+        UNKNOWN
+    );
 }
 
 #[test]
-fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waiting() {
+fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     const LINE: usize = 100;
     let streams = Streams::new(None).unwrap();
     let (mut reader, mut writer) = output(&streams);
-    told(&streams);
+    stream_updates(&streams);
     let mut lines = 0;
     while is_clear(&streams) {
         streams.append(HANDLE, Some(PID), &[b'a'; LINE]).unwrap();
@@ -90,7 +96,7 @@ fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waitin
     for _ in 0..lines + 50 {
         reader.read_exact(&mut line).unwrap();
         assert_eq!(line, [line[0]; LINE]);
-        told(&streams);
+        stream_updates(&streams);
     }
     other.join().unwrap();
     assert!(is_clear(&streams));
@@ -100,11 +106,11 @@ fn lines_for_which_there_is_no_room_stay_whole_and_keep_their_writers_end_waitin
 /// Output is also released if the deputy exits without confirming. Otherwise the pipe would stay open and its
 /// reader would never see EOF.
 #[test]
-fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
+fn output_waits_for_pending_deputy_operations() {
     let streams = Streams::new(None).unwrap();
     let (mut reader, writer) = output(&streams);
     drop(writer);
-    told(&streams);
+    stream_updates(&streams);
     let (channel, _deputy) = std::os::unix::net::UnixStream::pair().unwrap();
     let deputy = DeputyEntry::new(
         PID,
@@ -118,7 +124,7 @@ fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
         deputy.send_message(0, &ToDeputy::Reap { pid: 1 }, None).unwrap();
         assert!(streams.awaits(HANDLE, &deputy) && !streams.awaits(HANDLE, &deputy));
         streams.append(HANDLE, Some(PID), text.as_bytes()).unwrap();
-        told(&streams);
+        stream_updates(&streams);
         assert!(!is_clear(&streams));
         if text == "first " {
             // `fstat` depends on the pending write, but a read does not.
@@ -132,7 +138,7 @@ fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
             "second " => assert!(!streams.defer_exit(exit())),
             _ => streams.left(PID),
         }
-        told(&streams);
+        stream_updates(&streams);
         let free = streams.next_free().map(|waiting| waiting.id);
         assert_eq!(free, (text == "first ").then_some(70));
     }
@@ -143,7 +149,7 @@ fn what_is_printed_waits_for_what_the_deputy_is_still_to_do() {
 }
 
 #[test]
-fn who_stays_still_prints_without_waiting_when_another_has_left() {
+fn write_behind_continues_after_another_holder_leaves() {
     let streams = Streams::new(None).unwrap();
     streams.inherited(PID, HANDLE);
     streams.forked_at_once(PID, PID + 1);
@@ -152,16 +158,16 @@ fn who_stays_still_prints_without_waiting_when_another_has_left() {
 }
 
 #[test]
-fn a_file_is_written_where_all_who_have_it_are() {
+fn file_writes_use_the_shared_offset() {
     let streams = Streams::new(None).unwrap();
     let flags = rustix::fs::OFlags::TMPFILE | rustix::fs::OFlags::RDWR | rustix::fs::OFlags::CLOEXEC;
     let file = rustix::fs::open(std::env::temp_dir(), flags, 0o600.into()).unwrap();
     let file = std::fs::File::from(file);
     begin(&streams, file.try_clone().unwrap().into());
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     if payload.is_empty() {
         // libtest would capture `eprintln`.
-        let line = b"SKIP a_file_is_written_where_all_who_have_it_are: the disk is nearly full\n";
+        let line = b"SKIP file_writes_use_the_shared_offset: the disk is nearly full\n";
         let _ = std::io::stderr().write_all(line);
         return;
     }
@@ -180,15 +186,15 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
     writer.write_all(b"first ").unwrap();
     begin(&streams, reader.try_clone().unwrap().into());
     // No read-ahead while other processes may read the pipe.
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     streams.set_other_readers(HANDLE, OtherReaders::default());
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     assert_eq!((news.data, news.head.ready.get()), (&b"first "[..], IN));
     writer.write_all(b"second").unwrap();
     drop(writer);
     await_hang_up(&reader);
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     let end = libc::POLLHUP as u32;
     assert_eq!((news.data, news.head.ready.get()), (&b"second"[..], IN | end));
@@ -200,14 +206,17 @@ fn a_pipe_is_read_ahead_up_to_its_end() {
 }
 
 #[test]
-fn a_guest_that_moves_back_finds_no_room_left_from_before() {
+fn returning_guest_has_no_stale_credit() {
     let streams = Streams::new(None).unwrap();
     let _ends = output(&streams);
-    assert_eq!(only(&told(&streams)).head.flags.get(), FULL_STATE | OUTPUT);
+    assert_eq!(
+        only(&stream_updates(&streams)).head.flags.get(),
+        FULL_STATE | OUTPUT
+    );
     streams.left(PID);
     streams.inherited(PID, HANDLE);
-    let head = only(&told(&streams)).head;
+    let head = only(&stream_updates(&streams)).head;
     assert_eq!((head.flags.get(), head.after.get()), (UNKNOWN, 1));
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     assert_eq!(streams.flows.load(Ordering::Acquire), 0);
 }

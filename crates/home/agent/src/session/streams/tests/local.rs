@@ -9,7 +9,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use super::*;
 
 /// Returns a guest's socket with read-ahead active, and its peer.
-fn told_of(streams: &Streams) -> (UnixStream, UnixStream) {
+fn tracked_pair(streams: &Streams) -> (UnixStream, UnixStream) {
     let (guest, peer) = UnixStream::pair().unwrap();
     streams.connected(PID, HANDLE, None, true);
     for id in 1..=TRANSFERS_MIN.into() {
@@ -24,10 +24,10 @@ fn told_of(streams: &Streams) -> (UnixStream, UnixStream) {
 }
 
 #[test]
-fn they_are_read_ahead_and_not_written_behind() {
+fn unix_sockets_use_readahead_but_not_write_behind() {
     let streams = Streams::new(None).unwrap();
-    let (guest, mut peer) = told_of(&streams);
-    let payload = told(&streams);
+    let (guest, mut peer) = tracked_pair(&streams);
+    let payload = stream_updates(&streams);
     let first = only(&payload).head;
     assert_eq!(
         (first.flags.get(), first.ready.get(), first.limit.get()),
@@ -35,7 +35,7 @@ fn they_are_read_ahead_and_not_written_behind() {
     );
     for round in 0..3 {
         peer.write_all(b"hello").unwrap();
-        let payload = told(&streams);
+        let payload = stream_updates(&streams);
         let news = only(&payload);
         assert_eq!(
             (news.data, news.head.flags.get()),
@@ -43,31 +43,31 @@ fn they_are_read_ahead_and_not_written_behind() {
             "{round}"
         );
         streams.consume(HANDLE, 5);
-        assert_eq!(told(&streams), []);
+        assert_eq!(stream_updates(&streams), []);
     }
     peer.write_all(&[7; 100_000]).unwrap();
     let mut come = 0;
     while come < 100_000 {
-        let payload = told(&streams);
+        let payload = stream_updates(&streams);
         come += only(&payload).data.len();
     }
     streams.consume(HANDLE, 100_000);
     drop(peer);
     await_hang_up(&guest);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
 #[test]
-fn who_sends_more_than_bytes_is_asked() {
+fn ancillary_data_disables_readahead() {
     let streams = Streams::new(None).unwrap();
-    let (guest, peer) = told_of(&streams);
-    told(&streams);
+    let (guest, peer) = tracked_pair(&streams);
+    stream_updates(&streams);
     let files = [guest.as_fd()];
-    let mut room = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut gift = SendAncillaryBuffer::new(&mut room);
+    let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut gift = SendAncillaryBuffer::new(&mut buffer);
     assert!(gift.push(SendAncillaryMessage::ScmRights(&files)));
     rustix::net::sendmsg(&peer, &[IoSlice::new(b"x")], &mut gift, SendFlags::empty()).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
     // The data has not been consumed.
     assert_eq!(afield_home_sys::stream::unread_bytes(guest.as_fd()), Ok(1));
 }

@@ -82,7 +82,7 @@ fn fill(streams: &Streams, guest: &TcpStream) -> usize {
         if poll(&mut polls, Some(&soon)) == Ok(0) {
             return written;
         }
-        told(streams);
+        stream_updates(streams);
     }
 }
 
@@ -100,7 +100,7 @@ fn begin(streams: &Streams, guest: &TcpStream) {
     streams.begin(HANDLE, copy, course);
 }
 
-fn told(streams: &Streams) -> Vec<u8> {
+fn stream_updates(streams: &Streams) -> Vec<u8> {
     let mut payload = Vec::new();
     streams.write_updates(&mut payload);
     payload
@@ -113,11 +113,11 @@ fn only(payload: &[u8]) -> StreamUpdate<'_> {
 }
 
 #[test]
-fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
+fn input_is_reported_once_and_retained_until_read() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let first = only(&payload).head;
     assert_eq!(
         (first.flags.get(), first.after.get()),
@@ -125,14 +125,14 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     );
     assert_eq!(first.ready.get(), OUT);
     assert!(first.limit.get() > cost(1000));
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     peer.write_all(b"hello").unwrap();
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     assert_eq!((news.data, news.head.flags.get()), (&b"hello"[..], EVENT));
     assert_eq!(news.head.ready.get(), IN | OUT);
     peer.write_all(b" there").unwrap();
-    assert_eq!(only(&told(&streams)).data, b" there");
+    assert_eq!(only(&stream_updates(&streams)).data, b" there");
     assert_eq!(guest.peek(&mut [0; 100]).unwrap(), 11);
     assert!(!streams.consume(HANDLE, 6));
     let mut rest = [0; 100];
@@ -140,29 +140,29 @@ fn what_happens_is_told_once_and_stays_at_home_until_it_is_read() {
     assert_eq!(&rest[..5], b"there");
     // A request invalidates the node's state, so a full update follows.
     assert_eq!(ask(&streams, HandleOp::Ioctl, 99), Disposition::Forward);
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     streams.answered(99);
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     assert_eq!((news.data, news.head.flags.get()), (&b"there"[..], FULL_STATE));
     assert_eq!(news.head.after.get(), 99);
     // The node claims to have read more than exists.
     assert!(streams.consume(HANDLE, 1 << 40));
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
 #[test]
-fn much_is_told_in_parts() {
+fn large_input_is_sent_in_parts() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     let bytes: Vec<u8> = (0..2 * WINDOW_BYTES).map(|i| (i * 7 + (i >> 9)) as u8).collect();
     let given = bytes.clone();
     let writer = std::thread::spawn(move || peer.write_all(&given).map(|()| peer));
     let mut come: Vec<u8> = Vec::new();
     while come.len() < bytes.len() {
-        let payload = told(&streams);
+        let payload = stream_updates(&streams);
         let mut count = 0;
         for news in decode(&payload).unwrap() {
             assert!(news.head.flags.get() & UNKNOWN == 0);
@@ -179,7 +179,7 @@ fn much_is_told_in_parts() {
     assert_eq!(come, bytes);
     drop(writer.join().unwrap().unwrap());
     await_hang_up(&guest);
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     assert_eq!(
         only(&payload).head.ready.get() & libc::POLLRDHUP as u32,
         libc::POLLRDHUP as u32
@@ -187,30 +187,30 @@ fn much_is_told_in_parts() {
 }
 
 #[test]
-fn room_is_withdrawn_only_from_a_connection_that_has_moved_away() {
+fn credit_is_revoked_only_after_a_connection_moves() {
     for moves in [false, true] {
         let (guest, _peer) = pair();
         let streams = Streams::new(None).unwrap();
         begin(&streams, &guest);
-        assert_ne!(only(&told(&streams)).head.limit.get(), 0);
+        assert_ne!(only(&stream_updates(&streams)).head.limit.get(), 0);
         if moves {
             streams.leaves(PID);
         }
         streams.left(PID);
         match moves {
-            true => assert_eq!(only(&told(&streams)).head.flags.get(), streams::UNKNOWN),
-            false => assert_eq!(told(&streams), []),
+            true => assert_eq!(only(&stream_updates(&streams)).head.flags.get(), streams::UNKNOWN),
+            false => assert_eq!(stream_updates(&streams), []),
         }
         assert_eq!(streams.flows.load(Ordering::Acquire), 0);
     }
 }
 
 #[test]
-fn what_is_written_arrives_and_counts() {
+fn writes_are_delivered_and_counted() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    let before = only(&told(&streams)).head.limit.get();
+    let before = only(&stream_updates(&streams)).head.limit.get();
     streams.append(HANDLE, Some(PID), b"answer").unwrap();
     let mut bytes = [0; 6];
     peer.read_exact(&mut bytes).unwrap();
@@ -218,16 +218,16 @@ fn what_is_written_arrives_and_counts() {
     assert_eq!(ask(&streams, HandleOp::Poll, 50), Disposition::Forward);
     streams.answered(50);
     // The same credit is granted on top of what was written.
-    assert_eq!(only(&told(&streams)).head.limit.get(), before + cost(6));
+    assert_eq!(only(&stream_updates(&streams)).head.limit.get(), before + cost(6));
 }
 
 #[test]
-fn what_finds_no_room_goes_before_all_that_follows() {
+fn backlog_precedes_later_operations() {
     let (guest, mut peer) = pair();
     rustix::net::sockopt::set_socket_send_buffer_size(&guest, 4096).unwrap();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     let written = fill(&streams, &guest);
     for id in [60, 61] {
         assert_eq!(ask(&streams, HandleOp::Write, id), Disposition::Kept);
@@ -238,7 +238,7 @@ fn what_finds_no_room_goes_before_all_that_follows() {
     let reader = std::thread::spawn(move || peer.read_exact(&mut come).map(|()| (come, peer)));
     let mut passed = Vec::new();
     while passed.len() < 4 {
-        told(&streams);
+        stream_updates(&streams);
         let Some(waiting) = streams.next_free() else {
             continue;
         };
@@ -259,19 +259,19 @@ fn what_finds_no_room_goes_before_all_that_follows() {
 }
 
 #[test]
-fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
+fn next_call_reports_the_connection_error() {
     let (guest, peer) = pair();
     rustix::net::sockopt::set_socket_send_buffer_size(&guest, 4096).unwrap();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     fill(&streams, &guest);
     assert_eq!(ask(&streams, HandleOp::Write, 60), Disposition::Kept);
     // Reset the connection with data in flight.
     rustix::net::sockopt::set_socket_linger(&peer, Some(std::time::Duration::ZERO)).unwrap();
     drop(peer);
     while !is_clear(&streams) {
-        told(&streams);
+        stream_updates(&streams);
     }
     assert_eq!(streams.next_free().map(|waiting| waiting.id), Some(60));
     let errno = match ask(&streams, HandleOp::Write, 60) {
@@ -282,19 +282,19 @@ fn why_a_connection_has_broken_is_for_the_next_call_to_say() {
 }
 
 #[test]
-fn what_guests_have_both_ends_of_is_not_written_behind() {
+fn no_write_behind_between_two_guests() {
     let (guest, peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    assert!(only(&told(&streams)).head.limit.get() > 0);
+    assert!(only(&stream_updates(&streams)).head.limit.get() > 0);
     // Another guest acquires the other end, under a different handle.
     streams.connected(PID + 1, HANDLE + 1, peer.local_addr().ok(), false);
-    assert_eq!(only(&told(&streams)).head.limit.get(), 0);
+    assert_eq!(only(&stream_updates(&streams)).head.limit.get(), 0);
     drop(peer);
 }
 
 #[test]
-fn a_connection_ends_with_the_last_who_has_it() {
+fn connection_closes_with_its_last_holder() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
@@ -314,11 +314,11 @@ fn a_connection_ends_with_the_last_who_has_it() {
     peer.set_read_timeout(Some(std::time::Duration::from_secs(20)))
         .unwrap();
     assert!(!is_open(&mut peer) && streams.is_empty());
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
 }
 
 #[test]
-fn a_connection_that_lingers_holds_up_nobody() {
+fn lingering_connection_does_not_block_others() {
     let (guest, peer) = pair();
     let time = std::time::Duration::from_secs(100);
     rustix::net::sockopt::set_socket_linger(&guest, Some(time)).unwrap();
@@ -336,7 +336,7 @@ fn a_connection_that_lingers_holds_up_nobody() {
 }
 
 #[test]
-fn what_was_seen_before_the_kernel_said_so_is_told_once() {
+fn input_seen_before_its_event_is_reported_once() {
     let (guest, mut peer) = pair();
     let mut flow = Flow::new(
         guest.try_clone().unwrap().into(),
@@ -344,7 +344,7 @@ fn what_was_seen_before_the_kernel_said_so_is_told_once() {
         true,
         false,
     );
-    let mut told = |happened| {
+    let mut stream_updates = |happened| {
         let (mut payload, mut scratch) = (Vec::new(), Vec::new());
         let mut notes = UpdateBuffer {
             payload: &mut payload,
@@ -358,33 +358,33 @@ fn what_was_seen_before_the_kernel_said_so_is_told_once() {
         };
         flow.write_update(HANDLE, 0, happened, &guests, &mut notes);
         let news = decode(&payload).unwrap();
-        let told = news
+        let stream_updates = news
             .iter()
             .map(|news| (news.head.flags.get(), news.data.to_vec()));
-        told.collect::<Vec<_>>()
+        stream_updates.collect::<Vec<_>>()
     };
     let arrive = |peer: &mut TcpStream, total| {
         peer.write_all(b"abc").unwrap();
         while guest.peek(&mut [0; 99]).unwrap() < total {}
     };
-    assert_eq!(told(false), [(FULL_STATE, Vec::new())]);
+    assert_eq!(stream_updates(false), [(FULL_STATE, Vec::new())]);
     arrive(&mut peer, 3);
-    assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
-    assert_eq!(told(true), []);
+    assert_eq!(stream_updates(false), [(EVENT, b"abc".to_vec())]);
+    assert_eq!(stream_updates(true), []);
     // This also holds if unread data is already present.
     arrive(&mut peer, 6);
-    assert_eq!(told(false), [(EVENT, b"abc".to_vec())]);
-    assert_eq!(told(true), []);
+    assert_eq!(stream_updates(false), [(EVENT, b"abc".to_vec())]);
+    assert_eq!(stream_updates(true), []);
     arrive(&mut peer, 9);
-    assert_eq!(told(true), [(EVENT, b"abc".to_vec())]);
+    assert_eq!(stream_updates(true), [(EVENT, b"abc".to_vec())]);
     peer.shutdown(std::net::Shutdown::Write).unwrap();
     await_hang_up(&guest);
-    assert_eq!(told(true).len(), 1);
-    assert_eq!(told(true), []);
+    assert_eq!(stream_updates(true).len(), 1);
+    assert_eq!(stream_updates(true), []);
 }
 
 #[test]
-fn who_has_the_connection_is_told_how_much_has_come() {
+fn connection_holder_receives_byte_counts() {
     let (guest, mut peer) = pair();
     let (fd_channel, node) = FdChannel::pair().unwrap();
     let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
@@ -393,7 +393,7 @@ fn who_has_the_connection_is_told_how_much_has_come() {
     // The socket is not put in the channel, which would keep it open, before the first update.
     assert!(node.receive().unwrap().is_none());
     let come = || {
-        let payload = told(&streams);
+        let payload = stream_updates(&streams);
         let news = only(&payload);
         (news.head.flags.get(), news.direct_bytes())
     };
@@ -410,43 +410,43 @@ fn who_has_the_connection_is_told_how_much_has_come() {
     assert_eq!(come(), (EVENT | DIRECT, Some(11)));
     assert_eq!(ask(&streams, HandleOp::Read, 90), Disposition::Forward);
     assert_eq!((&guest).read(&mut bytes[..2]).unwrap(), 2);
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     streams.answered(90);
     assert_eq!(come(), (FULL_STATE | DIRECT, Some(6)));
     // The node closes its copy of the socket.
     drop(there);
     assert!(streams.consume(HANDLE, streams::NOT_DIRECT));
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     let news = only(&payload);
     assert_eq!((news.head.flags.get(), news.data), (FULL_STATE, &b"lomore"[..]));
     assert!(!streams.consume(HANDLE, streams::NOT_DIRECT));
-    assert_eq!(told(&streams), []);
+    assert_eq!(stream_updates(&streams), []);
     assert!(!streams.consume(HANDLE, 2));
     assert_eq!(guest.peek(&mut bytes).unwrap(), 4);
 }
 
 #[test]
-fn who_has_no_room_for_a_connection_is_told_what_has_come() {
+fn node_that_cannot_hold_a_connection_receives_data() {
     let (guest, mut peer) = pair();
     let (fd_channel, node) = FdChannel::pair().unwrap();
     drop(node);
     let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
     begin(&streams, &guest);
     peer.write_all(b"ab").unwrap();
-    assert_eq!(only(&told(&streams)).data, b"ab");
+    assert_eq!(only(&stream_updates(&streams)).data, b"ab");
 }
 
 #[test]
-fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
+fn reads_that_race_an_invalidation_are_consumed() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
     peer.write_all(b"abcdef").unwrap();
-    assert_eq!(only(&told(&streams)).data, b"abcdef");
+    assert_eq!(only(&stream_updates(&streams)).data, b"abcdef");
     drop(peer);
     await_hang_up(&guest);
     guest.shutdown(std::net::Shutdown::Write).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
     // This report was in flight when the invalidation was sent.
     assert!(!streams.consume(HANDLE, 2));
     assert_eq!(ask(&streams, HandleOp::Read, 90), Disposition::Forward);
@@ -456,7 +456,7 @@ fn what_was_read_before_the_node_is_told_to_ask_is_taken() {
 }
 
 #[test]
-fn what_is_of_no_use_is_not_told_for_ever() {
+fn unused_readahead_is_eventually_withheld() {
     use afield_link::streams::WITHHELD;
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
@@ -464,7 +464,7 @@ fn what_is_of_no_use_is_not_told_for_ever() {
     peer.write_all(&[1; 50_000]).unwrap();
     let mut bytes = 0;
     for id in 100..400 {
-        let payload = told(&streams);
+        let payload = stream_updates(&streams);
         let news = only(&payload);
         bytes += news.data.len();
         assert_eq!(
@@ -479,7 +479,7 @@ fn what_is_of_no_use_is_not_told_for_ever() {
 }
 
 #[test]
-fn what_cannot_be_told_at_once_is_not_forgotten() {
+fn deferred_updates_are_not_lost() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
@@ -515,32 +515,32 @@ fn what_cannot_be_told_at_once_is_not_forgotten() {
 }
 
 #[test]
-fn what_is_given_away_is_not_known_any_more() {
+fn passing_a_stream_invalidates_it() {
     let (guest, mut peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     streams.give_away(HANDLE);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
     peer.write_all(b"x").unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
-    assert_eq!(told(&streams), []);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(stream_updates(&streams), []);
 }
 
 #[test]
-fn a_connection_with_urgent_data_is_not_told_of_any_more() {
+fn urgent_data_disables_updates() {
     let (guest, peer) = pair();
     let streams = Streams::new(None).unwrap();
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     rustix::net::send(&peer, b"!", rustix::net::SendFlags::OOB).unwrap();
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
     // The urgent mark remains after the byte is read, and the kernel's count of readable bytes stops there.
     rustix::net::recv(&guest, &mut [0; 1][..], rustix::net::RecvFlags::OOB).unwrap();
     (&peer).write_all(b"behind it").unwrap();
     assert_eq!(ask(&streams, HandleOp::Poll, 60), Disposition::Forward);
     streams.answered(60);
-    assert_eq!(only(&told(&streams)).head.flags.get(), UNKNOWN);
+    assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
 /// Simulates a process that changes files and then writes to a guest while the agent is collecting changes.
@@ -555,11 +555,11 @@ impl Piggyback for Changer {
 }
 
 #[test]
-fn who_hears_of_a_change_has_been_told_of_it() {
+fn update_precedes_change_notification() {
     let (guest, peer) = pair();
     let streams = Arc::new(Streams::new(None).unwrap());
     begin(&streams, &guest);
-    told(&streams);
+    stream_updates(&streams);
     let teller = LinkPiggyback {
         facts: Arc::default(),
         files: Some(Arc::new(Changer(peer, guest))),
@@ -568,6 +568,6 @@ fn who_hears_of_a_change_has_been_told_of_it() {
     let mut news = Going::default();
     teller.piggyback(None, &mut news);
     assert!(news.streams.is_empty());
-    let payload = told(&streams);
+    let payload = stream_updates(&streams);
     assert_eq!(only(&payload).data, b"changed");
 }

@@ -24,7 +24,7 @@ fn news(after: u64, flags: u32, ready: i16, data: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn what_has_come_is_taken_from_the_connection_itself() {
+fn input_is_read_directly_from_the_connection() {
     use std::io::Write;
     let streams = Streams::default();
     streams.opened(1);
@@ -97,7 +97,7 @@ fn hear(state: &mut State, payload: &[u8]) -> bool {
 }
 
 #[test]
-fn what_is_asked_makes_void_what_is_known() {
+fn request_invalidates_cached_state() {
     let streams = Streams::default();
     streams.opened(1);
     let flow = streams.flow(1).unwrap();
@@ -150,7 +150,7 @@ fn an_edge_that_crosses_a_request_wakes_pollers() {
 }
 
 #[test]
-fn room_is_not_spent_twice() {
+fn credit_is_not_spent_twice() {
     let mut state = State::default();
     assert!(!state.has_capacity(1));
     assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLOUT, b"")));
@@ -167,7 +167,7 @@ fn room_is_not_spent_twice() {
 }
 
 #[test]
-fn a_window_is_the_most() {
+fn window_is_the_upper_bound() {
     let mut state = State::default();
     let much = vec![0; WINDOW_BYTES];
     assert!(hear(&mut state, &news(0, FULL_STATE, libc::POLLIN, &much)));
@@ -177,7 +177,7 @@ fn a_window_is_the_most() {
 }
 
 #[test]
-fn what_waits_on_all_streams_is_bounded() {
+fn total_buffered_data_is_bounded() {
     let streams = Streams::default();
     let waiting = |streams: &Streams| streams.waiting.load(Ordering::Relaxed);
     let much = vec![0; WINDOW_BYTES];
