@@ -166,7 +166,7 @@ pub struct Run {
 pub struct Move {
     /// Process to move; need not be started by afield
     pub pid: u32,
-    /// `home`, `embedded`, a trusted node, or ssh://[USER@]HOST
+    /// `home`, `embedded`, a trusted node, or `ssh://[USER@]HOST`
     #[arg(value_name = "NODE")]
     pub to: String,
     /// Also move its descendants

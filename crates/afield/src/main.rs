@@ -1,6 +1,6 @@
 //! The `afield` command-line tool. See `afield --help`.
 //!
-//! The entry point is a C `main` ([`sys::entry`]), so that `afield run` sees the inherited signal
+//! The entry point is a C `main` (`sys::entry`), so that `afield run` sees the inherited signal
 //! dispositions and descriptors unchanged. The Rust runtime would ignore `SIGPIPE` and open `/dev/null` in
 //! place of closed standard descriptors.
 

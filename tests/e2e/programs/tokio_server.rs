@@ -1,6 +1,7 @@
 //! A tokio server that answers each line with the line and its number.
 //!
-//! Answers depend on the runtime's eventfd, timers, blocking pool and child processes, so a lost wake-up stalls a client.
+//! Answers depend on the runtime's eventfd, timers, blocking pool and child processes, so a lost wake-up
+//! stalls a client.
 
 use std::io;
 use std::time::Duration;

@@ -407,7 +407,7 @@ fn changes() {
 #[test]
 fn options_of_homes() {
     let good = [
-        "cpus=2,memory=3G,guests=7,hours=Mo-Fr/22:00-06:00",
+        "cpus=2,memory=3G,guests=7,hours=mon-fri/22:00-06:00",
         "hours=00:00-24:00",
         "",
     ];

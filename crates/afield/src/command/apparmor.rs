@@ -1,8 +1,8 @@
 //! Exempts afield from Ubuntu's restriction of unprivileged user namespaces.
 //!
-//! AppArmor attaches profiles by path, and afield usually lives where its user could put any other program. So `afield setup --apparmor`
-//! copies it to a directory that only root can write, and the profile names that directory. Commands that create user namespaces
-//! execute the copy of their own build.
+//! AppArmor attaches profiles by path, and afield usually lives where its user could put any other program.
+//! So `afield setup --apparmor` copies it to a directory that only root can write, and the profile names that
+//! directory. Commands that create user namespaces execute the copy of their own build.
 
 use std::fs::{self, Permissions};
 use std::hash::{DefaultHasher, Hasher};

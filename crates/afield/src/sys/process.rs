@@ -180,8 +180,8 @@ pub fn set_title(title: &[u8]) -> io::Result<()> {
         auxv_bytes: u32,
         executable: u32,
     }
-    // Fields of proc(5)'s stat, counted from 1: start_code, end_code, start_data, end_data, start_brk, (brk), startstack,
-    // arg_start, arg_end, env_start, env_end.
+    // Fields of proc(5)'s stat, counted from 1: start_code, end_code, start_data, end_data, start_brk, (brk),
+    // startstack, arg_start, arg_end, env_start, env_end.
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let fields: Vec<u64> = stat
         .rsplit_once(')')

@@ -1,7 +1,7 @@
 //! The agent: one daemon per user at home.
 //!
 //! The main thread decides when the agent exits. It also starts embedded nodes, because a node dies with the
-//! thread that started it. One thread accepts clients, and each session has its own threads ([`session`]).
+//! thread that started it. One thread accepts clients, and each session has its own threads (`session`).
 //!
 //! # Lock order
 //!

@@ -9,18 +9,18 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`main_loop`] | the main loop |
-//! | [`workers`] | threads for blocking calls, and cancellation |
-//! | [`calls`], [`waits`] | forwarded system calls |
-//! | [`handles`], [`operations`] | descriptors, and operations on them |
-//! | [`sockets`] | sending and receiving socket messages |
-//! | [`readiness`] | readiness events for programs that poll |
-//! | [`signals`] | forwarding signals to the guest |
+//! | `main_loop` | the main loop |
+//! | `workers` | threads for blocking calls, and cancellation |
+//! | `calls`, `waits` | forwarded system calls |
+//! | `handles`, `operations` | descriptors, and operations on them |
+//! | `sockets` | sending and receiving socket messages |
+//! | `readiness` | readiness events for programs that poll |
+//! | `signals` | forwarding signals to the guest |
 //! | [`terminal`] | restoring the user's terminal |
-//! | [`user`] | messages to the job's user |
-//! | [`locks`] | record locks |
-//! | [`mirror`] | making the guest's open files visible at home |
-//! | [`forks`], [`spares`] | child deputies, including pre-forked ones |
+//! | `user` | messages to the job's user |
+//! | `locks` | record locks |
+//! | `mirror` | making the guest's open files visible at home |
+//! | `forks`, `spares` | child deputies, including pre-forked ones |
 //! | [`restore`] | turning into the program when the guest migrates home |
 //!
 //! # Lock order

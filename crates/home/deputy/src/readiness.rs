@@ -2,7 +2,7 @@
 //!
 //! Tracking starts when the guest first polls a file. From then on every reply to an operation on the file
 //! includes its readiness, and the events that are not ready are watched:
-//! [`FromDeputy::Ready`](afield_proto::messages::FromDeputy::Ready) is sent when one occurs. The node's view thus
+//! [`FromDeputy::Ready`] is sent when one occurs. The node's view thus
 //! stays current. This applies only to files that guests opened themselves. For other files, another process
 //! at home may consume the input, so the node queries them on every poll.
 

@@ -370,7 +370,8 @@ impl PreparedExec {
         if let Err(errno) = self.open_late() {
             return errno.raw_os_error();
         }
-        // The trial shares its open files with the deputy. It fills the new epoll instances for both, and changes nothing else.
+        // The trial shares its open files with the deputy. It fills the new epoll instances for both, and
+        // changes nothing else.
         let is_trial = own.is_some();
         let borrow = |number: u32| process::borrow(number as RawFd);
         for Descriptor { number, object } in &restore_spec.descriptors {

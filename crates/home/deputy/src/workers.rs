@@ -22,7 +22,7 @@ pub type Work = Box<dyn FnOnce(&mut Worker<'_>) + Send>;
 /// A request that is queued for, or running on, a worker thread.
 #[derive(Debug)]
 struct Task {
-    /// The request id, for [`Workers::cancel`].
+    /// The request id, by which the request can be cancelled.
     id: u64,
     flag: Arc<Flag>,
     /// The worker's thread id, or 0 while the task is queued.

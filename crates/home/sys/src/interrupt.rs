@@ -1,7 +1,7 @@
 //! System calls that another thread can interrupt without a lost wakeup.
 //!
 //! A worker makes its call through a stub that first checks the worker's flag. The interrupting thread sets
-//! the flag and then sends [`SIGNAL`]. If the signal arrives between the check and the call, the call would
+//! the flag and then sends `SIGNAL`. If the signal arrives between the check and the call, the call would
 //! block anyway, so the handler redirects a thread in that window to the stub's exit. Before the check, the
 //! flag is seen; during the call, the kernel returns `EINTR`; after it, the call's result stands.
 

@@ -212,7 +212,7 @@ impl Entry {
         text + &format!("owner {key} {home:x} {epoch}\nend\n")
     }
 
-    /// Parses a journal file. Returns `None` unless it is a complete output of [`Entry::write`].
+    /// Parses a journal file. Returns `None` unless it is a complete output of `Entry::write`.
     pub fn read(text: &str) -> Option<Self> {
         let mut lines = text.lines().peekable();
         let process = |words: &str| {

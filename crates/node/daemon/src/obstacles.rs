@@ -1,7 +1,8 @@
 //! Finds the settings that keep this machine from being a node, and how to change them.
 //!
-//! The failing system call rarely identifies the cause. Under Ubuntu's AppArmor restriction the user namespace is created and a later
-//! step fails; a seccomp profile can deny any step. So the settings themselves are inspected after a failure.
+//! The failing system call rarely identifies the cause. Under Ubuntu's AppArmor restriction the user
+//! namespace is created and a later step fails; a seccomp profile can deny any step. So the settings
+//! themselves are inspected after a failure.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

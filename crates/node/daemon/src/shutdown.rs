@@ -1,10 +1,11 @@
 //! Delays a shutdown until a login's jobs have left.
 //!
-//! At shutdown systemd ends logins, and with them the connection to home, before the daemon could move anything. A delay lock makes
-//! logind announce the shutdown and wait up to `InhibitDelayMaxSec`. logind grants the lock to ordinary users only where polkit runs.
+//! At shutdown systemd ends logins, and with them the connection to home, before the daemon could move
+//! anything. A delay lock makes logind announce the shutdown and wait up to `InhibitDelayMaxSec`. logind
+//! grants the lock to ordinary users only where polkit runs.
 //!
-//! The D-Bus connection only holds the lock and wakes this thread. No message is parsed: after each one, `busctl` asks logind whether a
-//! shutdown has begun, so another user's forged signal has no effect.
+//! The D-Bus connection only holds the lock and wakes this thread. No message is parsed: after each one,
+//! `busctl` asks logind whether a shutdown has begun, so another user's forged signal has no effect.
 //!
 //! # References
 //! org.freedesktop.login1(5); the D-Bus specification, "Message Protocol"

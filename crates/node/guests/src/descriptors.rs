@@ -82,8 +82,8 @@ pub fn holds_inode(tid: i32, node: u64) -> bool {
     })
 }
 
-/// Whether a descriptor refers to a directory. This sends no FUSE request: a process outside the sandbox gets `EACCES` for a
-/// directory in it, and `ENOTDIR` for any other file.
+/// Whether a descriptor refers to a directory. This sends no FUSE request: a process outside the sandbox gets
+/// `EACCES` for a directory in it, and `ENOTDIR` for any other file.
 pub fn is_directory(tid: i32, number: u32) -> bool {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let opened = rustix::fs::open(format!("/proc/{tid}/fd/{number}/."), flags, Mode::empty());

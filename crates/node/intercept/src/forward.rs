@@ -1,7 +1,7 @@
 //! Forwards system calls to home.
 //!
 //! A forwarded call is sent as its number, its argument registers and the buffers that the syscall table
-//! describes ([`CallHeader`](afield_link::wire::CallHeader)). The deputy validates it against the same table,
+//! describes ([`CallHeader`]). The deputy validates it against the same table,
 //! so a node can make a deputy execute only `Home` rows. The deputy never uses a pointer argument as
 //! received; it substitutes its own buffers.
 //!

@@ -1,7 +1,7 @@
 //! Permission checks for POSIX message queues.
 //!
-//! Guests keep `CAP_DAC_OVERRIDE` and `CAP_FOWNER` on the node, because home checks access to files. Queues live in the node's kernel,
-//! which would therefore let every guest open and remove all of them.
+//! Guests keep `CAP_DAC_OVERRIDE` and `CAP_FOWNER` on the node, because home checks access to files. Queues
+//! live in the node's kernel, which would therefore let every guest open and remove all of them.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,7 +17,8 @@ use super::notify::{SyscallSupervisor, Verdict};
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// Opens the directory of the caller's message queues, as a detached mount. Needs `CAP_SYS_ADMIN` over the IPC namespace.
+/// Opens the directory of the caller's message queues, as a detached mount. Needs `CAP_SYS_ADMIN` over the
+/// IPC namespace.
 pub fn open_directory() -> io::Result<OwnedFd> {
     let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;

@@ -1,5 +1,5 @@
 //! `wait4` and `waitid`, answered on the node when home's answer is certain (see
-//! [`families`](crate::process_tree)).
+//! [`process_tree`](crate::process_tree)).
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Translates device numbers and mount ids in the results of the `stat` family.
 //!
-//! The node's kernel numbers its FUSE mounts as it likes. That is harmless until a process moves: programs such as `find` compare
-//! `st_dev` with what they saw earlier. A guest with [`DeviceNumbers`] therefore stops after each of these calls. Other guests do
-//! not pay for that stop, except when they ask `statx` for a mount id, which they can only look up in home's `mountinfo`.
+//! The node's kernel numbers its FUSE mounts as it likes. That is harmless until a process moves: programs
+//! such as `find` compare `st_dev` with what they saw earlier. A guest with [`DeviceNumbers`] therefore stops
+//! after each of these calls. Other guests do not pay for that stop, except when they ask `statx` for a mount
+//! id, which they can only look up in home's `mountinfo`.
 
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;

@@ -6,8 +6,9 @@
 //! which prevents deadlock. The highest fencing token wins, and the other servers are raised to it before the
 //! client proceeds, so later holders get higher tokens.
 //!
-//! Feed input with [`handle_message`](Agreement::handle_message) and [`handle_disconnect`](Agreement::handle_disconnect), then call
-//! [`poll`](Agreement::poll) until it returns `None`.
+//! Feed input with [`handle_message`](Agreement::handle_message) and
+//! [`handle_disconnect`](Agreement::handle_disconnect), then call [`poll`](Agreement::poll) until it returns
+//! `None`.
 
 use std::collections::VecDeque;
 use std::time::Duration;

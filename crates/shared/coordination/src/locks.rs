@@ -8,9 +8,10 @@
 //! them until its lease expires.
 //!
 //! Feed input with [`request`](LockTable::request), [`release`](LockTable::release),
-//! [`disconnect`](LockTable::disconnect), [`mark_unreachable`](LockTable::mark_unreachable) and [`mark_reachable`](LockTable::mark_reachable), and call
-//! [`advance`](LockTable::advance) at the time returned by [`deadline`](LockTable::deadline). Then call
-//! [`poll`](LockTable::poll) until it returns `None`.
+//! [`disconnect`](LockTable::disconnect), [`mark_unreachable`](LockTable::mark_unreachable) and
+//! [`mark_reachable`](LockTable::mark_reachable), and call [`advance`](LockTable::advance) at the time
+//! returned by [`deadline`](LockTable::deadline). Then call [`poll`](LockTable::poll) until it returns
+//! `None`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

@@ -5,8 +5,8 @@
 //! recently chosen one first.
 //!
 //! Feed input with [`publish`](Names::publish), [`find`](Names::find), [`watch`](Names::watch),
-//! [`disconnect`](Names::disconnect), [`mark_unreachable`](Names::mark_unreachable) and [`mark_reachable`](Names::mark_reachable). Then call
-//! [`poll`](Names::poll) until it returns `None`.
+//! [`disconnect`](Names::disconnect), [`mark_unreachable`](Names::mark_unreachable) and
+//! [`mark_reachable`](Names::mark_reachable). Then call [`poll`](Names::poll) until it returns `None`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

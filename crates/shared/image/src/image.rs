@@ -92,7 +92,7 @@ pub struct Image {
     pub barriers: u32,
     /// The `PR_GET_DUMPABLE` flag.
     pub dumpable: bool,
-    /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture`] adds it.
+    /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture()`] adds it.
     pub bindings: Vec<crate::Binding>,
     /// The System V IPC objects that the process can access. They are not restored.
     pub system_v: Vec<crate::IpcObject>,

@@ -5,8 +5,8 @@
 //! `SIGILL` for a missing instruction, which it reports while the faulting thread stays stopped.
 //!
 //! A thread has only one tracer, and each move is made by a different thread. Between two tracers the traced
-//! thread must not run its program, so it is [`Parked`]. The monitor is global for the same reason: every
-//! [`Held`](crate::Held) in this process has to go through it.
+//! thread must not run its program, so it is `Parked`. The monitor is global for the same reason: every
+//! [`StoppedProcess`](crate::StoppedProcess) in this process has to go through it.
 
 use std::collections::HashMap;
 use std::io;

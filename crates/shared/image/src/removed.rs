@@ -1,7 +1,8 @@
 //! Libraries and other mapped files that were removed or replaced while a process ran at home.
 //!
 //! Opening such a file needs privilege. So each mapping of it travels as anonymous memory with
-//! [`flags::COPIED`], and the target backs it with a memory file. The executable needs no copy: `/proc/PID/exe` opens it.
+//! [`flags::COPIED`], and the target backs it with a memory file. The executable needs no copy:
+//! `/proc/PID/exe` opens it.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

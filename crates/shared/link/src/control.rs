@@ -68,7 +68,7 @@ pub trait Node {
     fn priority(&self, pid: u32, nice: i8);
     /// Reports that a descriptor at home, for which guest `pid` requested a poll wakeup, has become ready for
     /// `events` (`POLL*`). `look` is the sequence number of the deputy's readiness check (see
-    /// [`crate::wire::HandleReply::look`]).
+    /// [`crate::wire::HandleReply::poll_sequence`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
     /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home to dump core.

@@ -173,8 +173,8 @@ pub fn register<'a>(
     registrations: &[Registration],
     file: impl Fn(u32) -> BorrowedFd<'a>,
 ) -> Result<(), Errno> {
-    // `epoll_ctl` always enables `EPOLLERR` and `EPOLLHUP`. A one-shot registration that has fired lacks them, and only firing
-    // removes them again. These come first, so that no other event is consumed.
+    // `epoll_ctl` always enables `EPOLLERR` and `EPOLLHUP`. A one-shot registration that has fired lacks
+    // them, and only firing removes them again. These come first, so that no other event is consumed.
     let has_fired = |&&(_, events, _): &&Registration| events & EventFlags::ERR.bits() == 0;
     for &(number, events, data) in registrations.iter().filter(has_fired) {
         let (events, data) = (EventFlags::from_bits_retain(events), EventData::new_u64(data));

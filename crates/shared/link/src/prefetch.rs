@@ -1,4 +1,4 @@
-//! Replies that home sends before the request: the payload of [`Kind::Early`](crate::frame::Kind::Early).
+//! Replies that home sends before the request: the payload of [`Kind::Prefetch`](crate::frame::Kind::Prefetch).
 //!
 //! The payload is a list of items. Each reply is the one home would give now to a guest with the file
 //! service's own credentials, and has the same effects: a found inode counts as looked up once, an opened

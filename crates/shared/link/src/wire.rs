@@ -173,7 +173,7 @@ pub enum Inherited {
     /// A duplicate of the lower-numbered descriptor `number`.
     Duplicate { number: u32 },
     /// An object in the node's kernel, such as a pipe, that only the migrating guest holds. `spec` holds the
-    /// parameters for recreating it ([`Making`](crate::promotion::Making)) followed by its contents, or is
+    /// parameters for recreating it ([`ObjectSpec`](crate::promotion::ObjectSpec)) followed by its contents, or is
     /// empty for the second end of the same `object`.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
@@ -429,11 +429,11 @@ pub enum HandleOp {
     /// Test (`argument` 0), set (1), or wait for and set (2) the lock in the data, a `fuse_lk_in`. Reply: 0
     /// and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
     Lock = 15,
-    /// `sendmsg`, or `sendmmsg` if `size` is 1, with flags `argument`. The data holds [`Outgoing`] messages.
+    /// `sendmsg`, or `sendmmsg` if `size` is 1, with flags `argument`. The data holds `Outgoing` messages.
     /// Reply: bytes sent, or the number of messages sent and a 4-byte length for each.
     Send = 16,
-    /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a [`Room`] per
-    /// message. Reply: bytes received or number of messages, and the [`Incoming`] messages.
+    /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a `BufferSizes` per
+    /// message. Reply: bytes received or number of messages, and the `Incoming` messages.
     Receive = 17,
     /// Make home's agent daemon keep a duplicate of the descriptor, until
     /// [`released`](crate::control::Home::released), for guests that receive it from another guest. Reply: 0.
@@ -453,7 +453,7 @@ pub enum HandleOp {
     /// Write the data to a stream for which the node holds write credit. No reply.
     Append = 23,
     /// Create a kernel object, such as a pipe or memfd, at home. The data (a
-    /// [`Making`](crate::promotion::Making)) gives its parameters and the handles to assign. Reply: 0.
+    /// [`ObjectSpec`](crate::promotion::ObjectSpec)) gives its parameters and the handles to assign. Reply: 0.
     Make = 24,
     /// Finalize a memfd created by `Make` once its contents are written: set its mode and seals (upper and
     /// lower half of `argument`), its `offset` and its open-file `flags`. Reply: 0.

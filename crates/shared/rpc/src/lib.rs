@@ -1,6 +1,6 @@
 //! Remote procedure calls with explicit failure semantics.
 //!
-//! An interface is written once, as a trait with attributes ([`interface`]), from which the client and server
+//! An interface is written once, as a trait with attributes ([`macro@interface`]), from which the client and server
 //! stubs are generated. Beneath the stubs are state machines without I/O or clocks, which take the time and
 //! incoming messages and produce outgoing messages.
 //!

@@ -4,10 +4,10 @@
 //! epoch and randomness is seeded, so runs are exactly reproducible. The simulations in `tests/` rely on
 //! this.
 //!
-//! * [`Planner`] makes the decisions. Its inputs are machine reports ([`Planner::heard`], [`Planner::lost`])
-//!   and program progress ([`Planner::used`], [`Planner::ended`]). It places new programs
-//!   ([`Planner::place`]), selects nodes to query for load ([`Planner::wants`]), and proposes migrations of
-//!   running programs ([`Planner::relocate`]).
+//! * [`Planner`] makes the decisions. Its inputs are machine reports ([`Planner::record_load`],
+//!   [`Planner::mark_unreachable`]) and program progress ([`Planner::record_progress`], [`Planner::ended`]).
+//!   It places new programs ([`Planner::place`]), selects nodes to query for load
+//!   ([`Planner::nodes_to_query`]), and proposes migrations of running programs ([`Planner::relocate`]).
 //! * [`Profiles`] is the serializable history of programs' resource usage.
 //! * [`ReturnPolicy`] decides when a latency-bound job migrates home.
 //! * [`HomeStarts`] lists jobs that start at home next time because they were latency-bound.

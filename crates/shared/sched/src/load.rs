@@ -32,7 +32,8 @@ pub struct Load {
 const CPU_FRACTION_MIN: f64 = 0.01;
 
 impl Load {
-    /// Clamps [`cpu_fraction`](Self::cpu_fraction) to a valid range, since it comes from a peer and is used as a divisor.
+    /// Clamps [`cpu_fraction`](Self::cpu_fraction) to a valid range, since it comes from a peer and is used
+    /// as a divisor.
     pub(crate) fn checked(self) -> Self {
         let part = match self.cpu_fraction.is_nan() {
             true => 1.0,

@@ -197,7 +197,7 @@ struct TrackedProgram {
     cooldown_until: Duration,
 }
 
-/// Decides where programs run. See the [module](self).
+/// Decides where programs run. See the module.
 #[derive(Debug)]
 pub struct Planner {
     pins: Pins,

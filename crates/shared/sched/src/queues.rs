@@ -69,7 +69,7 @@ fn take_out<Job>(jobs: &mut BTreeMap<Rank, Job>, is_it: impl Fn(&Job) -> bool) -
         .collect()
 }
 
-/// Queues of programs that are waiting for capacity. See the [module](self).
+/// Queues of programs that are waiting for capacity. See the module.
 #[derive(Debug)]
 pub struct RunQueues<Job> {
     home: Queue<Job>,

@@ -1,4 +1,4 @@
-//! Locks shared between homes and cached by the home that last held them ([`afield_client::start_caching`]). Each has
+//! Locks shared between homes and cached by the home that last held them ([`afield_client::keep`]). Each has
 //! a thread while it is in use.
 
 use std::collections::HashMap;

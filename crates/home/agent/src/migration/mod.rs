@@ -1,11 +1,11 @@
 //! Moves processes between home and nodes.
 //!
-//! One [`driver`] takes a process, with the [`group`] that it shares memory with, from a source to a target:
+//! One `driver` takes a process, with the `group` that it shares memory with, from a source to a target:
 //!
 //! | | as a source | as a target |
 //! |---|---|---|
-//! | a node | [`guest`] | [`node`] |
-//! | home | [`native`] | [`home`] |
+//! | a node | `guest` | `node` |
+//! | home | `native` | `home` |
 
 pub mod cpu;
 mod debugging;

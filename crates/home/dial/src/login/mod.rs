@@ -7,7 +7,7 @@
 //! re-established in the same way if lost.
 //!
 //! The remote side runs one `sh` bootstrap script, passed to ssh as an argument and to other commands on
-//! standard input. The script prefixes its lines with [`MARK`] to distinguish them from other login output:
+//! standard input. The script prefixes its lines with `MARK` to distinguish them from other login output:
 //!
 //! | line | meaning |
 //! |---|---|
@@ -16,7 +16,7 @@
 //! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
 //! | `key` and a fingerprint | the node's key |
 //! | `ready` | the link protocol follows |
-//! | a keyword known to [`explained`], and details | the bootstrap failed for this reason |
+//! | a keyword known to `explained`, and details | the bootstrap failed for this reason |
 
 pub mod messages;
 mod program;

@@ -1,8 +1,8 @@
 //! The clients that wait for a login to the same node.
 //!
-//! A command such as `srun` may take hours to give a shell. One thread at a time runs the login. It continues while any client still
-//! waits, so interrupting the first job does not cost the others their place in the batch queue, and every client sees the command's
-//! messages.
+//! A command such as `srun` may take hours to give a shell. One thread at a time runs the login. It continues
+//! while any client still waits, so interrupting the first job does not cost the others their place in the
+//! batch queue, and every client sees the command's messages.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -46,7 +46,7 @@ impl Entry {
     }
 }
 
-/// The file changes to report to one session's node. Everything except [`end`](Self::end) requires the lock
+/// The file changes to report to one session's node. Everything except reading [`NextSequence`] requires the lock
 /// on the shared coherence state.
 #[derive(Debug, Default)]
 pub struct Log {

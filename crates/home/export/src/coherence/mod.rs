@@ -31,7 +31,7 @@
 //!
 //! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
 //! reply that races with an invalidation. Home therefore sends the new attributes with each change
-//! ([`Now`](afield_link::invalidation::Now)), and the revalidation helper in the sandbox
+//! ([`FreshAttributes`](afield_link::invalidation::FreshAttributes)), and the revalidation helper in the sandbox
 //! (`mount::fs::revalidator`) makes the kernel request them before any guest can learn of the change.
 //!
 //! **Not watched**, and therefore not cached: FIFOs, devices and sockets; files that the agent cannot read;

@@ -6,7 +6,7 @@ use super::sys;
 use crate::mounts::{MOUNTS, parse};
 
 /// File system types that change only through local system calls, as named in `/proc/self/mountinfo`. Mirrors
-/// the magic numbers in [`tells`](super::tells).
+/// the magic numbers in [`is_watchable`](super::is_watchable).
 const WATCHABLE_TYPES: [&str; 14] = [
     "ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "devtmpfs", "ramfs", "overlay", "f2fs", "bcachefs",
     "squashfs", "erofs", "iso9660",

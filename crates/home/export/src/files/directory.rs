@@ -238,8 +238,8 @@ impl FileService {
         self.entry(node.id, &stat, standing, named)
     }
 
-    /// Like [`watch_and_stat`](Self::watch_and_stat), but opens the inode by name if it has no descriptor. The name must still
-    /// refer to the same inode.
+    /// Like [`watch_and_stat`](Self::watch_and_stat), but opens the inode by name if it has no descriptor.
+    /// The name must still refer to the same inode.
     fn watch_and_stat_by_name(
         &self,
         directory: &OpenDirectory,

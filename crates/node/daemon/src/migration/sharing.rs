@@ -168,7 +168,8 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     let threads = guests.lock().process(pid).map(|process| process.threads.clone());
     for tid in threads.unwrap_or_default() {
         if let Ok((head @ 1.., _)) = ptrace::robust_list(tid) {
-            // `struct robust_list_head`: a list that points to itself, and no pending operation. A thread that has ended needs nothing.
+            // `struct robust_list_head`: a list that points to itself, and no pending operation. A thread
+            // that has ended needs nothing.
             let _ = memory::write(tid, head, [head, 0, 0].map(u64::to_ne_bytes).as_flattened());
         }
     }

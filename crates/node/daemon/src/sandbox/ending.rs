@@ -2,9 +2,9 @@
 //!
 //! Each FUSE connection has two devices. Closing one aborts the requests read from it, and closing the last
 //! aborts the connection. Requests arrive on the session's device. The thread that sends invalidations
-//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on such a request, immune even to
-//! `SIGKILL`. It therefore has its own descriptor table, so that the session's device can close without it
-//! and unblock it.
+//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on such a
+//! request, immune even to `SIGKILL`. It therefore has its own descriptor table, so that the session's device
+//! can close without it and unblock it.
 //!
 //! Requests that are still queued or arrive later (killed guests close their files) would stay unanswered. So
 //! the stage process, which forked init, outlives the session and fails them ([`SessionEnd::watch`]). It uses

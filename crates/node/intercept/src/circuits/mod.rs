@@ -12,14 +12,14 @@
 //! there and continues to wait on the node.
 //!
 //! **Polling** goes through the node's kernel, as for all home objects. The FUSE server tracks sleeping
-//! pollers ([`Handles::set_served_locally`](afield_mount::fs::handles::Handles::set_served_locally)). They are woken when a message
-//! arrives, and also when the connection returns home, because home does not know about them. Writers never
-//! block.
+//! pollers ([`Handles::set_served_locally`](afield_mount::fs::handles::Handles::set_served_locally)). They
+//! are woken when a message arrives, and also when the connection returns home, because home does not know
+//! about them. Writers never block.
 //!
 //! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on the
 //! embedded node, which is no closer than home. A socket's state migrates with its guest ([`migration`]).
 //!
-//! A circuit's endpoints are either in one session or in sessions on two nodes ([`channel`]).
+//! A circuit's endpoints are either in one session or in sessions on two nodes (`channel`).
 
 mod channel;
 mod clock;
@@ -338,7 +338,7 @@ pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
 }
 
 /// Permanently stops serving mailbox sockets on this node, before they are passed to processes at home or on
-/// other nodes. Returns false if home needs longer than [`RETURN_TIME_MAX`] to take them back. Must not be
+/// other nodes. Returns false if home needs longer than `RETURN_TIME_MAX` to take them back. Must not be
 /// called on the thread that accesses guest memory, which takes part in the handover.
 pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {

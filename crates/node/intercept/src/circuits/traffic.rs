@@ -60,8 +60,8 @@ impl Traffic {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Records that a message was read from endpoint `end`. Returns when to call [`flush_reports`](Self::flush_reports), unless
-    /// that is already scheduled.
+    /// Records that a message was read from endpoint `end`. Returns when to call
+    /// [`flush_reports`](Self::flush_reports), unless that is already scheduled.
     pub(super) fn record_read(
         &self,
         writer: &Writer,

@@ -5,7 +5,7 @@
 //! call on the file returns it. Each open file reports an error on its inode once, at a write, `fsync` or
 //! `close`.
 //!
-//! Home grants a write-behind lease per open file. The lease lasts for [`LEASE_DURATION`] and is renewed along with a
+//! Home grants a write-behind lease per open file. The lease lasts for `LEASE_DURATION` and is renewed along with a
 //! write. All leases expire as soon as home reports low free space or a slow write. Unconfirmed writes are
 //! bounded; beyond the bound, writes are synchronous (except for the writeback of mapped pages, of which the
 //! kernel never has many). The reply to any later FUSE request confirms all earlier writes.

@@ -332,8 +332,8 @@ records! {
     WriteReply, 8 {
         /// Number of bytes written.
         size: u32,
-        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the session. Zero when passed to the
-        /// kernel.
+        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the session. Zero when
+        /// passed to the kernel.
         padding: u32,
     }
 

@@ -1,7 +1,7 @@
 //! Descriptor state that the kernel binds to the process that sets it up.
 //!
-//! A moved process's descriptors are opened before it has its address space and threads, and often by another process. The
-//! restored process therefore makes these few calls itself.
+//! A moved process's descriptors are opened before it has its address space and threads, and often by another
+//! process. The restored process therefore makes these few calls itself.
 
 use serde::{Deserialize, Serialize};
 

@@ -116,8 +116,8 @@ impl Handshake {
         }
     }
 
-    /// Processes a message of [`next_message_bytes`](Self::next_message_bytes) bytes. `received` is the number of frame fragments
-    /// that this end has received so far.
+    /// Processes a message of [`next_message_bytes`](Self::next_message_bytes) bytes. `received` is the
+    /// number of frame fragments that this end has received so far.
     pub fn handle_message(&mut self, message: &[u8], received: u64) -> Result<Step, ProtocolError> {
         let done = |say: &[u8], agreed| Step {
             output: say.to_vec(),

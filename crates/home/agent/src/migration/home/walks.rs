@@ -1,7 +1,8 @@
 //! Keeps a program from coming home while it walks a directory tree by a node's device numbers.
 //!
-//! Nothing translates `st_dev` for a native process. `find`, `du`, `rm` and `tar` keep a `struct stat` of each directory that they
-//! are in, and would take the directory for another one afterwards. A process that merely has a directory open may come home.
+//! Nothing translates `st_dev` for a native process. `find`, `du`, `rm` and `tar` keep a `struct stat` of
+//! each directory that they are in, and would take the directory for another one afterwards. A process that
+//! merely has a directory open may come home.
 
 use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_image::Image;

@@ -16,7 +16,8 @@ use crate::migration::removed::{Aliases, as_path, directory_above, open_path};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::session::Session;
 
-/// Finds a file by its path or by another link in its directory: `sem_open` maps a temporary name and then links the real one.
+/// Finds a file by its path or by another link in its directory: `sem_open` maps a temporary name and then
+/// links the real one.
 pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
     let (path, inode) = (as_path(&object.path), object.id.1);
     if fs::symlink_metadata(path).is_ok_and(|found| found.ino() == inode) {

@@ -1,5 +1,5 @@
 //! Prefetch: sends replies to requests that a node is expected to make. Predictions come from a program's
-//! earlier requests on any node, or from its executable ([`program`]). Replies are assembled in a [`round`].
+//! earlier requests on any node, or from its executable (`program`). Replies are assembled in a `round`.
 //!
 //! Each prefetched reply comes from an ordinary request executed with the service's credentials, so the usual
 //! invariants hold: lookups are counted, handles are open, and cacheable inodes are watched. Only replies
@@ -22,9 +22,9 @@
 //!   Entries changed in the last two seconds have no attributes, because getting them may require an open
 //!   that a watcher would see. The listing also answers all negative lookups.
 //! * Repeating a query (ACLs, xattrs, symlink targets, birth times) on several files in a directory
-//!   prefetches it for all files there that the node knows ([`siblings`]).
-//! * Opening a directory's files sequentially prefetches the following files and their contents ([`sequential`]).
-//! * Walking a tree prefetches the listings of the following directories ([`walk`]).
+//!   prefetches it for all files there that the node knows (`siblings`).
+//! * Opening a directory's files sequentially prefetches the following files and their contents (`sequential`).
+//! * Walking a tree prefetches the listings of the following directories (`walk`).
 //!
 //! Prefetched replies precede the reply to the triggering request, so they are in place when the caller
 //! continues.
@@ -220,7 +220,7 @@ impl Changes {
 /// A batch of prefetched replies.
 #[derive(Debug)]
 pub struct PrefetchBatch {
-    /// The replies, in the [`prefetch`] wire format.
+    /// The replies, in the [`afield_link::prefetch`] wire format.
     pub payload: Vec<u8>,
     begun: Option<LogPosition>,
     changes: u64,

@@ -22,9 +22,9 @@
 //! | `status` | cache of birth times; no I/O |
 //! | `state` | all caches combined, and change counters |
 //! | `effects` | effect of each request on the caches |
-//! | `numbers` | translation of session-local file handles into home's |
+//! | `file_handles` | translation of session-local file handles into home's |
 //! | `replies` | handling of home's replies and invalidations |
-//! | `setting` | attribute changes that are certain to succeed |
+//! | `async_setattr` | attribute changes that are certain to succeed |
 //! | `notifier` | FUSE invalidation notifications |
 //! | [`revalidate`] | forced refresh of the kernel's attributes |
 //! | [`barrier`] | ordering of frame delivery after invalidations |

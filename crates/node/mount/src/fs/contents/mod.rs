@@ -147,7 +147,7 @@ pub enum Step {
     Reply(Vec<u8>),
     /// Another thread will answer the read.
     Later,
-    /// Send the read to home, and pass the reply to [`ContentCache::came`].
+    /// Send the read to home, and pass the reply to the content cache.
     Ask(CachedRead),
     /// The content cache does not handle this read.
     Pass,

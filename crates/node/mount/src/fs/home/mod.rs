@@ -200,8 +200,8 @@ impl Home {
         lock(&self.locked).contains(&node)
     }
 
-    /// Sets the guests whose descriptors are being replaced. The kernel reports a replacement as a `close`, which would release
-    /// their record locks.
+    /// Sets the guests whose descriptors are being replaced. The kernel reports a replacement as a `close`,
+    /// which would release their record locks.
     pub fn keep_locks_of(&self, pids: Vec<u32>) {
         *lock(&self.replacing) = pids;
     }

@@ -4,7 +4,7 @@
 //! directory is its deputy's, which has the right parent, file names and mounts. Entries about memory,
 //! threads and descriptors come from the node's kernel: they are symbolic links into the sandbox's own
 //! procfs, mounted in the hidden directory, so that `fd/3` and `exe` are real magic links. `stat` and
-//! `status` combine both sources ([`merge`]). Init mounts the node's CPU and memory files over home's
+//! `status` combine both sources (`merge`). Init mounts the node's CPU and memory files over home's
 //! ([`NODE_FACTS`]).
 
 mod links;
