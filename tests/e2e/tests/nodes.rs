@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Place, Running};
-use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 /// Creates a test fixture with a running node, reached over TCP.
@@ -34,8 +33,12 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
 
 /// Starts a job on the node that exits when a line is written to the FIFO `go`.
 fn start_waiting(arena: &Arena) -> (Running, File) {
+    start_with_fifo(arena, "echo there; read line < go; exit 7")
+}
+
+fn start_with_fifo(arena: &Arena, script: &str) -> (Running, File) {
     afield_e2e_setup(arena);
-    let mut job = arena.start(&arena.afield_script("echo there; read line < go; exit 7"));
+    let mut job = arena.start(&arena.afield_script(script));
     job.until_output("there\n");
     let go = File::options()
         .read(true)
@@ -83,7 +86,12 @@ fn nodes_are_listed_whether_they_answer_or_not() {
     assert!(node["rtt_seconds"].as_f64().unwrap() > 0.0);
 
     let one = afield(&arena, &["nodes", &address]);
-    assert_eq!(one.output().lines().count(), 2, "{}", one.output());
+    let rows: Vec<usize> = one
+        .output()
+        .split("\n\n")
+        .map(|table| table.lines().count())
+        .collect();
+    assert_eq!(rows, [2, 2], "{}", one.output());
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);
     arena.expect_clean();
@@ -92,15 +100,10 @@ fn nodes_are_listed_whether_they_answer_or_not() {
 #[test]
 fn a_drained_node_ends_after_its_guests() {
     let Some(mut arena) = arena() else { return };
-    let (job, mut go) = start_waiting(&arena);
-    // Stop the job, so that draining cannot move it.
-    let signal = |signal| rustix::process::kill_process(Pid::from_raw(job.pid()).unwrap(), signal).unwrap();
-    signal(Signal::STOP);
-    let began = Instant::now();
-    while json(&arena, &["ps", "--json"])[0]["state"] != "stopped" {
-        assert!(began.elapsed() < Duration::from_secs(20), "it does not stop");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    // A System V segment keeps the job on its node.
+    let script = "exec python3 -c 'import ctypes; c = ctypes.CDLL(None); c.shmat(c.shmget(0, 4096, 0o600), None, 0)\n\
+        print(\"there\", flush=True); open(\"go\").readline(); exit(7)'";
+    let (job, mut go) = start_with_fifo(&arena, script);
     let mut draining = arena.afield_at_node(&["node", "drain"]);
     draining.timeout = Duration::from_secs(120);
     let draining = arena.start(&draining);
@@ -142,7 +145,6 @@ fn a_drained_node_ends_after_its_guests() {
         removed.message()
     );
 
-    signal(Signal::CONT);
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);
     draining.wait().expect_exit(0);
