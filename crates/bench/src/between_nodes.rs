@@ -153,8 +153,8 @@ impl Connection {
     }
 }
 
-/// Serves calls on a mailbox's sockets, or makes calls and prints their initial and steady-state latencies,
-/// depending on `role`.
+/// Runs one side of the mailbox request-reply benchmark. With the role `serve`, echoes requests. Otherwise
+/// sends requests and prints their initial and steady-state latencies.
 pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
     let connection = Connection::new(&directory.join(role), polls)?;
     if role == "serve" {

@@ -102,8 +102,9 @@ fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
     }
 }
 
-/// Holds a majority lock on behalf of this home's programs, and returns once it has been idle for a while.
-/// `name` is the lock's name on the lock servers, and `local` its name at home.
+/// Acquires a distributed lock from a majority of the lock servers and caches it for this home's programs.
+/// Returns once the lock has been unused for a while. `name` is the lock's name on the lock servers, and
+/// `local` its name at home.
 pub fn keep(
     desk: &mut Hub,
     (name, local): (&str, &str),
@@ -161,8 +162,8 @@ struct Keeper<'a> {
     /// request to be notified if the lock is lost (`watch`).
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether this thread has queued behind the lock's local waiters, to return the lock to the lock servers
-    /// after them.
+    /// Whether this thread has queued behind the programs at home that wait for the lock. Once they are
+    /// served, it returns the lock to the lock servers.
     lets_go: bool,
 }
 
@@ -178,7 +179,7 @@ impl Keeper<'_> {
         self.desk.send(&line, text.as_bytes())
     }
 
-    /// Notifies the last local holder that it has lost the lock.
+    /// Notifies the program that last acquired the distributed lock through this home that the lock is lost.
     fn answer_watch(&mut self, text: &str) -> Result<(), Error> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }

@@ -286,7 +286,7 @@ impl Arena {
         self.trust(&self.node_address(), &node);
     }
 
-    /// Kills the proxy, so that home can no longer connect.
+    /// Kills the proxy between home and the node, so that home can no longer connect.
     pub fn stop_relay(&mut self) {
         if let Some(relay) = self.relay.take() {
             if let Some(pid) = Pid::from_raw(relay.pid()) {

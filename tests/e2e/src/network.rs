@@ -35,7 +35,7 @@ struct Holder {
 }
 
 impl Holder {
-    /// Starts a `cat` that blocks on a pipe, in new namespaces.
+    /// Creates namespaces and keeps them alive with a `cat` process that blocks on a pipe.
     fn new(surroundings: &ChildSetup) -> Self {
         let mut command = Command::new("cat");
         command

@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 /// The variable that marks everything a test starts; its value is the test's directory.
 pub(crate) const MARKER: &str = "AFIELD_E2E";
 
-/// Basic polling interval.
+/// Interval at which the test harness polls for a condition, and the starting value of its exponential
+/// backoff.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Exponential backoff for expensive polls, so that a long wait does not take CPU time from the processes
@@ -21,7 +22,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub struct Backoff(Duration);
 
-/// Maximum backoff interval.
+/// Maximum sleep between two polls while a test waits for a condition.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 impl Backoff {
@@ -31,7 +32,7 @@ impl Backoff {
         Self(POLL_INTERVAL)
     }
 
-    /// Sleeps, then lengthens the interval.
+    /// Sleeps for the current polling interval, then lengthens it by a quarter, up to a maximum.
     pub fn pause(&mut self) {
         std::thread::sleep(self.0);
         self.0 = (self.0 * 5 / 4).min(PAUSE_MAX);

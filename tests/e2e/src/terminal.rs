@@ -39,9 +39,10 @@ pub struct Terminal {
 /// A snapshot of a terminal's visible state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Text, attributes and cursor.
+    /// The screen's text, attributes and cursor, as terminal output with escape sequences.
     formatted: Vec<u8>,
-    /// Size, cursor, and the modes of the screen.
+    /// A one-line description of the screen's size, cursor state and modes, such as alternate screen and
+    /// mouse reporting.
     summary: String,
     /// The termios settings.
     modes: String,

@@ -20,7 +20,8 @@ pub(crate) struct Entry {
     pub owner: (u32, u32),
     pub links: u64,
     pub device: u64,
-    /// Modification time in seconds and nanoseconds, or `None` if it falls within the run.
+    /// Modification time in seconds and nanoseconds. `None` if it falls within the test run, since such times
+    /// differ between runs.
     pub modified: Option<(i64, i64)>,
     /// For a hard link, the first path in sorted order that names the same inode.
     pub same_as: Option<PathBuf>,
@@ -104,7 +105,8 @@ impl Entry {
     }
 }
 
-/// Returns the modification time, or `None` if it falls within the run.
+/// Returns a file's modification time, or `None` if it falls between the test run's `start` and `end` and so
+/// varies between runs.
 fn fixed_time(metadata: &fs::Metadata, (start, end): (SystemTime, SystemTime)) -> Option<(i64, i64)> {
     // The kernel's file times lag behind its clock by a tick.
     const SLACK: Duration = Duration::from_millis(50);

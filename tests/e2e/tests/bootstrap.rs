@@ -55,7 +55,8 @@ impl Site {
         Self::open_in(name, mode, None)
     }
 
-    /// Starts the server. With `setup`, it runs in new namespaces that the script has prepared.
+    /// Starts the test's sshd. If a `setup` script is given, sshd runs in new namespaces that this script
+    /// prepares.
     fn open_in(name: &str, mode: Mode, setup: Option<&str>) -> Option<Self> {
         let server = "/usr/sbin/sshd";
         if !mode.is_wanted(name) || !need(name, "ssh") || !need(name, "ssh-keygen") || !need(name, server) {
@@ -216,7 +217,8 @@ fn copied(site: &Site) {
     assert!(!other.exists());
 }
 
-/// Any command that provides a shell can serve as one or more nodes.
+/// afield can start one or more nodes through any configured command that provides a shell, not only through
+/// ssh.
 #[test]
 fn commands_that_give_a_shell() {
     let mode = Mode {
@@ -390,8 +392,8 @@ fn asked(site: &Site) {
     site.run("exit 7").expect_exit(7);
 }
 
-/// While its node is unreachable, a job's terminal shows a notice and Ctrl-C ends the job at once. Otherwise
-/// the job resumes when the node returns.
+/// While a job's node is unreachable, the job's terminal shows a notice and Ctrl-C ends the job at once. A
+/// job that is not interrupted resumes when the node returns.
 #[test]
 fn unreachable_node_is_reported() {
     let mode = Mode {
@@ -526,8 +528,9 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// The remote cache directory has enough inodes to install afield, but not for the first file that it
-    /// creates. The next two cases run out later, at the daemon's log and at the journal entry.
+    /// The ssh host's cache directory has enough inodes to install afield, but none for the first file that
+    /// afield then creates. The error must report the lack of space. The next two cases run out of inodes
+    /// later in the node's startup.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];

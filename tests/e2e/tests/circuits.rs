@@ -11,8 +11,9 @@ const PROGRAM: &str = include_str!("../programs/circuits.py");
 /// The mailbox client in Go, whose runtime polls all sockets.
 const GO_PROGRAM: &str = include_str!("../programs/circuits.go");
 
-/// Script that tests a mailbox with a server that dies during a call, a receiver that leaves messages for the
-/// next one, and an additional sender at home. `$ON1` and `$ON2` run commands on nodes.
+/// Script that tests an `afield mail` mailbox in three situations: a server dies during a call, a receiver
+/// leaves messages for the next receiver, and a second sender is at home. `$ON1` and `$ON2` run commands on
+/// nodes.
 const EXCHANGES: &str = r#"
     use="python3 circuits.py $($AFIELD mail open box)"
     $ON1 $use serve $COUNT & server=$!
@@ -70,7 +71,8 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
     outcome.output()
 }
 
-/// Command that counts how often a mailbox's messages began to bypass home.
+/// Command that counts, in afield's log, how often a mailbox switched to direct delivery between guests,
+/// bypassing home.
 const COUNT_DIRECT: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
@@ -92,7 +94,8 @@ fn programs_on_one_node_exchange_messages_without_home() {
 const ORDER: &str = r#"
     $AFIELD log | awk '$3 == "end" { over[$4] = 1 } /message [0-9]+ from seen/ { count++; if (over[$4]) print } END { print count }'"#;
 
-/// Checks that file writes made before sending a message are visible to its receiver.
+/// Script that checks that file writes made before sending an `afield mail` message are visible to the
+/// message's receiver.
 const SEEN: &str = r#"
     use="python3 circuits.py $($AFIELD mail open seen)"
     $ON1 $use look $COUNT & $ON2 $use write $COUNT; wait"#;
@@ -123,7 +126,8 @@ fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     Some(arena)
 }
 
-/// Returns how often a mailbox's messages began to bypass home.
+/// Returns how often a mailbox switched to direct delivery between guests, bypassing home, according to
+/// afield's log.
 fn direct_count(arena: &Arena) -> u32 {
     let printed = prints(arena, &[], &format!("{COUNT_DIRECT}; true"));
     printed.trim().parse().expect("a number")
@@ -268,7 +272,8 @@ fn messages_arrive_in_order_while_their_reader_moves() {
     arena.expect_clean();
 }
 
-/// Unread messages go to other receivers, even if the reader's node is lost.
+/// When the node of a mailbox's reader is lost, the messages that the reader had not read go to other
+/// receivers.
 #[test]
 #[ignore = "long run"]
 fn no_message_is_lost_with_its_readers_node() {

@@ -2,8 +2,8 @@
 
 use afield_e2e::{Case, user_cases};
 
-/// Sets up a guest that inspects files on request, and home's helper that triggers it through a FIFO and
-/// waits. The guest inspects twice, so that the second pass hits the cache.
+/// Creates two scripts. The guest's script inspects files on request, twice so that the second pass hits the
+/// cache. Home's script sends such requests through a FIFO and waits for their completion.
 const GUEST: &str = r#"
 mkdir d d/e; echo one > f; echo two > d/g; ln -s f l; mkfifo to from
 cat > look <<'END'
@@ -17,8 +17,8 @@ exec 3<>to 4<>from; say() { echo "$1" >&3; read -r answer <&4; }; say look
 END
 "#;
 
-/// Sets up a program that compares mapped files with an instruction that needs pages of two files at once,
-/// and a process that keeps opening those files and the program's executable.
+/// Sets up two programs. The first compares mapped files with `repe cmpsb`, which needs pages of two files at
+/// once. The second keeps opening those files and the first program's executable.
 const COMPARE: &str = r#"
 cat > compare.c <<'END'
 #include <fcntl.h>
@@ -270,7 +270,8 @@ user_cases! {
     /// invalidated on change.
     listed: Case::home_bash("mkdir d; for i in $(seq 60); do echo $i > d/f$i; ln -s f$i d/l$i; done; mkdir d/sub; ls -l d > /dev/null; mkfifo to from; $AF sh -c 'while read x; do ls -l --time-style=+ d; for i in 1 2 30 60; do getfacl -cn d/f$i; stat -c \"%n %w\" d/f$i d/l$i | wc -w; readlink d/l$i; getfattr -d d/f$i; done; getfacl -cn d/sub; echo end; done' < to > from 2>&1 & exec 4>to 5<from; hear() { echo >&4; while read -r x <&5 && [ \"$x\" != end ]; do echo \"$x\"; done; }; hear | md5sum; \
         for change in 'setfacl -m u:123:r d/f30' 'setfacl -d -m u:123:rwx d/sub' 'setfattr -n user.a -v b d/f60' 'ln -sfn elsewhere d/l2' 'setfacl -b d/f30' 'rm d/f1; echo new > d/f1; setfacl -m g:7:rw d/f1' \"$AF setfacl -m u:5:r d/f2\" 'setfacl -k d/sub; chmod 600 d/f60'; do eval \"$change\"; hear; done; exec 4>&-; wait $!; rm to from").tools(&["getfacl", "getfattr"]).seconds(60);
-    /// Caching of access checks and missing extended attributes. Each is queried twice.
+    /// Cached results of access checks and of lookups of missing extended attributes stay correct when files
+    /// change. Each is queried twice, so that the cache is used.
     answers: home_changes("say 'asked() { for i in f d/g; do for w in r x e; do test -$w $i && echo $w; test -$w $i && echo $w; done; getfattr --only-values -n user.a $i 2>&1; getfattr --only-values -n user.a $i 2>&1; done; [ -x f ] && ./f; }'; say asked; chmod +x f; say asked; setfattr -n user.a -v home f; say asked; setfattr -x user.a f; say asked; chmod 000 f d/g; say asked; chmod 755 d/g; say asked; say 'chmod 644 f; asked; setfattr -n user.a -v guest f; asked; chmod +x f; asked; setfattr -x user.a f; asked; chmod 600 d/g; asked; mv d/g f; asked'; mv f d/g; echo new > f; say asked; say 'exec 5< f; asked'; rm f; say 'getfattr --only-values -n user.a /dev/fd/5 2>&1; test -x /dev/fd/5 || echo no; asked'; echo again > f; chmod +x f; say asked; setfattr -n user.a -v last d/g; say asked").tools(&["setfattr"]);
     replaced_while_open: home_changes("say 'exec 5<f 6<d/g; cat <&5'; echo other > n; mv n f; say 'cat /dev/fd/5; cat f; stat -L -c %h /dev/fd/5'; rm d/g; say 'cat <&6; cat d/g; stat -L -c %h /dev/fd/6; exec 5<&- 6<&-'");
     deleted_and_linked: home_changes("say 'exec 5<f; read -r x <&5; echo $x'; ln f g; rm f; say 'cat g; stat -c %h g; exec 5<&-'; rm g; say 'cat g'");
@@ -294,20 +295,20 @@ user_cases! {
     read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
     /// A file's size and contents are correct right after one change and right before the next.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Each kind of file change is visible to the other side once announced, even if further changes to the
-    /// same files follow immediately.
+    /// Home and a guest see each kind of file change as soon as the other reports having made it, even if
+    /// further changes to the same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");
-    /// In WAL mode the database index is a shared file mapping.
+    /// Home and guests write to one SQLite database in WAL mode, whose index is a shared file mapping.
     database_with_shared_memory: database("wal");
-    /// Home constantly opens files, which could each be for writing. A guest that needs pages of several at
-    /// once must still make progress.
+    /// A guest that needs pages of several files at once still makes progress while a process at home keeps
+    /// opening them. afield must treat each such open as a possible write.
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 
-/// A program that checks that announced file changes are visible despite concurrent activity on the same
-/// files.
+/// A program that checks that a process sees a file change once the writer has notified it, despite
+/// concurrent activity on the same files.
 const OVERTAKEN: &str = include_str!("../programs/overtaken.py");
 const SAID_OVER_TCP: &str = include_str!("../programs/said_over_tcp.py");
 const DATABASE: &str = include_str!("../programs/database.py");

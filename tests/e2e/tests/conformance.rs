@@ -40,8 +40,8 @@ fn fsx(seed: u32) -> Case {
 }
 
 /// Runs `pjdfstest` as root, excluding the documented differences: guests cannot mount or create device
-/// nodes, and libc does not know the link limit. Without `--stay`, `mount` would move home, and `umount`
-/// would find the file system still in use by the node.
+/// nodes, and libc does not know the hard link limit. It uses `--stay`, because otherwise the `mount` process
+/// would migrate home and `umount` would find the file system still in use by the node.
 fn posix() -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\

@@ -31,7 +31,7 @@ over_the_cable! { ahead warm system tampered other_home bounded none full change
 /// Size of the test file.
 const FILE_BYTES: u64 = 3_000_000;
 
-/// Upper bound on a session's traffic apart from the test file.
+/// Upper bound on the bytes that a job transfers when the node already has the test file's contents.
 const REST_BYTES: u64 = 400_000;
 
 fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
@@ -130,7 +130,8 @@ fn settled(arena: &Arena) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// With read-ahead, a sequential read takes a few round trips instead of one per request.
+/// With read-ahead, reading a file sequentially takes a few round trips instead of one per 128 KiB kernel
+/// request.
 fn ahead(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let mut job = arena.start(&script(arena, "md5sum < data; exec sleep 1000"));
@@ -147,7 +148,8 @@ fn ahead(arena: &mut Arena, sum: &str) {
     job.wait();
 }
 
-/// A second session reads from the disk cache, even after the node restarts.
+/// A second session reads a file from the node's on-disk cache instead of from home, even after the node
+/// restarts.
 fn warm(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let cold = read(arena, sum);
@@ -161,7 +163,8 @@ fn warm(arena: &mut Arena, sum: &str) {
     assert!(again < REST_BYTES, "{again} bytes after {cold}");
 }
 
-/// Files in `/usr` that the node also has (here, all of them) are neither fetched nor cached.
+/// Files in `/usr` of which the node has an identical copy are neither fetched nor cached. In this test that
+/// is all of them, since home and the node are one machine.
 fn system(arena: &mut Arena, _: &str) {
     if !need("system", "perl") {
         return;
@@ -181,7 +184,7 @@ fn system(arena: &mut Arena, _: &str) {
     );
 }
 
-/// Corrupted chunks are fetched and cached again.
+/// Corrupted chunks in the node's on-disk content cache are fetched from home and cached again.
 fn tampered(arena: &mut Arena, sum: &str) {
     arena.start_node();
     read(arena, sum);
@@ -204,7 +207,7 @@ fn tampered(arena: &mut Arena, sum: &str) {
     assert!(warm < REST_BYTES, "{warm}");
 }
 
-/// Homes with different keys do not share cached contents.
+/// A node does not share its cached file contents between homes that authenticate with different keys.
 fn other_home(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let config = arena.work().join("other-config");
@@ -231,7 +234,7 @@ fn other_home(arena: &mut Arena, sum: &str) {
     assert!(second < REST_BYTES, "{second}");
 }
 
-/// The cache stays within `bytes_max`, and reads remain correct.
+/// The node's on-disk content cache stays within `bytes_max`, and reads remain correct.
 fn bounded(arena: &mut Arena, sum: &str) {
     arena.configure_node("[contents]\nbytes_max = 1000000\n");
     arena.start_node();
@@ -244,7 +247,7 @@ fn bounded(arena: &mut Arena, sum: &str) {
     }
 }
 
-/// `bytes_max = 0` disables the cache.
+/// `bytes_max = 0` disables the node's on-disk content cache.
 fn none(arena: &mut Arena, sum: &str) {
     arena.configure_node("[contents]\nbytes_max = 0\n");
     arena.start_node();
@@ -255,7 +258,8 @@ fn none(arena: &mut Arena, sum: &str) {
     assert_eq!(pieces(arena), [""; 0].map(PathBuf::from));
 }
 
-/// The disk fills up before the cache reaches its limit.
+/// Reads still succeed when the node's disk fills up before its content cache reaches the configured size
+/// limit.
 fn full(arena: &mut Arena, sum: &str) {
     let folder = arena.node_cache();
     fs::create_dir_all(&folder).expect("the test may");

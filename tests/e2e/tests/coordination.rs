@@ -11,7 +11,8 @@ modes! {
     services in services_are_found_while_they_run;
 }
 
-/// Two homes, `a` and `b`, and three nodes that both trust as `n1` to `n3`. All are on this machine.
+/// Script that sets up two homes, `a` and `b`, and three nodes, all on this machine. Both homes trust the
+/// nodes under the names `n1` to `n3`.
 const HOMES: &str = r#"
     as() { echo "env XDG_CONFIG_HOME=$PWD/$1/config XDG_CACHE_HOME=$PWD/$1/cache XDG_STATE_HOME=$PWD/$1/state AFIELD_RUNTIME_DIR=$PWD/$1"; }
     for who in a b 1 2 3; do mkdir -m 700 $who; done
@@ -22,7 +23,8 @@ const HOMES: &str = r#"
         for home in a b; do $(as $home) $AFIELD trust add n$node $(sed -n 's/^listening on //p' node$node) $($(as $node) $AFIELD key --fingerprint) > /dev/null; done
     done"#;
 
-/// Two homes share a lock granted by three nodes, one of which is killed while the lock is held.
+/// Script in which two homes contend for an `afield lock` granted by three nodes. One node is killed while
+/// the lock is held.
 const SHARED: &str = r#"
     $(as a) $AFIELD lock --at n1,n2,n3 x -- sh -c 'echo $AFIELD_LOCK_TOKEN > token; read go < go; echo released' & holder=$!
     until [ -s token ]; do sleep 0.01; done
@@ -51,8 +53,8 @@ fn homes_share_a_lock_of_several_nodes() {
     arena.expect_clean();
 }
 
-/// Script in which two homes take turns holding an `afield lock --kind token`, and one looks up a name that
-/// the other publishes, while one of three nodes is down.
+/// Script that kills one of three nodes. Two homes then take turns holding an `afield lock --kind token`, and
+/// one home looks up a name that the other publishes.
 const TRAVELLING: &str = r#"
     kill $node1
     for turn in 1 2 3; do for home in a b; do
@@ -78,7 +80,8 @@ fn tokens_and_names_go_between_homes() {
     arena.expect_clean();
 }
 
-/// A holder that is partitioned loses its lock when the lease expires, and is notified on reconnection.
+/// A lock holder that is cut off from home loses its `afield lock` when the lease expires, and is notified on
+/// reconnection.
 #[test]
 fn a_cut_off_holder_loses_its_lock() {
     let mode = Mode {
@@ -120,9 +123,9 @@ fn three_nodes(test: &str) -> Option<Arena> {
     Some(arena)
 }
 
-/// Several processes increment a counter file under a lock. One holder is killed. Another is partitioned
-/// along with all nodes and loses its lease. Processes at home continue, and those on nodes resume after
-/// reconnection.
+/// Several processes increment a counter file under an `afield lock`. One holder is killed. Another loses its
+/// lease when a partition cuts home off from all nodes. Processes at home continue, and those on nodes resume
+/// after reconnection.
 #[test]
 #[ignore = "long run"]
 fn a_counter_is_right_when_holders_are_killed_and_cut_off() {

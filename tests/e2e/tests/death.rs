@@ -85,7 +85,7 @@ fn kill_part(arena: &Arena, part: Part, job: i32) {
     }
 }
 
-/// A job that starts while the sandbox is dying gets a new sandbox.
+/// A job that starts while the node's sandbox for guests is being torn down gets a new sandbox.
 fn start_during_teardown(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -98,7 +98,8 @@ fn start_during_teardown(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A deputy reports the loss of the node even if it learns of its children's exits first.
+/// When the node's session dies, the job's deputy still prints that the node is gone, even if it learns of
+/// its children's exits first.
 fn node_loss_message(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -192,7 +193,8 @@ fn starts(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A guest that is killed during setup or `execve` still ends its job with a status.
+/// If a guest is killed on the node during setup or `execve`, its job at home still terminates with an exit
+/// status.
 fn kill_during_startup(mode: Mode) {
     let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
     let mut arena = Arena::new(mode);

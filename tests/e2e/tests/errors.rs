@@ -20,8 +20,8 @@ const EMBEDDED: Mode = Mode {
 };
 
 user_cases! {
-    /// An execute-only program runs natively, but an unprivileged user cannot read it for the node. It fails
-    /// with status 126 and a hint.
+    /// For an unprivileged user, an execute-only program fails with status 126 and a hint. It runs natively,
+    /// but afield cannot read it to send it to the node.
     execute_only: Case::home("cp /bin/true e; chmod 111 e; if [ -z \"$AF\" ] && [ $(id -u) != 0 ]; then echo 126; echo 126; echo told; else $AF ./e 2> 1; echo $?; $AF sh -c ./e 2> 2; echo $?; [ $(id -u) = 0 ] || { grep -q 'e may be executed but not read.*afield run --on home' 1 && grep -q 'e may be executed but not read' 2 && echo told; }; fi; rm -f 1 2; chmod 755 e");
     unreadable_working_directory: Case::home("mkdir -p d/e; cd d/e; chmod 0 ..; $AF sh -c '/bin/pwd; ls; echo $?' 2>/dev/null; cd ../..; chmod 700 d 2>/dev/null; true");
     unreadable_directory: Case::guest("mkdir d; echo x > d/f; chmod 0 d; ls d; cat d/f; (cd d); echo $?; chmod 700 d; cat d/f; ls /root >/dev/null; echo $?");
@@ -32,11 +32,11 @@ cases! {
     full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]);
     file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true");
     file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?");
-    /// The file size limit applies at home's offset for appends and for descriptors shared with other
-    /// writers.
+    /// `RLIMIT_FSIZE` is checked against the file offset at home when a guest appends or shares a descriptor
+    /// with other writers.
     file_size_limit_on_appended: Case::home("head -c 7000 /dev/zero > f; ulimit -f 16; $AF seq 1 100000 >> f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; echo x; truncate -s 5000 /dev/stdout; head -c 200 /dev/zero; echo $?; truncate -s 9000 /dev/stdout; echo $? >&2' >> f; echo $?; stat -c %s f; (head -c 100 /dev/zero; $AF seq 1 100000; echo $?) > g; stat -c %s g");
-    /// The file size limit does not apply to pipes. The agent starts first, because it could not lift the
-    /// limit without privileges.
+    /// `RLIMIT_FSIZE` does not apply to pipes. Home's agent daemon is started before the limit is set,
+    /// because it could not lift the limit without privileges.
     file_size_limit_on_pipes: Case::home_bash("$AF true; ulimit -f 0; $AF seq 1 100000 | md5sum; seq 1 100000 | $AF sh -c 'cat; echo x > f; echo $?' 2> /dev/null | tail -n 1; $AF true; echo $?");
     memory_limit: Case::home("ulimit -v 200000; $AF perl -e '$x = \"x\" x 500_000_000' 2>&1 | head -c 14; $AF true; echo $?").tools(&["perl"]);
 }
@@ -124,7 +124,8 @@ fn peer(serve: impl FnOnce(TcpStream) + Send + 'static) {
     peer_with_key(KEY, serve);
 }
 
-/// Like `peer`, for a mock node with this key.
+/// Runs a job against a mock node that handles one connection with `serve`, and expects a clean error. Home
+/// trusts `key` for that node.
 fn peer_with_key(key: &str, serve: impl FnOnce(TcpStream) + Send + 'static) {
     let mut arena = Arena::new(EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -169,7 +170,8 @@ fn peer_of_another_version() {
     });
 }
 
-/// If home's agent stops while waiting for a node's handshake reply, it closes the session explicitly.
+/// If home's agent daemon is stopped while waiting for a node's handshake reply, the node sees an orderly
+/// close rather than a timeout.
 #[test]
 fn agent_that_ends_meanwhile() {
     let mut arena = Arena::new(EMBEDDED);

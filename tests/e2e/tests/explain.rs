@@ -12,7 +12,8 @@ modes! {
     unknown in others_are_not_explained;
 }
 
-/// Operations per step. Must match the `trips` program.
+/// How many times the test program `trips` repeats an operation in each of its steps. Must match the value in
+/// that program.
 const COUNT: u64 = 20;
 
 fn json(arena: &Arena, arguments: &[&str]) -> Value {
@@ -39,7 +40,7 @@ struct Stepped {
 }
 
 impl Stepped {
-    /// Starts the `trips` program. `keeps` enables the node's file cache.
+    /// Starts the test program `trips` on the node. `keeps` enables the node's file cache.
     fn start(arena: &Arena, keeps: bool) -> Self {
         arena.prepare("mkfifo go; for i in $(seq 0 19); do echo $i > old$i; done");
         arena.install_program("trips");

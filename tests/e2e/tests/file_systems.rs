@@ -41,7 +41,7 @@ for p in ('a', 'a/in', 'over', 'later', 'a/back', 'g'):
 END
 echo python3 ../renames >> look"#;
 
-/// File systems are mounted and unmounted while a guest is running.
+/// Sets up a script that mounts and unmounts file systems at home while a guest is running.
 const CHANGES: &str = r#"
 cat > change <<'END'
 mkdir t; cd t; mkdir m n o; mkfifo to from
@@ -77,7 +77,8 @@ user_cases! {
     numbers: Case::guest("here=$(stat -c %d .); for p in / . /proc /sys /dev /dev/shm /dev/pts /proc/sys; do for q in / /proc /sys /dev /dev/shm /dev/pts; do [ $(stat -c %d $p) = $(stat -c %d $q) ] && echo $p $q; done; done; stat -c '%n %i' /proc /sys /dev /dev/shm /dev/pts; find / -xdev -maxdepth 1 | LC_ALL=C sort | head -n 5; find /dev -xdev | LC_ALL=C sort; mountpoint /dev/shm; mountpoint /; ln /dev/null x 2>&1; cat /dev/null; ls -d /proc/self/cwd/.");
 }
 
-/// Caching is also coherent on file systems other than the root.
+/// Sets up a script that checks that the node's file cache is also coherent for home's file systems other
+/// than the root file system.
 const ELSEWHERE: &str = r#"
 cat > store.py <<'END'
 import fcntl, mmap, os, sys
@@ -96,7 +97,8 @@ for i in 1 2 3 4 5; do echo $i$i$i$i >&3; read x <&4; echo "$x"; head -c 4 m; ec
 mv n p; mv p n; echo last >&3; read x <&4; echo "$x"; exec 3>&- 4<&-; wait; cmp -n 4 m <(echo last) && stat -c %s m; rm -r $d
 END"#;
 
-/// A file system with a hung server does not block jobs that never access it.
+/// Sets up a script that checks that a file system with a hung server does not block jobs that never access
+/// it.
 const SILENT: &str = r#"
 cat > hang <<'END'
 mkdir t; cd t; mkdir m n; mkfifo said; "$BIN"/silent m > said & exec 3<said; read x <&3; echo $x; mount -t tmpfs three n; echo 3 > n/three

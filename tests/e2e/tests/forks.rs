@@ -28,7 +28,7 @@ fn far(mode: Mode) -> Option<Arena> {
     Some(arena)
 }
 
-/// Runs a program in a directory of its own.
+/// Runs a command in a fresh directory: on the node if `is_far`, otherwise natively.
 fn run(arena: &Arena, is_far: bool, words: &[&str]) -> Outcome {
     let folder = if is_far { "far" } else { "native" };
     arena.prepare(&format!("rm -rf {folder}; mkdir {folder}"));
@@ -88,7 +88,8 @@ fn shells(mode: Mode) {
     compare(mode, &["bash", "-c", SHELL]);
 }
 
-/// Changes process attributes between forks, so that a pre-forked deputy cannot have inherited them.
+/// A script that changes process attributes between forks. Each child must inherit the new values, even if
+/// its deputy was forked in advance.
 const INHERITANCE: &str = r#"
 import os, resource, signal, socket, subprocess, sys
 def child(look):
@@ -145,7 +146,8 @@ fn inheritance(mode: Mode) {
     compare(mode, &["python3", "-c", INHERITANCE]);
 }
 
-/// Pre-forked deputies are invisible to `wait` and cause no `SIGCHLD`.
+/// A script that checks that deputies forked in advance for future children are invisible to `wait` and cause
+/// no `SIGCHLD`.
 const WAITS: &str = r#"
 import os, signal, time
 told = []
@@ -179,8 +181,8 @@ fn waits(mode: Mode) {
     compare(mode, &["python3", "-c", WAITS]);
 }
 
-/// A signal to the process group reaches every child forked before it, even if home has not yet seen the
-/// fork.
+/// A script that checks that a signal to a process group reaches every child forked before the signal, even
+/// if home has not yet seen the fork.
 const GROUPS: &str = r#"
 import contextlib, os, signal
 # It may be the first of a session.

@@ -2,9 +2,10 @@
 
 use afield_e2e::{Case, cases, mask, user_cases};
 
-/// Shell prelude that starts a Python job `$S`, which executes one line per `run`. Home's tools see its open
-/// files with a lag of about a second. `settled` waits until they have caught up; `shows` and `hides` wait
-/// until a file appears or disappears; `listed` prints the descriptors below 197, except node-local ones.
+/// Shell prelude that starts a Python guest with pid `$S`; `run LINE` makes it execute that line. Tools at
+/// home see the guest's open files about a second late, and `settled` waits until they have caught up.
+/// `shows` and `hides` wait until a file appears in or disappears from that view. `listed` prints the guest's
+/// descriptors, except the prelude's own (197 and up) and those that exist only on the node.
 const HELD: &str = r#"exec 2> /dev/null; echo text > f; mkdir d marks; mkfifo cmd; : > out
 cat > server.py <<'END'
 import os, socket, subprocess, sys, time
@@ -152,8 +153,8 @@ resource.setrlimit(resource.RLIMIT_NPROC, (3000, 4000)); show("with a limit")
 os.waitpid(child(lambda: show("the last")), 0)
 "#;
 
-/// Process attributes that the node caches follow changes made at home: a resource limit set by another
-/// process, and the parent's exit.
+/// Script that checks that process attributes cached on the node follow changes at home: another process sets
+/// a resource limit, and the guest's parent exits.
 const CHANGED_BY_HOME: &str = r#"run 'import resource'
 see() { run 'print(resource.getrlimit(resource.RLIMIT_NPROC), os.getppid() == int(open("parent").read()), flush=True)'; }
 echo $$ > parent; see; see; prlimit --pid $S --nproc=3500:4000; see; prlimit --pid $S --nproc=3400; see
@@ -176,8 +177,7 @@ user_cases! {
     entry_of_a_child: Case::guest(&format!("{CHILD} cd /; ls /proc/$S; tr '\\0' ' ' < /proc/$S/cmdline; readlink /proc/$S/exe /proc/$S/cwd /proc/$S/root /proc/$S/fd/0 /proc/$S/fd/1; tr '\\0' '\\n' < /proc/$S/environ | grep ^PATH; \
         cut -d' ' -f2-8,19,20,38 /proc/$S/stat; grep -E '^(Name|State|Tgid|Pid|PPid|TracerPid|Uid|Gid|Groups|Threads|SigPnd|SigBlk|SigIgn|SigCgt|CapEff|NoNewPrivs|Seccomp):' /proc/$S/status; \
         tr -s ' ' < /proc/$S/maps | cut -d' ' -f6- | sort -u; cat /proc/$S/wchan /proc/$S/limits; ls /proc/$S/task | wc -l; stat -c '%F %a %U' /proc/$S /proc/$S/fd /proc/$S/maps /proc/$S/exe; stat -Lc '%F %a' /proc/$S/fd /proc/$S/maps /proc/$S/exe; kill $S; wait")).mask(mask::numbers);
-    /// `O_NOFOLLOW` works in `/proc/self`. The next case reads synthesized `/proc` files at arbitrary
-    /// offsets.
+    /// Opening entries of `/proc/self` with `O_NOFOLLOW` works as it does natively.
     opened_without_links: Case::guest(OPENED_WITHOUT_LINKS).tools(&["python3"]);
     pieces: Case::guest("cat /proc/self/stat | wc -w; dd if=/proc/$$/stat bs=7 2>/dev/null | cut -d' ' -f1,2,4-8; tail -c 5 /proc/$$/status | wc -c; cat /proc/$$/status | wc -l; dd if=/proc/$$/status bs=1 2>/dev/null | head -n 2").mask(mask::numbers);
     mounts: Case::guest("cat /proc/mounts | sort; cut -d' ' -f3- /proc/self/mountinfo | sort; df -P . | tail -n 1 | cut -d' ' -f1; cat /proc/self/cgroup; head -n 1 /proc/net/route; cat /proc/self/uid_map /proc/self/gid_map /proc/self/setgroups");
@@ -196,16 +196,18 @@ cases! {
     seen_from_home: Case::home_bash("$AF sleep 100 < /dev/null & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ps -o comm,args,stat,nice -p $S; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pkill -x -P $$ sleep; wait; echo $?").tools(&["ps", "pgrep", "pidof"]);
     /// A name written to `/proc/PID/comm` becomes visible at home.
     named: Case::home_bash("mkfifo p; $AF bash -c 'echo another > /proc/$$/comm; cat /proc/$$/comm; echo ready; exec 3<>p; read <&3' > out & S=$!; until grep -qs ready out; do sleep 0.01; done; for i in $(seq 100); do grep -qx another /proc/$S/comm && echo renamed && break; sleep 0.1; done; echo > p; wait $S; echo $?; cat out; rm p");
-    /// When a program overwrites its arguments, home shows the change within a second or two.
+    /// When a guest overwrites its `argv`, `/proc/PID/cmdline` at home shows the change within a second or
+    /// two.
     renamed: Case::home_bash("$AF perl -e '$| = 1; $0 = \"another name\"; print \"ready\\n\"; sleep 100' > out & S=$!; until grep -qs ready out; do sleep 0.01; done; cat /proc/$S/comm; for i in $(seq 100); do [ \"$(tr -d '\\0' < /proc/$S/cmdline)\" = 'another name' ] && echo renamed && break; sleep 0.1; done; kill $S; wait $S; echo $?").tools(&["perl"]);
-    /// An unprivileged user with subordinate IDs (from a private `/etc`) sees the real file owners. The last
-    /// line checks that the node maps more than one ID.
+    /// A guest of an unprivileged user who has subordinate IDs sees files' real owners. The test grants those
+    /// IDs in a private `/etc/subuid`, and also checks that the node's user namespace maps more than one ID.
     subordinate_ids: Case::home_bash("[ $(id -u) = 0 ] || exit 0; cp -a /etc etc; echo subject:x:64200:64200::/:/bin/sh >> etc/passwd; echo subject:300000:65536 | tee etc/subuid > etc/subgid; mkdir -m 777 d; echo x > d/zero; echo y > d/high; chown 5:70000 d/high; chmod 666 d/high; unshare -m bash -c 'mount --bind etc /etc; exec setpriv --reuid=64200 --regid=64200 --clear-groups env HOME=$PWD/d XDG_CONFIG_HOME=$PWD/d/config AFIELD_RUNTIME_DIR=$PWD/d/run bash subject'; rm -rf etc d").setup("cat > subject <<'END'\ncd d; AF=${AF:+${AF%% run*} run}\n$AF sh -c 'id; echo z >> high; cat high; : > own; stat -c %n:%u:%g:%U:%G zero own . /etc/passwd; ls -ln own | cut -d\" \" -f 3,4; chown 64200 own && echo mine; chown 0 own; chgrp 5 own'\n$AF sleep 1000.$$ & for i in $(seq 200); do pgrep -f \"^sleep 1000.$$\" > /dev/null && break; sleep 0.05; done\nmapped=$(for i in $(pgrep -f \"^sleep 1000.$$\"); do grep -c . /proc/$i/uid_map; done | sort -n | tail -n 1)\n[ $mapped -gt 1 -o -z \"$AF\" ] && echo mapped; kill %1; wait; ${AF:+${AF%% run*} agent stop}\nEND\n").tools(&["newuidmap", "setpriv", "unshare"]);
     held_files: held("run 'a = open(\"f\"); os.open(\"d\", os.O_RDONLY); w = open(\"w\", \"w\"); n = open(\"/dev/null\"); os.dup2(a.fileno(), 20); os.dup2(1, 21); os.dup2(0, 22); os.open(\"f\", os.O_PATH)'; settled; listed; seen f; seen d; seen w; lsof -t f | grep -cx $S; \
         run 'os.chdir(\"d\")'; fuser d | tr -s ' ' '\\n' | grep -cx $S; lsof -a -p $S -d cwd -F n | grep ^n; run 'os.close(20); a.close(); w.close(); os.dup2(1, 20)'; settled; listed; seen w; end w");
     held_objects: held("run 's = socket.create_server((\"127.0.0.1\", 0)); c = socket.create_connection(s.getsockname()); p, _ = s.accept(); u = socket.socket(socket.AF_UNIX); u.bind(\"u\"); u.listen(); t, v = os.openpty(); os.dup2(p.fileno(), 30); w = open(\"w\", \"w\")'; settled; listed; P=$(lsof -nP -p $S -a -d 3 -F n | sed -n 's/^n127.*://p'); fuser $P/tcp | tr -s ' ' '\\n' | grep -cx $S; \
         run 's.close(); a = open(\"f\"); w.close(); q, r = c.detach(), p.detach(); os.dup2(q, 40); os.dup2(r, q); os.dup2(40, r); os.close(40)'; settled; listed; run 'c, p = socket.socket(fileno=r), socket.socket(fileno=q); c.send(b\"x\"); print(os.read(30, 9)); p.close(); c.shutdown(socket.SHUT_WR); print(os.read(30, 9)); os.close(30); print(c.recv(9))'; settled; listed; cat out; end w u");
-    /// Readiness notifications continue after the deputy renumbers a polled descriptor.
+    /// A guest keeps receiving epoll events for a socket after its deputy moves that socket to another
+    /// descriptor number.
     held_and_polled: held("run 'import select, threading; a = open(\"f\"); s = socket.create_server((\"127.0.0.1\", 0)); a.close(); b = open(\"d/x\", \"w\"); e = select.epoll(); e.register(s, select.EPOLLIN); l = select.epoll(); l.register(s, select.EPOLLIN | select.EPOLLET); print(e.poll(0), l.poll(0)); x = socket.create_server((\"127.0.0.1\", 0)); os.dup2(x.fileno(), 60); os.close(x.detach()); e.register(60, select.EPOLLIN)'; settled; listed; \
         run 'c = socket.create_connection(s.getsockname()); print(len(e.poll(9)), len(l.poll(9))); p, _ = s.accept(); print(e.poll(0)); e.register(p, select.EPOLLIN); os.dup2(p.fileno(), 50); e.register(50, select.EPOLLIN); os.close(p.detach())'; settled; listed; run 'threading.Timer(0.2, lambda: c.send(b\"x\")).start(); print(e.poll(9), os.read(50, 1), e.poll(0)); y = socket.socket(fileno=60); k = socket.create_connection(y.getsockname()); print(e.poll(9)); y.accept()[0].close(); print(k.recv(1))'; settled; listed; cat out; end");
     /// Files that a guest closes disappear from `lsof` at home, and open but unlinked ones are listed. The

@@ -29,8 +29,8 @@ pub fn output(arena: &Arena, script: &str) -> String {
     outcome.output()
 }
 
-/// Migrates `programs/suspended.c`, which simulates a suspend of home, to each machine named in `route`.
-/// Returns any migration errors and the program's output.
+/// Runs `programs/suspended.c`, which simulates home having been suspended, and migrates it to each machine
+/// in `route`. Returns any migration errors and the program's output.
 fn after_suspension(arguments: &str, route: &str) -> Option<String> {
     let mut arena = arena(false)?;
     arena.install_program("suspended");

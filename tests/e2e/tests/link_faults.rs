@@ -10,7 +10,8 @@ const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
 const ALL: &[&str] = &["cut", "stall", "hole"];
 
-/// Generates tests as root and as an unprivileged user, or only once for tests of the link alone.
+/// Generates two tests per function: as root and as an unprivileged user. With the prefix `link alone:`, for
+/// tests in which the user is irrelevant, it generates only one.
 macro_rules! over_a_bad_link {
     (link alone: $($name:ident)*) => { $(
         mod $name {
@@ -78,7 +79,8 @@ fn check(name: &str, case: Case, mode: Mode, faults: &'static [&'static str]) {
     check_with(name, &case, mode, disturb(faults), resumed);
 }
 
-/// A parallel build: forks, execs, small files and jobserver pipes.
+/// A parallel build, with its forks, execs, small files and jobserver pipes, succeeds while the link is
+/// repeatedly cut.
 fn build(mode: Mode) {
     let case = Case::guest(
         "export TMPDIR=$PWD/p; make -s -j2 -C p; echo $?; p/program; make -C p; md5sum p/program; rm -rf p",
@@ -97,7 +99,7 @@ fn build_stalled(mode: Mode) {
     check("build_stalled", case, mode, ALL);
 }
 
-/// A database: locks, ordered writes and synchronous writes.
+/// SQLite, which relies on locks and on ordered, synchronous writes, works despite link faults.
 fn sqlite(mode: Mode) {
     let case = Case::guest(
         "sqlite3 d 'create table t(a integer primary key, b text); create index i on t(b);'; \
@@ -148,7 +150,7 @@ fn half_open(mode: Mode) {
     });
 }
 
-/// An interactive shell with job control.
+/// An interactive shell with job control behaves as it does natively while the link is repeatedly cut.
 fn session(mode: Mode) {
     let Some(pair) = Pair::open_with(mode, "session", &Session::bash(), &["bash"], disturb(CUTS)) else {
         return;
@@ -212,7 +214,8 @@ fn frozen(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The node becomes permanently unreachable. After the grace period, home reports it and the node cleans up.
+/// The node becomes permanently unreachable. After the reconnection timeout, the job fails with an error at
+/// home and the node cleans up.
 fn grace_over(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("3");
@@ -238,7 +241,8 @@ fn grace_over(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A restarted node daemon does not know the session, and the reconnecting home fails immediately.
+/// After the node daemon restarts, home's attempt to resume its session is refused, and the job fails without
+/// waiting for the reconnection timeout.
 fn refused_after(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");

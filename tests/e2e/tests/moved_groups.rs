@@ -106,7 +106,8 @@ fn pool_by_fork_server() {
     python("pool_by_fork_server", POOL, "forkserver", &[TQDM]);
 }
 
-/// joblib passes a large array as a mapped file in `/dev/shm`.
+/// A Python program that uses joblib, which passes a large array to its workers as a mapped file in
+/// `/dev/shm`.
 const JOBLIB: &str = r"
 import joblib, numpy
 data = numpy.arange(300000)

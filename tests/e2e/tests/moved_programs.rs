@@ -31,7 +31,7 @@ open('enough', 'w').close()
 const TO_NODE: &str =
     r#"to_node() { local on=${AF#*--on }; [ -z "$AF" ] || ${AF%% run*} move $p ${on%% *} > /dev/null; }"#;
 
-/// Common prelude of the Python programs.
+/// Prelude of the Python test programs. Defines `goes_on()`, which is true until the file `enough` exists.
 const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.path.exists('enough')\n";
 
 /// Runs `script` at home with the Python `programs` installed. The script calls `wander` to migrate process
@@ -109,8 +109,8 @@ for each in clients: each.start()
 for each in clients: each.join()
 print('wrong:', wrong)";
 
-/// A program in which one thread polls a socket that migration transfers from the node's kernel to home's,
-/// while another forks children that share the epoll instance.
+/// A program in which one thread polls a socket while another forks children that share the epoll instance.
+/// Migration must transfer that socket from the node's kernel to home's.
 const POLLING: &str = r"
 import select, socket, subprocess
 def others():
@@ -163,7 +163,8 @@ def meet(): open('gate', 'w').close(); open('gate2').read()
 meet(); file = socket.recv_fds(b, 1, 1)[1][0]
 meet(); print(os.read(file, 9))";
 
-/// An in-flight descriptor is held by the node, so a move must wait until the guest has received it.
+/// A guest cannot migrate while a descriptor sent to it over a socket is still queued on the node. The
+/// migration succeeds once the guest has received the descriptor.
 #[test]
 fn unreceived() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 unreceived.py & p=$!
@@ -206,7 +207,8 @@ fn relocking() {
     moved("relocking", "python3", script, &programs, (0, 0));
 }
 
-/// A program that locks one byte of a file whose descriptor it has duplicated and passes on to a child.
+/// A program that opens a file, duplicates the descriptor, locks one byte, and starts a child that inherits
+/// the descriptor.
 const LOCK_HOLDER: &str = r"
 import fcntl, subprocess
 file = os.open('data', os.O_RDWR); os.dup(file); fcntl.lockf(file, fcntl.LOCK_EX, 1, 0)
@@ -473,7 +475,8 @@ fn tmux() {
     moved("tmux", "tmux", script, &[], (5, 200));
 }
 
-/// Reads slowly and leaves the end unread until the last move, so that the writer is moved in the middle of its work.
+/// A program that reads its input slowly and does not finish before the last migration, so that the process
+/// writing to it is migrated in the middle of its work.
 const SLOW_READER: &str = r"
 import time
 names = []
@@ -484,7 +487,8 @@ for name in sys.stdin:
     while len(names) > 1500 and goes_on(): time.sleep(0.01)
 print(len(names), len(set(names)))";
 
-/// `find` compares device numbers when it climbs out of a deep directory, and with `-xdev` when it enters one.
+/// Migrates a running `find`, which needs stable device numbers. It compares them when it leaves a deep
+/// directory, and with `-xdev` when it enters one.
 #[test]
 fn find() {
     let script = "for top in $(seq 20); do d=tree/$top/a/b/c/d/e/f/g; mkdir -p $d; seq -f $d/%0200g 100 | xargs touch; done

@@ -1,5 +1,5 @@
-//! Checks that process state survives several migrations in a row, and conditions that the tests in
-//! `state.rs` do not cover.
+//! Checks that process state survives several migrations in a row. Also tests migration under conditions that
+//! `state.rs` does not cover.
 
 use afield_e2e::{Arena, Case, Mode, Place, check_with};
 
@@ -66,7 +66,8 @@ fn a_stopped_pipeline_moves_piece_by_piece() {
     check("stopped_pipeline", &script(text));
 }
 
-/// An interactive shell whose job reads the terminal.
+/// An `expect` script that repeatedly suspends, migrates and resumes an interactive shell's job, which reads
+/// the terminal.
 const JOB_CONTROL: &str = r#"
 log_user 0; set timeout 60
 spawn bash --norc -i

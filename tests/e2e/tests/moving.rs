@@ -31,14 +31,16 @@ fn moved(program: &str, count: u32) -> Case {
 
 far_cases! {
     computing: moved(COMPUTING, 1);
-    /// Threads that communicate through locks and node-local pipes, eventfds and sockets.
+    /// Migrates a process whose threads communicate through locks, and through pipes, eventfds and sockets in
+    /// the node's kernel.
     threads: moved(THREADS, 2);
-    /// Timed sleeps and timer signals.
+    /// A guest that uses timed sleeps and timer signals behaves as it does natively while it is migrated.
     waiting: moved(WAITING, 1);
     files: moved(FILES, 1);
     /// A parent receives the exit status and resource usage of children on another node.
     children: moved(CHILDREN, 0);
-    /// Three threads constantly write, map, remap, protect, discard and unmap memory, also during pre-copy.
+    /// A process migrates while three of its threads constantly write, map, remap, protect, discard and unmap
+    /// memory, including during pre-copy.
     memory: Case::home(&format!(
         "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
         Random::seeded("memory").below(1 << 31)
@@ -48,7 +50,7 @@ far_cases! {
     busy: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));
-    /// Processes that share a pipe and a file offset.
+    /// Migrates a whole job whose processes share a pipe and a file offset.
     pipeline: Case::home(&format!(
         "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1 --job; wait $p; echo $?; cat out log"
     ))

@@ -20,7 +20,8 @@ print('same' if memory == page * 10000 else 'other', flush=True)
 os._exit(7)
 ";
 
-/// Upper bound on the duration of a move on a busy machine.
+/// Upper bound on the duration of a migration on a busy machine. Faults are injected after a random delay of
+/// up to this long.
 const MOVE_MS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -108,14 +108,17 @@ cases! {
     /// The peer resets the connection during a long `write`. The kernel splits the write into several FUSE
     /// requests, so the error may occur between two of them.
     reset_while_writing_much: against_peer(&format!("for i in range(20):\n    n = 0\n    while n < i * 200000 + 1: n += len(c.recv(65536))\n    {RESET}\n    if i < 19: c, _ = l.accept()"), "data = bytes(32 << 20); place = c.getpeername()\nfor i in range(20):\n    if i: c = socket.create_connection(place)\n    for _ in range(3):\n        try: print(0 < os.write(c.fileno(), data) < len(data))\n        except OSError as error: print(error)");
-    /// A reset during a long call gives a partial count, and the next call returns the error.
+    /// If the peer resets the connection during a large `send`, that call returns a partial count and the
+    /// next call returns the error.
     reset_in_the_middle_of_sending: in_the_middle("data = bytes(32 << 20)\ndef call(): return c.send(data)\ndef waits(): return not select.select([], [c], [], 0)[1]");
-    /// `SIGPIPE` is raised only if nothing was written.
+    /// When the peer closes a socket during a guest's `write`, `SIGPIPE` is raised only if nothing was
+    /// written.
     closed_in_the_middle_of_writing: against_peer(&format!("{ECHOES}; l.accept(); c.shutdown(2); c.close()"), &format!("{CALLS}c.send(b\"!\"); data = bytes(32 << 20); signal.signal(signal.SIGPIPE, signal.SIG_DFL)\ndef call():\n    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])\n    try: return os.write(c.fileno(), data)\n    finally: print(signal.sigpending())\ndef waits(): return not select.select([], [c], [], 0)[1]\n{IN_THE_MIDDLE}"));
     reset_in_the_middle_of_receiving: in_the_middle("select.select([c], [], [])\ndef call(): return c.recv_into(bytearray(1000), 0, socket.MSG_WAITALL)\ndef waits(): return not select.select([c], [], [], 0)[0]");
     /// While the send buffer is full, calls other than writes do not block.
     full_connection: against_peer(&format!("{ECHOES}; other, _ = l.accept(); n = 0\nwhile b := c.recv(1 << 20): n += len(b)\nother.send(b\"%d\" % n)"), &format!("{CALLS}{FULL_CONNECTION}"));
-    /// The peer reads only when it can write, while the guest keeps sending unrelated requests to home.
+    /// A connection to an echo server does not deadlock when both directions are full, even while another
+    /// guest thread keeps writing a file at home.
     full_both_ways: against_peer("while b := c.recv(1 << 16): c.sendall(b)", FULL_BOTH_WAYS);
     reset_under_a_shell: Case::home_bash("python3 peer.py & while ! [ -s port ]; do sleep 0.01; done; $AF bash -c 'exec 3<>/dev/tcp/127.0.0.1/$1; (trap - PIPE; yes >&3); echo $?' _ $(cat port) 2>&1 | sed 's/.*: //'; wait; rm port").setup("cat > peer.py <<'END'\nimport os, socket, struct\nl = socket.create_server((\"127.0.0.1\", 0))\nopen(\"p\", \"w\").write(str(l.getsockname()[1])); os.rename(\"p\", \"port\"); c, _ = l.accept(); n = 0\nwhile n < 500000: n += len(c.recv(65536))\nc.shutdown(socket.SHUT_RDWR); c.close()\nEND\n").tools(&["python3"]);
     /// A slow peer causes backpressure, and no data is lost.
@@ -261,7 +264,8 @@ fn listeners(mode: Mode) {
     arena.expect_clean();
 }
 
-/// When the node's sandbox for guests dies, their socket peers at home see EOF, as when a process dies.
+/// When the sandbox on the node dies, processes at home that were connected to its guests see EOF, as when a
+/// local process dies.
 fn connections(mode: Mode) {
     if !need("connections", "python3") {
         return;

@@ -232,7 +232,8 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
     arena.expect_clean();
 }
 
-/// Batch systems and service managers signal every process of the node, not just the daemon.
+/// Guests migrate home even when `SIGTERM` goes to all of the node's processes and not just its daemon, as
+/// with batch systems and service managers.
 #[test]
 fn guests_come_home_when_the_whole_node_terminates() {
     let Some(mut arena) = arena() else { return };

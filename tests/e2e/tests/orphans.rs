@@ -29,8 +29,8 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// Home's agent is killed while the node process that serves it is stopped and cannot notice. The next
-/// agent's first job must remove the old session.
+/// Kills home's agent daemon while its session process on the node is stopped and cannot notice. The first
+/// job under a new agent must make the node remove that stale session.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -74,7 +74,7 @@ impl<'a> Neighbour<'a> {
         neighbour
     }
 
-    /// Changes a job's environment to that of this home.
+    /// Makes `job` run under the second home, by giving it that home's configuration and runtime directories.
     fn own(&self, mut job: Job) -> Job {
         let folder = self.arena.work().join("neighbour");
         job.environment = vec![
@@ -85,8 +85,8 @@ impl<'a> Neighbour<'a> {
     }
 }
 
-/// Stopping an agent, by command or signal, ends its guests long before the grace period and spares other
-/// homes' guests.
+/// Stopping home's agent daemon, by command or signal, ends its guests without waiting for the reconnection
+/// timeout. Other homes' guests keep running.
 fn farewell(mode: Mode) {
     const BOUND: Duration = Duration::from_secs(20);
     let mut arena = Arena::new(mode);

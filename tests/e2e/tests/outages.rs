@@ -64,8 +64,8 @@ fn tcp_user() {
     arena.expect_clean();
 }
 
-/// A job started during an outage shows a notice and runs once the node returns. If no other job is waiting
-/// for the node, it fails instead of waiting.
+/// A job started during a network outage shows a notice and waits for the node, provided that an earlier job
+/// is still running there. Otherwise the new job fails.
 #[test]
 fn a_job_begins_without_contact() {
     let mut arena = Arena::new(Mode {

@@ -41,7 +41,7 @@ fn when_wanted(user: bool, run: fn(Mode)) {
 const NOTICED_MAX: Duration = Duration::from_secs(20);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One guest spins while another appends a counter to a file at home.
+/// A script in which one guest spins while another appends a counter to a file at home.
 const COUNT: &str = "(while :; do :; done) & busy=$!; trap 'kill $busy; exit 5' TERM; i=0; \
      while :; do i=$((i+1)); echo $i >> counted; done";
 
@@ -121,7 +121,8 @@ while True:
     for file in (first, second): os.write(file, b"x" * 4096)
 "#;
 
-/// A program that waits for a lock and then prints the sizes of both files.
+/// A program that waits for a file lock, then prints the sizes of the two files that the previous holder
+/// appended to.
 const WAIT: &str = r#"
 import fcntl, os, sys
 lock = open(sys.argv[1], "r+"); print("waits", flush=True)

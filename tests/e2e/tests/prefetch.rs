@@ -43,8 +43,8 @@ fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
 /// How long a file must be unmodified before its contents are prefetched.
 const QUIET: Duration = Duration::from_secs(11);
 
-/// Programs with their maximum cache misses and revalidations on a cold node: on their first run ever, and on
-/// later runs.
+/// Test programs, each with two limits on cache misses plus revalidations when the node's cache is empty: one
+/// for its first run ever, and one for later runs.
 const PROGRAMS: &[(&[&str], u64, u64)] = &[
     (&["python3", "-c", "pass"], 80, 3),
     (&["gcc", "-c", "a.c"], 320, 10),
@@ -77,7 +77,8 @@ fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
     (of("miss") + of("revalidation"), explained)
 }
 
-/// A program that has run once on any node starts on a cold node with few round trips.
+/// Once a program has run on any node, prefetching lets it start with few round trips on a node with an empty
+/// cache.
 fn cold(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(
@@ -95,7 +96,7 @@ fn cold(arena: &mut Arena) {
     assert!(report.is_empty(), "{}", report.join("\n"));
 }
 
-/// A program that has read at an offset beyond 4 GiB starts normally the next time.
+/// Prefetching does not break later runs of a program that once read a file at an offset beyond 4 GiB.
 fn huge(arena: &mut Arena) {
     arena.start_node();
     arena.prepare("truncate -s 5G big; printf end >> big");
@@ -140,7 +141,8 @@ done
 END
 "#;
 
-/// Prefetched data is discarded once home has changed the files and notified the guest through a pipe.
+/// A guest does not see stale prefetched data after a process at home changes the files and then notifies it
+/// through a pipe.
 fn changed(arena: &mut Arena) {
     arena.start_node();
     arena.prepare(INSPECT);
@@ -195,7 +197,8 @@ print(len(os.listdir('made')), os.listdir('made/in'), 'done', flush=True)
 END
 "#;
 
-/// Filling a newly created directory needs no negative lookups, yet files that home adds are visible.
+/// When a guest fills a directory that it has just created, the node need not ask home whether each new name
+/// exists. Files that home adds there are still visible.
 fn filled(arena: &mut Arena) {
     const FILES: u64 = 200;
     arena.start_node();

@@ -144,7 +144,7 @@ fn tools(mode: Mode) {
     arena.expect_clean();
 }
 
-/// `clone3` refuses new namespaces, chosen pids and target cgroups.
+/// A guest's `clone3` fails if it requests new namespaces, specific pids or a target cgroup.
 fn odd(mode: Mode) {
     if !need("odd", "python3") {
         return;

@@ -23,8 +23,7 @@ user_cases! {
 
 cases! {
     attaching: Case::program("attaching");
-    /// System calls give the same results as natively on each kind of descriptor. The next cases cover paths
-    /// and processes.
+    /// System calls give the same results as natively on each kind of descriptor.
     edges_of_descriptors: Case::program("edges").arguments(&["descriptors"]);
     edges_of_paths: Case::program("edges").arguments(&["paths"]);
     edges_of_processes: Case::program("edges").arguments(&["processes"]);
@@ -36,7 +35,7 @@ cases! {
     children_static: Case::static_program("children");
     descent: Case::program("descent");
     descriptors_of_processes: Case::program("descriptors_of_processes");
-    /// A guest uses a pidfd of a home process; the next case is the reverse.
+    /// A guest uses a pidfd that refers to a process at home.
     descriptor_of_a_home_process: Case::home_bash("sleep 100 & p=$!; $AF $BIN/descriptors_of_processes $p; wait $p; echo $?").with_program("descriptors_of_processes");
     descriptor_of_a_guest: Case::home_bash("$AF sleep 100 & p=$!; until [ \"$(cat /proc/$p/comm)\" = sleep ]; do sleep 0.01; done; $BIN/descriptors_of_processes $p; wait $p; echo $?").with_program("descriptors_of_processes");
     devices: Case::program("devices");
@@ -55,7 +54,7 @@ cases! {
     new_locks: Case::program("new_locks");
     mapping: Case::program("mapping");
     private: Case::program("private");
-    /// Signals from a home process to a guest; the next case is the reverse.
+    /// A guest receives signals from a process at home as it does natively.
     senders_at_home: Case::home_bash("$AF $BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     senders_afield: Case::home_bash("$BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $AF $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
     queues: Case::program("queues");
@@ -68,10 +67,11 @@ cases! {
     threads_static: Case::static_program("threads");
     timers: Case::program("timers");
     watches: Case::program("watches");
-    /// A guest's inotify watch sees changes made at home; the next case is the reverse.
+    /// A guest's inotify watch sees changes made at home.
     watches_of_home: Case::home_bash("mkdir d; $AF inotifywait -q -m --format '%e %f' d > out 2> err & p=$!; until $AF true && grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; mv d/a d/b; chmod 600 d/b; rm d/b; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; echo $?; grep -v ISDIR out; cat err; rm out").tools(&["inotifywait"]);
     watches_of_guests: Case::home_bash("mkdir d; inotifywait -q -m -e create,modify,close_write,move,attrib,delete --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; $AF sh -c 'echo x > d/a; mv d/a d/b; chmod 600 d/b; rm d/b'; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; cat out").tools(&["inotifywait"]);
-    /// Prefetching does not open recently modified files, which inotify would reveal.
+    /// Prefetching must not open recently modified files, because an inotify watcher at home would see the
+    /// extra opens.
     watches_of_guesses: Case::home_bash("mkfifo go; $AF sh -c 'echo > up; read x < go; test -d d; test -e d/none' & j=$!; until [ -e up ]; do sleep 0.01; done; mkdir d; inotifywait -q -m --format '%e %f' d > out & p=$!; until grep -qs inotify /proc/$p/fdinfo/*; do sleep 0.01; done; echo x > d/a; echo > go; wait $j; mkdir d/z; rmdir d/z; until grep -qs DELETE out; do sleep 0.01; done; kill $p; wait $p; grep -v ISDIR out; rm out").tools(&["inotifywait"]);
     /// Timer signals do not interrupt reads and writes of regular files inherited from home.
     ticking: Case::home_bash("seq $((1500 * SCALE)) > in; $AF $BIN/ticking < in > out; cmp in out").with_program("ticking");
@@ -81,7 +81,8 @@ cases! {
     core_directory: Case::home_bash("ulimit -c unlimited; for i in 1 2 3; do $AF sh -c 'sh -c \"kill -QUIT \\$\\$\"; echo $?; kill -SEGV $$'; echo $?; done 2>/dev/null; rm -f core*; while ls $AFIELD_RUNTIME_DIR | grep -q dump; do :; done");
     /// Home's kernel dumps the guest's core, and a debugger finds the same state in it as natively.
     core_in_debugger: Case::home_bash("ulimit -c unlimited; $AF $BIN/crash; echo $?; gdb -q -nx -batch -ex bt -ex 'p (int)depth' $BIN/crash core* 2> /dev/null | grep -oE '^#.|in .*|^[$].*'; rm -f core*").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
-    /// A tracer moves home together with its tracees.
+    /// `strace -f` works when started as a guest: it migrates home together with the processes that it
+    /// traces.
     tracer: Case::guest("strace -f -o out -e trace=write,exit_group sh -c 'echo one; sh -c \"echo two; exit 3\"'; echo $?; sed -E 's/ +/ /' out; rm out").tools(&["strace"]).mask(mask::numbers);
     debugger_that_attaches: Case::guest("$BIN/deep & p=$!; until [ -s out ]; do sleep 0.01; done; gdb -q -nx -batch -ex 'p (int)depth' -ex 'set var *(int *)&depth = 0' -p $p 2> /dev/null | grep '^[$]'; wait $p; echo $?").with_program("deep").tools(&["gdb"]).mask(mask::numbers);
     debugger: Case::guest("gdb -q -nx -batch -ex 'break sink' -ex run -ex bt -ex 'p (int)depth' -ex delete -ex continue -ex bt $BIN/crash 2> /dev/null | grep -oE '^#.|in .*|^[$].*|^Program.*|^Breakpoint.*'").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
@@ -90,13 +91,15 @@ cases! {
     /// Root may lock more memory than `RLIMIT_MEMLOCK` allows.
     locked_memory: Case::guest("ulimit -l 64; python3 -c 'import ctypes; c = ctypes.CDLL(None); b = ctypes.create_string_buffer(1 << 20); print(c.mlock(b, 1 << 15), c.mlock(b, 1 << 20)); print(c.mlockall(1), c.munlockall())'; python3 -c 'import mmap; print(len(mmap.mmap(-1, 1 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x2000)))'").tools(&["python3"]);
     real_time: Case::guest("chrt -f 10 chrt -p 0 | head -1").tools(&["chrt"]).mask(mask::numbers);
-    /// A guest moves home for real-time scheduling while another thread is forking, which delays the move.
+    /// A guest that requests real-time scheduling migrates home, even while forks in another thread delay the
+    /// migration.
     real_time_between_forks: Case::guest("for i in 1 2 3; do python3 script.py; done").setup("cat > script.py <<'END'\nimport os, subprocess, threading\nbegun = threading.Event()\ndef make():\n    for _ in range(40): subprocess.run(['true']); begun.set()\nmaker = threading.Thread(target=make); maker.start(); begun.wait()\nos.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(5)); print(os.sched_getscheduler(0)); maker.join()\nEND").tools(&["python3"]);
     core_flag_of_child: Case::guest("ulimit -c unlimited; perl -e '$p = fork; if (!$p) { kill 6, $$ } waitpid $p, 0; print $? >> 7 & 1, $? & 127, \"\\n\"'; rm -f core*").tools(&["perl"]);
 }
 
 long_cases! {
-    /// Runs the programs as children of a shell, so that none is the job's first process.
+    /// Runs several system call test programs as children of a shell, so that none is the job's first
+    /// process.
     below_a_shell: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
         .with_program("files").with_program("names").with_program("locks")
         .with_program("children").with_program("signals").with_program("stops").seconds(120);

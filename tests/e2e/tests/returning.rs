@@ -69,8 +69,8 @@ fn configure(mode: Mode) {
     come_home(mode, &[]);
 }
 
-/// A job also migrates home when Yama lets only ancestors trace it. The afield process that supervises the
-/// job is then its parent.
+/// A latency-bound job migrates home even when Yama lets only ancestors trace it. In that case the afield
+/// process that supervises the job is the job's parent.
 fn traced_by_ancestors(mode: Mode) {
     come_home(mode, &[ANCESTORS_TRACE]);
 }
@@ -188,8 +188,8 @@ fn stay(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Programs that identify files by device and inode are not confused by moving home, even with a helper
-/// process.
+/// Tools that identify files by device and inode number, such as `cp` and `find`, keep working when they
+/// migrate home. This includes tools with a child process, such as `tar -z`.
 fn trees(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     let script = "set -e\nmkdir -p in/a/b in/c; for i in $(seq 8); do echo $i > in/a/$i; echo $i > in/a/b/$i; done\n\

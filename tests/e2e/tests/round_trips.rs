@@ -62,8 +62,9 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ),
 ];
 
-/// Maximum reads per warm run: data that the command wrote, and pages that the node's kernel has evicted
-/// (constantly on VMs with `kdamond`). A cold run reads far more.
+/// Maximum read round trips for a command whose files are already cached. It allows for data that the command
+/// wrote, and for pages that the node's kernel has evicted (constantly on VMs with `kdamond`). A run with an
+/// empty cache reads far more.
 const READS_MAX: u64 = FILES / 4;
 
 /// Idle period between runs, longer than home keeps an unused file open.
@@ -270,7 +271,7 @@ const WALKED: &str = "mkdir tree; cd tree; for i in $(seq 12); do for k in $(seq
     mkdir flat; for i in $(seq 300); do mkdir flat/d$i; echo $i > flat/d$i/f; done; find . -exec touch -d '1 hour ago' {} +; echo > ../last; \
     while [ $(($(date +%s) - $(stat -c %Z ../last))) -le 2 ]; do sleep 0.1; done";
 
-/// Maximum round trips for walking the tree, including program startup.
+/// Maximum cache misses plus revalidations for walking the test's directory tree, including program startup.
 const WALKED_MAX: u64 = 160;
 
 fn walked(mode: Mode) {
@@ -282,11 +283,12 @@ fn walked(mode: Mode) {
     });
 }
 
-/// Number of lines, which are read byte by byte and written one at a time.
+/// Number of lines that a guest shell copies in the test of small reads and writes. It reads them byte by
+/// byte and writes them one at a time.
 const LINES: usize = 2000;
 
-/// Maximum round trips for the shell's roughly 13,000 reads and writes. Each call needs one until home has
-/// detected the access pattern and that there is no other reader.
+/// Maximum round trips for a shell's roughly 13,000 small reads and writes on inherited descriptors. Each
+/// call costs a round trip until home has recognized the access pattern and found no other reader.
 const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
@@ -325,7 +327,7 @@ fn printed(mode: Mode) {
 /// Creates a file that takes 512 kernel read requests.
 const LARGE: &str = "head -c 64M /dev/zero > large";
 
-/// Maximum read round trips for the large file, including a cold program start.
+/// Maximum read round trips for a `cat` of the 64 MiB test file, including those that load `cat` itself.
 const READS_OF_LARGE: u64 = 150;
 
 /// A sequentially read large file is fetched in large chunks. A node on home's own machine instead gets the
@@ -360,7 +362,7 @@ fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(
 /// reads do not update their atime.
 const LISTED: &str = "mkdir many; cd many; for i in $(seq 400); do echo $i > f$i; done; for i in $(seq 100); do ln -s f$i l$i; done; ls -l > /dev/null";
 
-/// Maximum round trips for listing the directory, including program startup.
+/// Maximum round trips for listing the test directory with its files' attributes, including program startup.
 const LISTED_MAX: u64 = 60;
 
 /// Listing a directory needs few round trips for its files' attributes, ACLs, birth times and link targets.
@@ -380,7 +382,7 @@ fn listed(mode: Mode) {
     );
 }
 
-/// Number of times that the minimal job is run.
+/// How many times `true` is run to measure a job's round trips. The first runs warm the caches.
 const JOBS: usize = 6;
 
 /// With warm caches, a job needs only one frame from home, the start request. The node sends everything else

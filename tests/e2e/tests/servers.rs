@@ -134,10 +134,11 @@ user_only! {
     postgres: postgres();
     ssh_client: ssh("", "$AF");
     ssh_server: ssh("$AF", "");
-    /// Connection multiplexing: later sessions pass their descriptors to the master over a UNIX socket.
+    /// ssh connection multiplexing works: later `ssh` clients pass their descriptors to the master `ssh` over
+    /// a UNIX socket.
     ssh_shared: at_home(&format!("{NAMED}{SSH}/usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; $AF ssh -F config -M -S $PWD/in/mux -f -N 127.0.0.1 > /dev/null 2>&1; $AF ssh -F config -S $PWD/in/mux -O check 127.0.0.1 2>&1 | sed 's/[0-9]//g'; echo word | $AF ssh -F config -S $PWD/in/mux 127.0.0.1 'cat; echo shared; exit 5'; echo $?; $AF ssh -F config -S $PWD/in/mux 127.0.0.1 cat $PWD/large | cmp - large && echo same; $AF ssh -F config -S $PWD/in/mux -O exit 127.0.0.1 2>&1; kill $!; wait $!; echo $?{SSH_CLEAN}")).tools(&["ssh"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
-    /// Forwards a port at home. `ssh` can miss a signal that arrives just before it blocks, so it is killed
-    /// repeatedly.
+    /// A guest `ssh -L` forwards a port at home. The test signals `ssh` repeatedly to end it, because it can
+    /// miss a signal that arrives just before it blocks.
     ssh_forward: at_home(&format!("{NAMED}{SSH}mkdir www; cp large www; /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; P=$!; python3 -m http.server -b 127.0.0.1 -d www $((PORT + 1)) 2> /dev/null & W=$!; until_served $((PORT + 1)); $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 & until_served $((PORT + 2)); curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same; while kill $! 2> /dev/null; do sleep 0.1; done; wait $!; kill $W $P; wait; rm -r www{SSH_CLEAN}")).tools(&["ssh", "python3", "curl"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
 }
 
@@ -224,7 +225,8 @@ if __name__ == "__main__":
     a, b = socket.socketpair(); r, w = os.pipe(); socket.send_fds(a, [b"m"], [w, a.fileno()]); _, fds, flags, _ = socket.recv_fds(b, 10, 5); os.write(fds[0], b"z"); print(os.read(r, 1), len(fds), flags)
 "#;
 
-/// Python's forkserver receives each new process's pipes over a socket at home.
+/// A script that uses Python's `multiprocessing` forkserver, which receives each new process's pipes over a
+/// Unix socket in home's kernel.
 const FORKSERVER: &str = r#"
 import multiprocessing as m, os, socket, sys, time
 def add(shared, lock, n):

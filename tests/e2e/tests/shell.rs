@@ -2,7 +2,7 @@
 
 use afield_e2e::{Case, cases, every_place};
 
-/// Kills process groups while their members are still forking.
+/// A Python script that kills process groups while their members are still forking.
 const GROUPS: &str = r#"
 import contextlib, os, signal, time
 for i in range(40):
@@ -71,7 +71,7 @@ cases! {
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
-    /// An ignored signal arrives while `execve` waits for home to close a locked file.
+    /// `execve` succeeds even if an ignored signal arrives while it waits for home to close a locked file.
     exec_while_signalled: Case::home_bash("$AF perl again.pl $((15 * SCALE)) & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
         .setup("echo 'use Fcntl q(:flock); $n = shift; $n or exit 7; open F, q(>>f) or die; flock F, LOCK_EX; syswrite F, 1; exec $^X, $0, $n - 1' > again.pl").tools(&["perl"]);
     exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?");

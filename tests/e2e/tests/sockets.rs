@@ -23,7 +23,8 @@ user_cases! {
     families: Case::program("families").setup(CABLE_IS_UP);
 }
 
-/// Waits for the veth carrier, which the kernel detects (and then assigns an address) shortly after setup.
+/// Shell command that waits until the veth link is up. The kernel detects the carrier, and then assigns an
+/// address, shortly after setup.
 const CABLE_IS_UP: &str =
     "while ip route show dev cable 2> /dev/null | grep -q linkdown; do sleep 0.01; done";
 
@@ -300,7 +301,8 @@ for _ in range(int(os.environ["SCALE"])):
     for t in ts: t.join()
 "#;
 
-/// `MSG_WAITALL` returns everything, even more than home sends in one frame.
+/// A script that checks that a `MSG_WAITALL` receive returns all requested bytes, even more than home sends
+/// in one frame.
 const ALL: &str = r#"
 import socket, threading
 N = 9 << 20
@@ -360,8 +362,8 @@ long_cases! {
     flowing_in_one_job: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
 }
 
-/// A server shares a connection with its child, then leaves it to the child, which is killed with unread
-/// data. Also checks the owner that `ss` shows at home.
+/// A script in which a server forks and closes its copy of a connection. The child keeps serving, then is
+/// killed with data unread. Also checks which process `ss` at home shows as the socket's owner.
 const LEFT: &str = r#"
 import hashlib, os, re, signal, socket, subprocess, sys
 

@@ -8,8 +8,8 @@ use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, r
 
 use crate::limits::Limit;
 
-/// Builds a case in which `$S` runs a command with `--spread`. `burn N`, `awk` and compilers go to the node
-/// once it is connected.
+/// Builds a case in which `$S` runs a command with `--spread`. The CPU-bound script `burn`, `awk` and the C
+/// compiler run on the node once it is connected.
 fn spread(script: &str) -> Case {
     const BEGIN: &str = "S=${AF:+\"env AFIELD_GO=awk,burn,cc1 ${AF% --} --spread --\"}; \
         printf '#!/usr/bin/awk -f\\nBEGIN { for (i = 0; i < 1000000; i++) x += i %% ARGV[1]; print x, ARGV[1] }\\n' > burn; chmod +x burn; ";
@@ -26,11 +26,11 @@ user_cases! {
 
 cases! {
     ends: spread("$S sh -c 'kill -TERM $$'; echo $?; $S sh -c 'kill -9 $$'; echo $?; $S nosuchprogram 2>/dev/null; echo $?; $S /etc/passwd 2>/dev/null; echo $?; $S sh -c 'nosuch 2>/dev/null; echo $?; /etc/passwd 2>/dev/null; echo $?'");
-    /// `--spread` nested in another spread job, and started from a node.
+    /// `afield run --spread` works inside another `--spread` job, and when a guest on a node starts it.
     in_another_job: spread("$S sh -c \"$S /bin/echo spread twice\"; $AF sh -c \"$S /bin/echo on a node\"; $S sh -c \"$AF /bin/echo to a node\"");
     signals: spread("mkfifo p; $S sh -c 'trap \"echo got it; exit 3\" TERM; echo > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?");
-    /// Covers a custom `argv[0]`, a script, another working directory, `execveat`, and `execve` from a
-    /// thread.
+    /// Under `--spread`, programs start correctly with a custom `argv[0]`, as a script, in another working
+    /// directory, through `execveat`, and from a secondary thread.
     ways_to_execute: spread("cat > t.py <<'END'\nimport os, subprocess, threading\nburn = ['other name', 'BEGIN { for (i = 0; i < 500000; i++) x += i; getline name < \"/proc/self/comm\"; print x, ARGV[0], name, ENVIRON[\"A\"] }']\nfor i in range(2):\n  subprocess.run(burn, executable='/usr/bin/awk', env={'A': str(i)})\n  subprocess.run(['./burn', '5'])\n  subprocess.run(['../burn', '5'], cwd='d', preexec_fn=lambda: os.umask(7))\n  if os.fork() == 0:\n    os.execve(os.open('/usr/bin/awk', os.O_RDONLY), burn, {'A': 'descriptor'})\n  os.wait()\n  if os.fork() == 0:\n    threading.Thread(target=lambda: os.execv('./burn', ['burn', '7'])).start()\n    threading.Event().wait()\n  os.wait()\nEND\nmkdir d; $S python3 t.py").tools(&["awk", "python3"]).seconds(60);
     input: spread("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
@@ -80,8 +80,8 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A busy home may send an unknown build tool to a node (forced here with `AFIELD_GO`). Home must still learn
-/// that it executes other programs; a fork alone does not count.
+/// Home learns that a build tool executes other programs even when the tool runs on a node; a fork alone does
+/// not count. A busy home may send an unknown tool there, which the test forces with `AFIELD_GO`.
 fn build_tool_on_a_node(mode: Mode) {
     // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
     // release only that one.
@@ -113,8 +113,8 @@ mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
     arena.expect_clean();
 }
 
-/// A build whose files in `out` must match a native build's. `clean` resets it, and `go` names the programs
-/// to send to nodes.
+/// A build to run with `--spread`, whose files in `out` must match a native build's. The script `clean`
+/// removes its output, and `go` names the programs to send to nodes.
 struct Build {
     go: &'static str,
     setup: &'static str,
@@ -333,7 +333,8 @@ cp -r b native; make -s -C native -j2"#,
     arena.expect_clean();
 }
 
-/// A program on a partitioned node is abandoned after a minute, long before the link's grace period ends.
+/// A `--spread` job abandons a program on an unreachable node after a minute, long before the link's
+/// reconnection timeout expires.
 #[test]
 #[ignore = "long run"]
 fn a_silent_node_is_given_up() {
@@ -395,7 +396,7 @@ fn long_programs_move_to_a_free_node() {
     arena.expect_clean();
 }
 
-/// The last program, running on a slow node, is transparently moved home once home is idle.
+/// A job's last running program migrates transparently from a slow node to home once home is idle.
 #[test]
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {

@@ -56,8 +56,8 @@ fn a_preloaded_library_is_not_held_against_the_program() {
     check(&[], script, &"sysv 3000000\n".repeat(2));
 }
 
-/// Runs a Python worker pool with this start method under `--spread`, first with the parent process at home
-/// and then with it on a node too.
+/// Runs a Python worker pool under `--spread`, first with its parent process at home and then with the parent
+/// on a node too. `method` is a `multiprocessing` start method, or `joblib`.
 fn python(method: &str) {
     const SETUP: &str = r#"ln -s /usr/bin/python3 parent; cat > pool.py <<'END'
 import multiprocessing, sys

@@ -8,7 +8,8 @@ user_cases! {
     environment: Case::guest("env | sort");
     limits: Case::guest_bash("ulimit -a; ulimit -Ha");
     directory_removed: Case::home("mkdir gone; cd gone; rmdir ../gone; $AF sh -c '/bin/pwd; ls -a; touch x; echo $?; cd ..; /bin/pwd' 2>/dev/null; echo $?; mkdir ../gone; $AF sh -c '/bin/pwd; ls -a; echo $?; cd ../gone && /bin/pwd' 2>/dev/null; rmdir ../gone; mkdir -p ../a/b; cd ../a/b; rm -r ../../a; $AF sh -c '/bin/pwd; cd ../..; /bin/pwd' 2>/dev/null; echo $?");
-    /// The deputy's working directory and umask follow the guest's from the start.
+    /// The deputy's working directory and umask, as home's `/proc` shows them, track every change that the
+    /// guest makes.
     directory_and_umask_at_home: Case::home("export d=$PWD; mkfifo at go; mkdir -p a/b c; ln -s a/b l; echo 'echo $$ > $d/at; read x < $d/go' > next; $AF sh -c '. $d/next; cd a/b; umask 027; . $d/next; cd ../../c; umask 0; . $d/next; cd ../l; . $d/next; (cd -P ..; umask 77; exec sh -c \". $d/next; cd ..; . $d/next\"); . $d/next; cd /nowhere; cd /proc/self/fd; /bin/pwd | tr -d 0-9; cd /sys/devices/system/cpu; /bin/pwd; cd; . $d/next' 2>/dev/null & for i in 1 2 3 4 5 6 7 8; do read p < at; readlink /proc/$p/cwd | sed s,$PWD,.,; grep Umask /proc/$p/status; echo > go; done; wait");
     directory_renamed: Case::home("mkfifo at go; mkdir -p a/b; $AF sh -c 'd=$PWD; cd a/b; echo > ../../at; read x < $d/go; /bin/pwd; echo > $d/at; read x < $d/go; /bin/pwd; cd ..; /bin/pwd; readlink /proc/$$/cwd' & read x < at; mv a/b c; echo > go; read x < at; rmdir c; echo > go; wait");
     ids_of_groups: Case::guest("id; cat /proc/self/loginuid >/dev/null 2>&1; grep -E '^(Uid|Gid|Groups):' /proc/self/status");
@@ -17,8 +18,8 @@ user_cases! {
 cases! {
     umask: Case::home("umask 027; $AF sh -c 'umask; touch f; mkdir d'; umask 0; $AF sh -c 'umask; touch g; mkdir e'");
     directory: Case::home("mkdir -p a/b; cd a/b; $AF sh -c 'pwd; /bin/pwd; cd ..; /bin/pwd; touch here'");
-    /// A guest inherits changed resource limits. `$AF true` first starts home's agent daemon, which could not
-    /// raise the lowered hard limits.
+    /// A guest inherits changed resource limits. `$AF true` starts home's agent daemon beforehand, because
+    /// the daemon could not raise the hard limits once they are lowered.
     limits_changed: Case::home_bash("$AF true; ulimit -n 100; ulimit -S -s 4096; ulimit -c unlimited; ulimit -f 1000; ulimit -t 100; $AF bash -c 'ulimit -a; ulimit -Ha'");
     few_descriptors: Case::home_bash("ulimit -S -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
     /// A guest runs with a hard limit of 10 descriptors. `$AF true` first starts home's agent daemon, which
@@ -39,8 +40,8 @@ cases! {
     not_executable: Case::home("echo true > f; $AF ./f 2>/dev/null; echo $?; mkdir d; $AF ./d 2>/dev/null; echo $?");
     script: Case::home("printf '#!/bin/sh -e\\necho $0 $1; false; echo no' > s; chmod +x s; $AF ./s arg; echo $?; PATH=$PWD:$PATH; $AF s arg; echo $?");
     script_without_line: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; $AF sh -c './s arg'; echo $?");
-    /// Jobs get pids that collide with a guest's thread IDs. A private pid namespace lets the test choose
-    /// them.
+    /// A new job runs even if its pid at home equals the ID of a guest's thread on the node. A private pid
+    /// namespace lets the test choose such pids.
     beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
     /// A script without a `#!` line fails `execve` and is retried with a shell while the first attempt's
     /// guest is still exiting.

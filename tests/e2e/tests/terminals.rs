@@ -102,7 +102,7 @@ fn bash_jobs(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(7));
 }
 
-/// Pipelines as jobs, in foreground and background.
+/// Pipelines run as foreground and background jobs of an interactive bash, as they do natively.
 fn bash_pipelines(mode: Mode) {
     let Some(pair) = open(mode, "bash_pipelines", Session::bash(), &["bash"]) else {
         return;
@@ -265,7 +265,8 @@ fn status_line_is_at(terminal: &Terminal, row: usize) -> bool {
         .is_some_and(|line| line.starts_with("text "))
 }
 
-/// An editor: insert, save, suspend, resume, resize, a command, quit.
+/// vim behaves as it does natively while inserting, saving, suspending, resuming, resizing, running a command
+/// and quitting.
 fn vim(mode: Mode) {
     let Some(pair) = open(mode, "vim", Session::bash(), &["vim"]) else {
         return;
@@ -417,7 +418,7 @@ fn stty(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// A nested pseudo-terminal, created by `script`.
+/// A guest can create and use a nested pseudo-terminal with `script(1)`.
 fn script(mode: Mode) {
     let Some(pair) = open(mode, "script", Session::bash(), &["script"]) else {
         return;
@@ -559,7 +560,7 @@ fn resized(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// The terminal hangs up under a shell with jobs.
+/// When its terminal hangs up, a guest shell and its background jobs react as they do natively.
 fn hung_up(mode: Mode) {
     let session = Session::bash();
     let Some(pair) = open(mode, "hung_up", session, &["bash"]) else {
@@ -681,7 +682,7 @@ fn moved_before(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The tmux server, its client and the programs in its windows.
+/// tmux behaves as it does natively when its server, its client and the programs in its windows are guests.
 fn tmux(mode: Mode) {
     let session = Session::bash()
         .setup("echo 'echo sized $((8)); until [ \"$(stty size)\" = \"$1\" ]; do sleep 0.05; done; echo resized $((5))' > sized; printf '%s\\n' 'set -g assume-paste-time 0' 'setw -g automatic-rename off' 'set -g status-right \"\"' 'set -g default-command \"env PS1=\\\"$ \\\" bash --norc --noprofile -i\"' > conf")

@@ -415,7 +415,7 @@ fn refusal(reader: &mut Reader) -> String {
     welcome.refusal.unwrap()
 }
 
-/// A home that is not admitted receives the reason, regardless of what it sends.
+/// A node tells a home with an unauthorized key why it is refused, whatever data that home sends.
 #[test]
 fn unknown_home_that_sends_data() {
     let (mut arena, address) = node_here();
@@ -461,7 +461,7 @@ fn home_of_another_version() {
     arena.expect_clean();
 }
 
-/// Unauthenticated connections are limited, and the node serves normally once they are closed.
+/// A node limits the number of unauthenticated connections, and serves normally once they are closed.
 #[test]
 fn strangers_are_bounded() {
     let (mut arena, address) = node_here();

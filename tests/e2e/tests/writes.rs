@@ -15,7 +15,7 @@ user_cases! {
     small_pieces: Case::home_bash("$AF python3 -c 'import os\nfor flags in 0, os.O_APPEND:\n    fd = os.open(\"f\", os.O_WRONLY | os.O_CREAT | flags)\n    for i in range(1000): os.write(fd, b\"%05d\" % i)\nwhile True: pass' & until [ \"$(stat -c %s f 2> /dev/null)\" = 10000 ]; do sleep 0.01; done; kill $!; wait $!; echo $?; md5sum < f").tools(&["python3"]);
     /// `copy_file_range` to and from descriptors inherited from home.
     copied_between_inherited: Case::home_bash("seq 3000 > f; $AF python3 -c 'import os, sys\nf, g = os.open(\"f\", os.O_RDWR), os.open(\"g\", os.O_RDWR | os.O_CREAT)\nfor one, other in (f, 1), (0, g), (0, 1), (f, g), (f, 3), (1, g), (f, 4):\n    try: print(os.copy_file_range(one, other, 5000), os.copy_file_range(one, other, 1 << 20), file=sys.stderr)\n    except OSError as error: print(error, file=sys.stderr)' < f > out 3>> added 4> >(cat > piped; : > ended); $AF cat f f > both; until [ -e ended ]; do sleep 0.01; done; rm ended; md5sum f g out added piped both").tools(&["python3"]);
-    /// A home process and a guest append alternately.
+    /// A process at home and a guest take turns appending to one file.
     appended_by_both: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>>f; while read n; do echo guest $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4 5 6 7 8 9; do echo $n >&4; read x <&5; echo home $n >> f; done; exec 4>&-; wait $!; cat f");
     truncated_by_home: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do printf %05d $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4; do echo $n >&4; read x <&5; : > f; echo $n >&4; read x <&5; od -An -c f; done; rm f; echo 9 >&4; read x <&5; exec 4>&-; wait $!; ls");
     /// A guest reads back its own writes and home's later changes, through existing and new descriptors.
@@ -30,8 +30,8 @@ user_cases! {
 }
 
 cases! {
-    /// The file system shrinks under an open file. Some call must report the error, and the file holds the
-    /// data that fit.
+    /// A file system is shrunk while a guest writes a file on it. One of the guest's system calls must report
+    /// the lack of space, and the file holds the data that fit.
     disk_fills_up: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
     /// After a read-only remount, opening a file for writing fails until the file system is writable again.
     read_only: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
@@ -136,7 +136,8 @@ cases! {
     store_published_by_signal: mapped_write_case("signal", "until [ $got = 1 ]; do sleep 0.01; done; got=0");
     store_published_by_msync: mapped_write_case("msync", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
     store_published_by_munmap: mapped_write_case("munmap", "until [ $(wc -l < log) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
-    /// Dirties more mapped data than fits in the write-behind window.
+    /// Home sees everything that a guest stores into a mapped file, even if the dirty data exceeds the
+    /// write-behind limit.
     much_is_stored: Case::home_bash("mkfifo to from; $AF \"$BIN\"/storing_much < to > from & exec 4>to 5<from; for n in $(seq $((SCALE > 1 ? 3 : 1))); do echo $n >&4; read x <&5; md5sum < much; done; exec 4>&-; wait $!; echo $?; md5sum < much; rm to from").with_program("storing_much");
     /// SQLite in WAL mode, which uses a mapped index file and locks.
     mapped_database: Case::guest("for i in 1 2 3; do sqlite3 -cmd '.timeout 20000' db 'pragma journal_mode=wal; create table if not exists t (n); insert into t values ('$i'); select count(*) from t'; done; for w in 1 2 3; do (for i in 1 2 3 4 5 6 7 8; do sqlite3 -cmd '.timeout 20000' db \"insert into t values ($i)\"; done) & done; wait; sqlite3 db 'select count(*), sum(n) from t; pragma integrity_check'; rm db*").tools(&["sqlite3"]);

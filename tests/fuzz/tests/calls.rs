@@ -489,7 +489,8 @@ impl Home for StubPeer {
     }
 }
 
-/// Mutates real control calls. Each must be executed, be refused or end the connection.
+/// Fuzzes the RPCs between home and node by mutating valid messages. Each must be executed, be refused or end
+/// the connection.
 #[test]
 fn control_calls() {
     use std::sync::Mutex;

@@ -30,7 +30,7 @@ pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failu
     Ok(0)
 }
 
-/// Returns the JSON key of a round-trip cause.
+/// Returns the key under which `afield explain` reports this cause of round trips to home in JSON.
 pub fn key(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => "miss",
@@ -40,7 +40,7 @@ pub fn key(cause: Cause) -> &'static str {
     }
 }
 
-/// Returns the table label of a round-trip cause.
+/// Returns the label under which `afield explain` lists this cause of round trips to home.
 fn name(cause: Cause) -> &'static str {
     match cause {
         Cause::Miss => "miss",

@@ -32,7 +32,7 @@ impl Registries<'_> {
         }
     }
 
-    /// Returns the first reachable registry, falling back to the last one.
+    /// Returns the first reachable service registry, or the last one listed if no other is reachable.
     pub fn any(&self) -> Result<Authority<'_>, Failure> {
         let mut all = self.all();
         let last = all.pop().flatten();

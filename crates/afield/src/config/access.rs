@@ -17,7 +17,7 @@ pub enum NodeAccess {
     Command {
         /// The program and its arguments.
         words: Vec<String>,
-        /// Number of node instances that the command provides.
+        /// Number of nodes that can be started with this launch command.
         count: u32,
         /// Seconds without a job after which home releases a node that the command started.
         idle_seconds: u32,

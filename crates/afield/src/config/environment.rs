@@ -14,8 +14,8 @@ pub(super) fn folder(environment: Environment<'_>) -> PathBuf {
     folder_in(environment, "XDG_CONFIG_HOME", ".config", "/etc")
 }
 
-/// Returns the `afield` subdirectory of the path in `variable`, falling back to `of_home` below `$HOME`, and
-/// then to `without`.
+/// Returns the `afield` subdirectory of a base directory. The base is the path in the environment variable
+/// `variable`, else `of_home` relative to `$HOME`, else `without`.
 pub(super) fn folder_in(
     environment: Environment<'_>,
     variable: &str,
@@ -95,7 +95,8 @@ pub(super) fn number(environment: Environment<'_>, name: &'static str) -> Result
         .transpose()
 }
 
-/// Validates a grace period from the environment. Values from the file are validated during parsing.
+/// Validates the time that a session waits for a reconnection, if an environment variable set it. Values from
+/// the configuration file are validated during parsing.
 pub(super) fn grace(setting: Setting<u64>) -> Result<Setting<u64>, ConfigError> {
     match setting.source {
         Source::Environment(name) if !(1..=GRACE_SECONDS_MAX).contains(&setting.value) => {

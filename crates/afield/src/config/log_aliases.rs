@@ -28,8 +28,8 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("afield_node", &["afield_daemon"]),
 ];
 
-/// Adds the targets that the filter's aliases stand for. A longer alias overrides a shorter one, and a target's
-/// own name overrides both.
+/// Expands the short aliases in a log filter to the `tracing` targets that they stand for. If levels
+/// conflict, a longer alias overrides a shorter one, and a target's own name overrides both.
 pub fn expand(filter: Targets) -> Targets {
     let mut expanded = filter.clone();
     for (alias, targets) in ALIASES {

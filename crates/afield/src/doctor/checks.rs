@@ -225,7 +225,8 @@ fn changes() -> Verdict {
     })
 }
 
-/// Creates a required check of system calls that a node makes.
+/// Creates a mandatory `afield doctor` check that probes whether system calls that a node needs are
+/// available.
 fn calls(name: &'static str, probe: impl FnOnce() -> Verdict + 'static, remedy: &str) -> Check {
     Check {
         causes: &[Prevents::Calls],

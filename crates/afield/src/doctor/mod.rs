@@ -15,7 +15,7 @@ use crate::sys::process::in_child;
 /// Timeout after which a check counts as failed.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The machine role that needs a feature.
+/// Whether a feature that `afield doctor` checks is needed at home or on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Home,
@@ -45,8 +45,9 @@ pub struct Check {
     remedy: String,
 }
 
-/// Returns the advice for the first of `causes` that matches one of `obstacles`, the restrictions found on
-/// this machine.
+/// Returns advice for a failed check. `causes` lists the kinds of restriction that could explain the failure,
+/// and `obstacles` the restrictions found on this machine. The first cause that is present determines the
+/// advice.
 fn advice_for(causes: &[Prevents], obstacles: &[Obstacle]) -> Option<String> {
     causes.iter().find_map(|cause| {
         let present = obstacles.iter().filter(|obstacle| obstacle.prevents == *cause);

@@ -41,7 +41,7 @@ const CALLERS: usize = 6;
 #[derive(Debug, Serialize)]
 struct Figure {
     nodes: usize,
-    /// Build time in seconds of native `make` with the same total CPU.
+    /// Baseline build time in seconds: plain `make` with as much CPU as home and the nodes combined.
     native: f64,
     afield: f64,
     distcc: Option<f64>,

@@ -89,7 +89,7 @@ pub struct Options {
     pub grace: Duration,
     /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
-    /// Prefetch policy for nodes on other machines.
+    /// Limits on the file system replies that home sends in advance to nodes on other machines.
     pub prefetch_policy: PrefetchBudget,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub access_history: PathBuf,
@@ -150,7 +150,8 @@ enum Event {
 /// Holds the session with one node. The lock is held while the session is being established.
 type Slot = Arc<Mutex<Option<Arc<Session>>>>;
 
-/// Session slots, keyed by node and by index among that node's sessions.
+/// All sessions, keyed by node and by index among that node's sessions. Each entry has its own lock, held
+/// while the session is being established.
 type Slots = Mutex<HashMap<(Place, u32), Slot>>;
 
 /// The agent's global state.
@@ -174,7 +175,8 @@ struct Agent {
     coordination_usage: Arc<CoordinationUsage>,
     /// Jobs queued until capacity is available.
     job_queue: queue::JobQueue,
-    /// Number of additions to the file access history when it was last saved.
+    /// The change counter of the file access history (used for prefetching) at the last save, so that an
+    /// unchanged history is not saved again.
     saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
@@ -183,7 +185,8 @@ struct Agent {
     faults: cpu::Faults,
 }
 
-/// The agent's frequently changing state.
+/// The agent's mutable record of its clients, starting jobs and supervisor processes, and of when it was last
+/// used.
 #[derive(Default)]
 struct AgentState {
     /// Number of clients being served.
@@ -192,13 +195,15 @@ struct AgentState {
     starting: usize,
     /// The last time the agent was in use, in milliseconds since the Unix epoch.
     used_ms: u64,
-    /// The supervisor processes, each of which places the programs of one `--spread` job on machines, by pid.
+    /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
+    /// starts.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Maps processes that have migrated home, by pid and [start time](afield_home_sys::proc::start_time), to
-    /// the pid of the supervisor that places the programs they execute. That supervisor is not among their
-    /// ancestors.
+    /// The pid of the supervisor of each process that has migrated home, keyed by the process's pid and
+    /// [start time](afield_home_sys::proc::start_time). The supervisor decides where the programs that the
+    /// process executes run, but is not among its ancestors.
     supervised: HashMap<(u32, u64), u32>,
-    /// Connections of stop requests, held open so that EOF signals the agent's exit.
+    /// Connections of the clients that asked the agent to stop. They are held open so that EOF signals the
+    /// agent's exit.
     stop_clients: Vec<UnixStream>,
 }
 

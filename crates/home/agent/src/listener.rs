@@ -31,11 +31,11 @@ const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of clients served concurrently. Others wait to be accepted.
 const CLIENTS_MAX: usize = 256;
 
-/// Maximum time that a stop request waits for exiting processes.
+/// Maximum time that a request to stop the agent waits for processes that are already exiting.
 const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time that a stop request waits for an exited program's locks, services and messages to be
-/// released.
+/// Maximum time that a request to stop the agent waits for an exited program's locks, service registrations
+/// and mailbox messages to be released.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum number of null RPCs in one latency measurement, so that the results fit in one frame.
@@ -216,8 +216,8 @@ impl Agent {
         }
     }
 
-    /// Waits until a command-launched node is up, or the client that wants to migrate `pid` there
-    /// disconnects.
+    /// If `pid` is to migrate to a node that a launch command starts, waits until that node is up or the
+    /// requesting client disconnects.
     fn await_allocation(
         self: &Arc<Self>,
         pid: u32,
@@ -249,8 +249,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Returns the number of locks, services and messages held, after a short wait for those of programs that
-    /// have just exited.
+    /// Returns the number of locks, service registrations and mailbox messages that the agent holds. Waits
+    /// briefly for it to reach zero, in case their owners have just exited.
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {
@@ -262,7 +262,8 @@ impl Agent {
         }
     }
 
-    /// Waits for exiting processes and returns the number of processes that remain.
+    /// Returns the number of guests that keep the agent from stopping. If all guests are already exiting,
+    /// first waits a limited time for them to finish.
     fn await_leaving(&self) -> u32 {
         let deadline = Instant::now() + LEAVING_TIME_MAX;
         loop {

@@ -231,12 +231,15 @@ impl Deputy {
 /// Sets a file's inode flags. The file is given by path, because the deputy does not hold the guest's
 /// descriptor.
 fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
-    /// `FS_IOC_GETFLAGS` and `FS_IOC_FSGETXATTR`.
+    /// `FS_IOC_GETFLAGS`, the `ioctl` that reads inode flags. The next constant is its counterpart
+    /// `FS_IOC_FSGETXATTR`.
     const GET_FILE_FLAGS: u32 = 0x8008_6601;
     const GET_FILE_ATTRIBUTES: u32 = 0x801c_581f;
-    /// `FS_APPEND_FL` and `FS_IMMUTABLE_FL`.
+    /// The append-only and immutable bits in the result of `FS_IOC_GETFLAGS`: `FS_APPEND_FL` and
+    /// `FS_IMMUTABLE_FL`.
     const LOCKS_FLAGS: u32 = 0x30;
-    /// `FS_XFLAG_APPEND` and `FS_XFLAG_IMMUTABLE`.
+    /// The append-only and immutable bits in the result of `FS_IOC_FSGETXATTR`: `FS_XFLAG_APPEND` and
+    /// `FS_XFLAG_IMMUTABLE`.
     const LOCKS_ATTRIBUTES: u32 = 0x18;
     let path = CStr::from_bytes_until_nul(call.memory(0).ok_or(libc::EFAULT)?).map_err(|_| libc::EFAULT)?;
     let open = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;

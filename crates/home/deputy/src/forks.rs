@@ -132,8 +132,9 @@ impl Deputy {
         });
     }
 
-    /// Synthesizes a child's `SIGCHLD` that may have been lost because the kernel coalesced it with one that
-    /// the deputy discarded, for a child that the guest must not see.
+    /// Synthesizes a `SIGCHLD` that the guest may have missed. `swallowed` means that the deputy discarded
+    /// the `SIGCHLD` of a child hidden from the guest; the kernel may have coalesced another child's signal
+    /// with it.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

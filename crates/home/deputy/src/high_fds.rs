@@ -8,7 +8,8 @@ use rustix::process::{Resource, getrlimit};
 /// highest number and is copied on every fork.
 const FIRST: u64 = 220;
 
-/// Number of slots reserved for internal descriptors below a low `RLIMIT_NOFILE`.
+/// Number of descriptor numbers just below `RLIMIT_NOFILE` that the deputy uses for its own descriptors if
+/// that limit is too low for their usual range.
 const COUNT_MAX: u64 = 24;
 
 /// Moves a descriptor to the high-numbered internal range, close-on-exec. Returns the original on failure.

@@ -123,7 +123,8 @@ pub struct Deputy {
     /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
     /// incomplete.
     raw_forked: bool,
-    /// Job information, set only in the job's first process.
+    /// The job's command name and standard error, for messages to the user. Set only in the deputy of the
+    /// job's first process.
     root: Option<RootJob>,
     closed_stderr: ClosedStderr,
     /// The job's terminal.
@@ -141,7 +142,8 @@ pub struct DeputyConfig {
     pub handles: Handles,
     /// The mask of signals that the process ignores.
     pub ignored: u64,
-    /// Job information, set only in the job's first process.
+    /// The job's command name and standard error, for messages to the user. Set only for the deputy of the
+    /// job's first process.
     pub root: Option<RootJob>,
     /// The job's terminal with its initial settings.
     pub terminal: Option<Arc<Terminal>>,
@@ -247,8 +249,8 @@ impl Deputy {
         })
     }
 
-    /// Runs `send_signal`, which dequeues and forwards events, while flagging them to the agent as in flight, so
-    /// that later events at home cannot overtake them.
+    /// Runs `pass_on`, which dequeues and forwards signals or readiness events. The agent is notified before
+    /// and after, so that it does not let later events overtake them.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

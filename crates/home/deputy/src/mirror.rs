@@ -24,8 +24,8 @@ use crate::high_fds::dup_to_high_fd;
 use crate::run::device_named;
 use crate::{Deputy, move_to_high_fd};
 
-/// Number of descriptors left free for the guest's real opens when the deputy adds `O_PATH` descriptors just
-/// to show the guest's files to `lsof`.
+/// Number of descriptors below `RLIMIT_NOFILE` that are reserved for the guest's opens. The `O_PATH`
+/// descriptors that merely show its files to `lsof` must not use them up.
 const RESERVED_DESCRIPTORS: usize = 64;
 
 /// The guest's descriptor table as reported by the node, and the `O_PATH` descriptors that make its files
@@ -38,8 +38,8 @@ pub struct Mirror {
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
     /// Guest descriptor numbers whose files do not appear in the deputy's descriptor table yet.
     missing: BTreeSet<u32>,
-    /// The guest descriptor for whose file an `O_PATH` descriptor is currently being requested from the
-    /// agent.
+    /// The outstanding request to the agent for an `O_PATH` descriptor: the guest's descriptor number and the
+    /// file that it refers to.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
@@ -162,7 +162,8 @@ impl Mirror {
         }
     }
 
-    /// Shows the guest's duplicate of `handle` in the deputy, as an `O_PATH` descriptor at `number`.
+    /// Makes the guest's duplicate of `handle` visible to tools such as `lsof`, by opening an `O_PATH`
+    /// descriptor at `number` in the deputy.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
         let Some(object) = lock(&deputy.handles).get(handle) else {
             return;

@@ -45,7 +45,7 @@ struct Watched {
 
 #[derive(Debug, Clone, Copy)]
 struct Watch {
-    /// The events that trigger a notification.
+    /// The poll events on this file that the deputy reports to the node when they occur.
     armed: PollFlags,
     /// Whether the watch is edge-triggered, reporting every occurrence of every event.
     edge: bool,
@@ -117,7 +117,8 @@ impl Readiness {
         (ready, known)
     }
 
-    /// Returns the readiness sample to include in the reply to an operation on `handle`.
+    /// Polls `file`, so that the reply to an operation on `handle` can report its readiness. The sample is
+    /// empty if the deputy is not watching that handle for the node.
     pub fn sample_for_reply(&self, handle: u64, file: BorrowedFd<'_>) -> ReadinessSample {
         if !self.is_pushed(handle) {
             return ReadinessSample::default();
@@ -194,8 +195,8 @@ impl Readiness {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }
 
-    /// Returns the handles whose readiness the agent reports to the node instead of the deputy, for a child
-    /// deputy to inherit.
+    /// Returns the handles whose readiness the agent, rather than the deputy, reports to the node. A forked
+    /// child deputy inherits this set.
     pub fn delegated(&self) -> HashSet<u64> {
         lock(&self.delegated).clone()
     }

@@ -30,7 +30,8 @@ use rustix::io::Errno;
 
 use crate::Deputy;
 
-/// Returns the first descriptor number to use for mapped files: above all `descriptors`, and at least 3.
+/// Returns the first descriptor number at which a program migrating home gets its memory-mapped files: above
+/// all `descriptors`, and at least 3.
 pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest.map_or(3, |number| number.saturating_add(1).max(3))
@@ -132,7 +133,8 @@ impl Restore {
     }
 }
 
-/// Ends the calling process when its parent exits, or now if it already has.
+/// Arranges for the calling process to be killed when `parent` exits. Exits at once if `parent` is already
+/// gone.
 fn exit_with(parent: u32) {
     process::end_with_parent(libc::SIGKILL);
     if std::os::unix::process::parent_id() != parent {
@@ -140,14 +142,16 @@ fn exit_with(parent: u32) {
     }
 }
 
-/// The resources that a deputy has acquired in order to execute the guest's program.
+/// The descriptors and program path with which a deputy executes the guest's program when the guest migrates
+/// home.
 #[derive(Debug)]
 struct PreparedExec {
     restore_spec: RestoreSpec,
-    /// Open files, each with its target descriptor number.
+    /// Files opened for the program that is migrating home, each with the descriptor number that it will have
+    /// there.
     opened: Vec<(RawFd, OwnedFd)>,
-    /// Record-locked files, each with its target descriptor number. The original descriptors stay open
-    /// alongside the program's.
+    /// Files with record locks, each with its descriptor number in the restored program. The deputy's
+    /// original descriptors stay open too, since closing them would release the locks.
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
     /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
     pinned: Vec<Arc<OwnedFd>>,
@@ -346,7 +350,8 @@ impl PreparedExec {
         }
     }
 
-    /// Executes the program, returning the errno on failure. `own` stays open until the exec.
+    /// Sets up the descriptors of a program that is migrating home and executes it, returning the errno on
+    /// failure. The extra descriptor `own` stays open until the exec.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);

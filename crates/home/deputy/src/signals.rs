@@ -43,7 +43,7 @@ pub struct SignalDescriptor {
 
 /// The `si_code` values of I/O readiness signals: `POLL_IN` to `POLL_HUP`.
 const READY_CODES: std::ops::RangeInclusive<i32> = 1..=6;
-/// Signals for which the values in `READY_CODES` have a different meaning.
+/// Signals whose `si_code` never indicates I/O readiness, even if its value is in `READY_CODES`.
 const NON_IO_SIGNALS: Set = only(libc::SIGCHLD)
     | only(libc::SIGILL)
     | only(libc::SIGFPE)
@@ -118,8 +118,8 @@ impl SignalDescriptor {
         lock(&self.guest_fds).insert(file.as_raw_fd(), number);
     }
 
-    /// Returns whether `O_ASYNC` signals may refer to `file`. The kernel keeps reporting its original
-    /// descriptor number.
+    /// Returns whether `file` is registered as a source of `O_ASYNC` signals. The kernel keeps reporting its
+    /// original descriptor number in `si_fd`, even if the descriptor is moved.
     pub fn is_async_fd(&self, file: BorrowedFd<'_>) -> bool {
         lock(&self.guest_fds).contains_key(&file.as_raw_fd())
     }
@@ -150,8 +150,9 @@ impl SignalDescriptor {
         result
     }
 
-    /// Updates the count of threads that have each signal in `catch` unblocked, and adjusts its disposition
-    /// and the `signalfd` mask to match.
+    /// Applies `change` to the count of threads that have `SIGTTIN` or `SIGTTOU` unblocked, for each of the
+    /// two that is in `catch`. While its count is non-zero, a signal goes to a handler instead of the
+    /// `signalfd`.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
         let mut users = lock(&self.job_control);
         let mut caught = 0;

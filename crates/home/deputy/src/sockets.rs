@@ -471,7 +471,8 @@ fn discards(socket: BorrowedFd<'_>) -> bool {
         .is_ok_and(|protocol| protocol == Some(rustix::net::ipproto::TCP))
 }
 
-/// Describes a descriptor received with a message, for the node.
+/// Builds the description (file type, flags and so on) that the node needs of a descriptor received through
+/// `SCM_RIGHTS`.
 fn describe(handle: u64, file: &OwnedFd) -> Object {
     let status = rustix::fs::fstat(file);
     let kind = status.as_ref().map_or(FileType::Unknown, |status| {

@@ -43,7 +43,7 @@ use crate::{Deputy, DeputyConfig, Handles, handles, move_to_high_fd};
 /// Timeout for sending the inherited state to a pre-forked deputy, which may have been stopped.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum time to wait for a spare to exit before killing it.
+/// Maximum time to wait for an unused pre-forked deputy to exit before killing it.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Exit status of an unused pre-forked deputy. Its parent reaps it without notifying the guest.
@@ -92,8 +92,8 @@ struct IdleSpare {
     /// The socket connected to the parent deputy.
     parent: OwnedFd,
     signals: OwnedFd,
-    /// Signals dequeued in the latest poll. They are kept because the guest may already have been forked when
-    /// they arrived.
+    /// Signals that this pre-forked deputy dequeued in its latest poll. They are kept because the node may
+    /// already have forked the guest that they are meant for.
     early: Vec<[u8; INFO_BYTES]>,
     /// Sockets to the deputies that this pre-forked deputy has pre-forked in turn, by pid.
     spares: HashMap<u32, OwnedFd>,
@@ -156,7 +156,7 @@ fn end_own(spares: Vec<(u32, OwnedFd)>) {
 }
 
 impl IdleSpare {
-    /// Waits until the guest that this pre-forked deputy will serve is forked. Exits the process if it is not
+    /// Blocks this pre-forked deputy until its guest is forked. Exits instead if the deputy is no longer
     /// needed.
     fn wait(mut self) -> Self {
         loop {
@@ -171,7 +171,8 @@ impl IdleSpare {
         }
     }
 
-    /// Handles one message or polls once. Returns `true` when the guest has been forked.
+    /// Handles one message from the agent, or polls once. Returns `true` once the guest that this pre-forked
+    /// deputy will serve has been forked.
     fn step(&mut self) -> Result<bool, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             if frame.kind != Kind::Control {
@@ -210,7 +211,8 @@ impl IdleSpare {
         Ok(false)
     }
 
-    /// Pre-forks a deputy for a child of the guest that this idle deputy will later serve.
+    /// Forks this unused pre-forked deputy, so that its future guest's child also has a deputy ready. Sends
+    /// the new pid to the agent in reply to request `id`.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {

@@ -12,7 +12,8 @@ use crate::Deputy;
 /// whose cause the agent may report next.
 const STDERR_LINGER: Duration = Duration::from_millis(100);
 
-/// The job's standard error after the guest has closed it, with the deadline for really closing it.
+/// Keeps the job's standard error open briefly after the guest closes it, so that the deputy can still print
+/// why the guest died. Holds the deadline and the descriptor.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedStderr(Mutex<Option<(Instant, Arc<OwnedFd>)>>);
 

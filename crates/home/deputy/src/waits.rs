@@ -50,7 +50,7 @@ struct ChildTable {
 }
 
 impl Children {
-    /// Registers a new child, which may reuse the pid of a hidden one.
+    /// Registers a new child process, clearing any state left by an earlier child with the same pid.
     pub fn register(&self, pid: u32) {
         let mut known = lock(&self.table);
         known.hidden.remove(&pid);
@@ -58,8 +58,8 @@ impl Children {
         known.usages.insert(pid, None);
     }
 
-    /// Records a signal from home's kernel. Returns `false` if the guest already received a [synthesized
-    /// copy](Self::should_synthesize).
+    /// Records the child state change that a `SIGCHLD` from home's kernel reports; ignores other signals.
+    /// Returns `false` if the guest already received a [synthesized copy](Self::should_synthesize).
     pub fn record_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = parse_sigchld(info) else {
             return true;
@@ -102,7 +102,7 @@ impl Children {
         self.changed.notify_all();
     }
 
-    /// Hides child `pid` from the guest. Returns `false` if it is not a child.
+    /// Hides child `pid` from the guest's wait calls. Returns `false` if it is not a child.
     pub fn hide(&self, pid: u32) -> bool {
         let mut known = lock(&self.table);
         let is_child = known.usages.remove(&pid).is_some();
@@ -221,7 +221,8 @@ impl Wait {
         }
     }
 
-    /// Sets up the next attempt, adding `more` to the guest's options.
+    /// Prepares the guest's `wait4` or `waitid` call for another attempt, adding the flags `more` to its
+    /// options.
     fn prepare(&mut self, more: i32) {
         self.call
             .set_register(self.argument_indices.0, self.options | more as u32 as u64);
@@ -230,7 +231,8 @@ impl Wait {
         }
     }
 
-    /// Classifies the return value of one wait attempt.
+    /// Determines whether a `wait4` or `waitid` attempt found nothing, a child hidden from the guest, a
+    /// terminated child, or some other result.
     fn classify(&mut self, deputy: &Deputy, result: i64) -> WaitOutcome {
         if result < 0 {
             return WaitOutcome::Result(result);

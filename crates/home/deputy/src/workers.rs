@@ -83,11 +83,13 @@ impl Worker<'_> {
     }
 }
 
-/// A guard that prevents workers from starting or retiring tasks.
+/// A guard that locks the task queue, so that worker threads can neither start tasks nor remove finished
+/// ones.
 pub struct Hold<'a>(#[expect(dead_code, reason = "held only to pin the directory")] MutexGuard<'a, Queue>);
 
 impl Workers {
-    /// Prevents workers from starting or retiring tasks until the guard is dropped.
+    /// Locks the task queue until the guard is dropped, so that worker threads can neither start tasks nor
+    /// remove finished ones.
     pub fn hold(&self) -> Hold<'_> {
         Hold(lock(&self.queue))
     }

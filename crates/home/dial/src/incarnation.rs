@@ -52,8 +52,8 @@ impl Incarnation {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// Increments the count of agent starts stored in `directory`, starting over if it belongs to a boot id
-    /// other than `boot`.
+    /// Increments the epoch, a count of agent starts stored in `directory`. Starts over with a new home
+    /// identifier if the stored count is unusable or its boot id differs from `boot`.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();

@@ -89,12 +89,12 @@ pub enum NodeError {
         /// The underlying TLS error.
         source: SecureError,
     },
-    /// The peer did not send a valid node preamble.
+    /// The peer did not open the connection with a valid afield preamble, so it may not be a node.
     #[error("node {node} does not answer as a node: {source}")]
     NoPreamble {
         /// The node's name as the user gave it.
         node: String,
-        /// The underlying preamble error.
+        /// The error from the preamble, the exchange that opens a connection and checks the protocol version.
         source: PreambleError,
     },
     /// The login through ssh or another command failed.
@@ -140,7 +140,7 @@ pub enum NodeError {
     Interface {
         /// The node's name as the user gave it.
         node: String,
-        /// The interface mismatch.
+        /// How the node's RPC interface differs from the one that home expects.
         source: BindError,
     },
     /// The peer does not follow the node protocol.
@@ -279,8 +279,8 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> C
     })
 }
 
-/// Connects to a node daemon as the home `identity`. A lost connection may be re-established within `grace`.
-/// The session counts as pending until the returned guard is dropped.
+/// Connects to a node daemon, authenticating as `identity`. A lost connection may be re-established within
+/// `grace`. The session counts as still being set up until the returned guard is dropped.
 pub fn connect(
     reach: Connector,
     name: &str,
@@ -321,7 +321,7 @@ pub fn connect(
 }
 
 /// Connects to a node's coordination service, through which several homes share locks and messages. Returns a
-/// socket that speaks its protocol for as long as this process runs.
+/// local socket whose packets are relayed to and from that service for as long as this process runs.
 pub fn connect_to_hub(
     address: &str,
     name: &str,
@@ -376,7 +376,8 @@ pub struct EmbeddedLink {
     pub theirs: OwnedFd,
     /// Memory shared between the agent and a node on the home machine.
     pub area: Option<OwnedFd>,
-    /// Home's end of the channel that passes connection descriptors.
+    /// Home's end of the socket over which the agent passes guests' connected sockets to a node on the home
+    /// machine.
     pub fd_channel: FdChannel,
 }
 

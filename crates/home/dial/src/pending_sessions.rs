@@ -25,7 +25,8 @@ struct State {
 }
 
 impl PendingSessions {
-    /// Registers a pending session until the result is dropped. Returns `None` if the agent is shutting down.
+    /// Registers a session as being set up until the returned guard is dropped. Returns `None` if the agent
+    /// is shutting down.
     pub fn begin(self: &Arc<Self>) -> Option<PendingSession> {
         let mut state = self.lock();
         if state.closed {
@@ -70,7 +71,8 @@ pub struct PendingSession {
 }
 
 impl PendingSession {
-    /// Records the pending session's link, whose maintenance thread is already running.
+    /// Records the link of a session that is being set up, so that agent shutdown can close it and stop its
+    /// maintenance thread. Closes it at once if shutdown has begun.
     pub fn set_link(&self, link: &Carrier) {
         let over = {
             let mut state = self.all.lock();

@@ -200,7 +200,7 @@ pub type MountNames = HashMap<Box<[u8]>, bool>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct FileSystems {
-    /// Device numbers, the root's first.
+    /// Device numbers of home's file systems, starting with the root file system.
     devices: Vec<u64>,
     points: Vec<MountPoint>,
     root: Option<MountPoint>,

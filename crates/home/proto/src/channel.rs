@@ -314,7 +314,8 @@ impl Outgoing {
         self.held = true;
     }
 
-    /// Sends a frame ahead of the held-back frames, then resumes normal sending.
+    /// Resumes sending on a suspended channel. The given frame is sent before those that were queued
+    /// meanwhile.
     pub fn send_first(
         &mut self,
         socket: BorrowedFd<'_>,

@@ -125,8 +125,9 @@ pub fn nodes(
     }
 }
 
-/// Queues a job until capacity is available and returns the outcome. `waits` is called whenever the queue
-/// position or length changes. The calling process must then become the job. Requires a running agent.
+/// Queues a job until capacity is available and returns the outcome. If the job may start, the calling
+/// process must itself become the job. `waits` is called whenever the queue position or length changes.
+/// Requires a running agent.
 pub fn await_turn(
     runtime: &RuntimeDir,
     queue_request: QueueRequest,
@@ -169,8 +170,8 @@ fn own_environment() -> Vec<Vec<u8>> {
     environment.into_iter().map(|entry| entry.into_bytes()).collect()
 }
 
-/// Stops all agents of a runtime directory, including those of other file system views and other versions,
-/// and waits for them to exit. An agent with running guests refuses unless `force` is set.
+/// Stops all agents of a runtime directory and waits for them to exit. This includes agents with another
+/// mount namespace, root or afield version. An agent with running guests refuses unless `force` is set.
 pub fn stop(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     let mut outcome = Stopped::None;
     // Stop the remaining agents even if one refuses.

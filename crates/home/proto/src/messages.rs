@@ -30,7 +30,7 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// Returns the greeting of this build.
+    /// Returns the handshake message with this binary's protocol and program versions.
     pub fn ours() -> Self {
         Self {
             protocol: PROTOCOL,
@@ -64,11 +64,11 @@ pub enum Request {
     Status,
     /// Time null RPCs to a node. Answered by [`Answer::Measured`].
     Measure {
-        /// The node to call.
+        /// The node whose RPC latency is to be measured.
         place: Place,
         /// The node's name as given by the user.
         place_name: String,
-        /// Number of calls to make.
+        /// Number of remote procedure calls to time.
         calls: u32,
     },
     /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes.
@@ -132,8 +132,8 @@ pub struct RunRequest {
     /// Number of nodes that can be started with the login command configured in `place`. The job may run on
     /// any of them.
     pub instances: u32,
-    /// Index of the sandbox on the node in which to run; each has its own session. Nonzero if the job's pid
-    /// is taken in all earlier ones.
+    /// Index of the sandbox on the node in which the job is to run. Each sandbox has its own session. The
+    /// index is 0 unless the job's pid is already in use in all lower-numbered sandboxes.
     pub sandbox: u32,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
@@ -143,11 +143,12 @@ pub struct RunRequest {
     pub stay: bool,
     /// Whether the job may start at home instead and dispatch its programs to the node.
     pub may_start_at_home: bool,
-    /// Whether the client can restart the job under a supervisor process, in case only an ancestor may trace
-    /// it to migrate it home.
+    /// Whether the client can restart the job as the child of a supervisor process. Migrating the job home
+    /// needs this on systems where only ancestors may trace a process.
     pub may_have_parent: bool,
-    /// The supervisor, if any: a parent process that may trace the job in order to migrate it home. An empty
-    /// frame follows, carrying the channel on which the supervisor learns of processes that migrate home.
+    /// The job's supervisor, if any: a parent process that may trace the job in order to migrate it home. If
+    /// set, an empty frame follows this request. It carries the socket on which the agent notifies the
+    /// supervisor of processes that migrate home.
     pub parent: Option<ParentSupervisor>,
     /// Whether a descriptor of the working directory is attached, because no path leads to it.
     pub directory: bool,
@@ -173,7 +174,7 @@ pub enum Answer {
     Nodes(Vec<NodeState>),
     /// A status update for a queued job.
     Turn(QueueStatus),
-    /// The queued jobs, or `None` if the given process is not queued.
+    /// The queued jobs, or `None` if the request was to change a job that is not in the queue.
     Queue(Option<Vec<Queued>>),
     /// The progress of a migration.
     Moving(Progress),
@@ -239,7 +240,7 @@ pub struct Capacity {
 pub struct RemoteUsage {
     /// The program's pid.
     pub pid: u32,
-    /// CPU time.
+    /// CPU time that the program used on the node.
     pub cpu: Duration,
     /// Peak resident set size.
     pub memory_bytes: u64,
@@ -258,7 +259,7 @@ pub enum ToDeputy {
     Copying {
         /// Bytes sent so far.
         sent: u64,
-        /// Total bytes to send.
+        /// Total bytes to send in order to copy the afield binary to the node.
         total: u64,
     },
     /// The job is about to start on the node. The handles that identify its inherited open files are numbered
@@ -387,7 +388,8 @@ pub enum ToDeputy {
         flags: u32,
         /// The initial file offset. Ignored if negative.
         offset: i64,
-        /// Whether the descriptor is already an open file, to be used directly along with its locks.
+        /// Whether the attached descriptor is a normal open file rather than `O_PATH`. If so, the deputy uses
+        /// it without reopening it, which preserves its locks.
         is_open: bool,
     },
     /// The attached descriptor is the guest's new working directory.
@@ -408,7 +410,7 @@ pub enum ToDeputy {
     LocksMoved(Vec<(u64, u64)>),
     /// Send the agent a duplicate of a handle's descriptor. Answered by [`FromDeputy::Shared`] (same `id`).
     Share {
-        /// The handle to share.
+        /// The handle of the open file whose descriptor the agent needs.
         handle: u64,
     },
     /// Send the agent a connection's descriptor, so that it takes over sending the connection's data and
@@ -418,7 +420,8 @@ pub enum ToDeputy {
         /// The connection's handle.
         handle: u64,
     },
-    /// Register the attached descriptor, which the guest received from another guest.
+    /// Add the attached descriptor to the deputy's table of open files. The guest received it from another
+    /// guest.
     Take {
         /// The handle to assign to the descriptor.
         handle: u64,
@@ -451,7 +454,8 @@ pub enum ToDeputy {
 pub struct LockRequest {
     /// The file's inode id in the file service.
     pub node: u64,
-    /// The access mode (`O_ACCMODE`). A file may be open in several modes.
+    /// The access mode (`O_ACCMODE` bits) of the descriptor to lock through. The guest may have the same file
+    /// open in several modes.
     pub access: u32,
     /// Whether the file's descriptor is attached. It is sent only once, since closing a duplicate would
     /// release all locks.
@@ -515,11 +519,12 @@ pub enum FromDeputy {
         pid: u32,
     },
     /// The deputy's first message. Carries a semaphore `eventfd` that the deputy increments before it
-    /// dequeues signals or readiness events.
+    /// dequeues signals or readiness events, so that the agent knows that some are on their way.
     EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
-    /// All events dequeued since the deputy last incremented its `eventfd` have been sent.
+    /// The deputy has forwarded the signals and readiness events that it dequeued. It announced them
+    /// beforehand by incrementing an `eventfd` shared with the agent.
     EventsFlushed,
     /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
     /// while events are pending.
@@ -532,7 +537,8 @@ pub enum FromDeputy {
         handle: u64,
         /// The ready events, as `POLL*` bits.
         events: u32,
-        /// The sequence number of the readiness sample.
+        /// The sequence number of the deputy's poll that found these events. It distinguishes newer readiness
+        /// reports from older ones.
         sequence: u32,
     },
     /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
@@ -571,7 +577,7 @@ pub enum FromDeputy {
         pid: u32,
     },
     /// Reply to [`ToDeputy::PrepareRestore`]: the deputy's credentials, or an error message. On success, a
-    /// socket to the process forked to test the restore is attached.
+    /// socket is attached. It leads to a child that the deputy forked to test restoring the guest at home.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
@@ -601,8 +607,8 @@ pub struct RestoreSpec {
     /// The guest's descriptors. A file's `node` field is an index into the files that the agent sent
     /// beforehand.
     pub descriptors: Vec<Descriptor>,
-    /// The guest's mapped files, encoded like `descriptors`. They are opened above all of its descriptors,
-    /// starting at `afield_deputy::restore::first_mapped`.
+    /// The files that the guest has mapped, encoded like `descriptors`. They are opened at descriptor numbers
+    /// above all of the guest's own, starting at `afield_deputy::restore::first_mapped`.
     pub mapped: Vec<Inherited>,
     /// The index of the executable in `mapped`.
     pub program: u32,
@@ -619,7 +625,8 @@ pub struct RestoreSpec {
     pub locked: Vec<u64>,
 }
 
-/// Identifies to the agent a supervisor that is the parent of the job's first process.
+/// Describes a job's supervisor to the agent. Used when the supervisor is the parent of the job's first
+/// process.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
     /// The supervisor's pid.

@@ -1,4 +1,5 @@
-//! The agent's reports to commands about processes, nodes, links and moves.
+//! Status data that the agent returns to afield's commands. It describes processes, nodes, links and
+//! migrations.
 
 use std::time::Duration;
 
@@ -107,7 +108,8 @@ pub struct Explained {
     pub pid: u32,
     /// Pid of the job's first process.
     pub job: u32,
-    /// Arguments of the process, joined by spaces, or those of the job's first process if it has exited.
+    /// The queried process's arguments, joined by spaces. If that process has exited, those of the job's
+    /// first process are used.
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
@@ -228,7 +230,7 @@ pub enum Progress {
     Precopy(u64),
     /// The process's threads are being stopped.
     Stopping,
-    /// The target is creating the process.
+    /// The destination machine is creating its copy of the migrating process.
     Making,
     /// This many bytes of memory have reached the target.
     Copying(u64),

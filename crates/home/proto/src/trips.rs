@@ -22,7 +22,7 @@ pub enum Cause {
     Miss,
     /// The node asked whether its cached data is still valid.
     Revalidation,
-    /// A synchronous change to a file or directory, or the preparation for one.
+    /// The guest waited for home to modify, sync or lock a file or directory, or to open a file for writing.
     Change,
     /// A system call executed at home, or an operation on a descriptor held there.
     HomeCall,

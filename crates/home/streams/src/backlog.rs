@@ -44,7 +44,7 @@ pub enum Disposition {
     Ended(Vec<DeferredFrame>),
 }
 
-/// The properties of a stream request that affect its ordering.
+/// A guest's request on a stream, with the properties that decide whether it must wait for earlier writes.
 pub struct Request<'a> {
     pub kind: Kind,
     pub id: u64,
@@ -83,7 +83,8 @@ impl Flow {
         })
     }
 
-    /// Defers a request until everything before it has completed.
+    /// Queues a request until the stream's earlier writes and requests have completed. Rejects it if the
+    /// queue is full.
     pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Disposition {
         self.waiting_bytes += payload.len();
         if self.waiting_bytes > BUFFERED_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
@@ -95,7 +96,7 @@ impl Flow {
         Disposition::Kept
     }
 
-    /// Dequeues the next deferred request.
+    /// Dequeues the oldest request that was waiting for earlier writes to the stream.
     pub fn free(&mut self) -> Option<DeferredFrame> {
         let next = self.waiting.pop_front();
         self.freed = next.as_ref().map(|next| next.id);

@@ -26,13 +26,15 @@ use crate::readers::OtherReaders;
 /// Such waste occurs when reads are larger than the read-ahead, or concurrent with writes.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
-/// Maximum number of new bytes per peek. A peek also rereads the bytes already sent to the node.
+/// Maximum number of new bytes that one `MSG_PEEK` read fetches for read-ahead. Each such read also returns
+/// the bytes already sent to the node.
 const PEEK_BYTES: usize = 512 << 10;
 
 /// Maximum receive buffer size to request from home's kernel, as far as its settings allow.
 const RECEIVE_BUFFER_BYTES_MAX: usize = WINDOW_BYTES;
 
-/// Maximum number of bytes buffered per connection.
+/// Maximum bytes of unwritten data, or of queued requests, that home buffers for one connection. Exceeding it
+/// is an error.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
 /// The node has sent far more data than its write credit allows.
@@ -45,15 +47,16 @@ pub struct CreditExceeded;
 struct ReportedState {
     ready: PollFlags,
     more: bool,
-    /// Some written data had not yet reached home's kernel.
+    /// Whether some of the guest's written data had not yet reached home's kernel when this state was sent to
+    /// the node.
     behind: bool,
     /// Total bytes received since the connection was established.
     arrived: u64,
-    /// If the node reads the socket directly: the bytes that it may read, counted from its read position when
-    /// home last sent the stream's complete state.
+    /// Number of bytes that a node with direct access to the socket may read. The count starts at the read
+    /// position of home's last full state update.
     available: u64,
     limit: u64,
-    /// Write credit that remained at the time of the report.
+    /// Bytes that the node could still write without waiting for home when this state was sent to it.
     credit: u64,
 }
 
@@ -65,8 +68,8 @@ enum DirectRead {
     /// Direct reading is about to start: the socket's descriptor is passed to the node with the next stream
     /// update.
     Soon,
-    /// The node reads the socket directly. Holds the total bytes that had been read from it when home last
-    /// sent the stream's complete state.
+    /// The node reads the socket directly. Holds the socket's read position, in bytes, at home's last full
+    /// state update.
     Since(u64),
 }
 
@@ -82,7 +85,7 @@ pub struct UpdateBuffer<'a> {
     pub fd_channel: Option<&'a FdChannel>,
 }
 
-/// Queries about the guests that hold a stream.
+/// Callbacks that report the state of the guests that have a stream open.
 pub struct Guests<'a> {
     /// Returns whether a guest that holds the stream has a pending signal or other event, which must reach
     /// the node before newly received data.
@@ -117,7 +120,7 @@ pub struct Flow {
     /// Total write credit consumed by write-behind.
     spent: u64,
     /// Home has invalidated the node's cached state of the stream, and the node has made no request since.
-    /// Its reports of read-ahead that the guest consumed may still be in flight.
+    /// Messages in which the node reports consumed read-ahead may still be in flight.
     invalidated: bool,
     /// Read-ahead and write-behind are disabled.
     disabled: bool,
@@ -161,7 +164,8 @@ const BROKEN: PollFlags = PollFlags::PRI
     .union(PollFlags::NVAL);
 
 impl Flow {
-    /// Creates the state for a connection. `here` allows passing the socket itself to the node.
+    /// Creates the read-ahead and write-behind state for a connection. If `here` is set, the node runs on
+    /// home's machine and may be passed the socket itself.
     pub fn new(file: OwnedFd, peer: Option<SocketAddr>, writes: bool, here: bool) -> Self {
         let is_local = rustix::net::sockopt::socket_domain(&file) == Ok(AddressFamily::UNIX);
         let writes = writes && stream::is_established(file.as_fd());
@@ -198,7 +202,7 @@ impl Flow {
         }
     }
 
-    /// Creates the state for a write-only stream.
+    /// Creates the write-behind state for a write-only pipe, terminal or file.
     pub fn output(file: OwnedFd, output: Output) -> Self {
         Self {
             output: Some(output),
@@ -207,7 +211,7 @@ impl Flow {
         }
     }
 
-    /// Creates the state for a read-only pipe.
+    /// Creates the read-ahead state for a read-only pipe.
     pub fn input(file: OwnedFd, input: Input) -> Self {
         Self {
             input: Some(input),
@@ -452,8 +456,8 @@ impl Flow {
         }
     }
 
-    /// If the node reads the socket directly, returns the total bytes that had been read from it when home
-    /// last sent the stream's complete state.
+    /// Returns the socket's read position, in bytes, as of home's last full state update to the node. Returns
+    /// `None` unless the node reads the socket directly.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -477,15 +481,17 @@ impl Flow {
         left
     }
 
-    /// Replaces the buffer of peeked data.
+    /// Stores `bytes`, which were read from the stream without consuming them, as the read-ahead data to send
+    /// to the node next.
     fn set_peeked(&mut self, bytes: &[u8]) {
         self.peeked.clear();
         self.peeked.extend_from_slice(bytes);
         self.peeked_sent = 0;
     }
 
-    /// Returns the number of unread bytes, including those already sent to the node, or `None` if another
-    /// process has consumed some. Peeks at further data if the node needs more.
+    /// Returns the stream's number of unread bytes, including those already sent to the node, or `None` if
+    /// another process has consumed some. If the node needs more read-ahead, also copies further data without
+    /// consuming it.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;
@@ -653,7 +659,7 @@ impl Flow {
         true
     }
 
-    /// Discards the unwritten backlog.
+    /// Discards the data that guests have written but home's kernel has not yet accepted.
     pub fn abandon(&mut self) {
         self.backlog.clear();
         self.pieces.clear();

@@ -17,7 +17,8 @@ const PIECE_BYTES: usize = 64 << 10;
 /// State for peeking at a pipe's contents.
 #[derive(Debug)]
 pub struct Input {
-    /// A scratch pipe of at least the same capacity, the target of `tee`.
+    /// Both ends of a scratch pipe into which `tee` copies the input pipe's data. It is grown to at least the
+    /// input pipe's capacity.
     copy: (OwnedFd, OwnedFd),
     size: usize,
     flags: ReadWriteFlags,
@@ -39,7 +40,8 @@ impl Input {
         Some((input, pipe))
     }
 
-    /// Grows the scratch pipe to the capacity of `pipe`.
+    /// Grows the internal pipe that receives copies of the data in `pipe`, so that it can hold all of that
+    /// data.
     fn fit(&mut self, pipe: BorrowedFd<'_>) -> rustix::io::Result<()> {
         let size = fcntl_getpipe_size(pipe)?;
         if size > self.size {

@@ -15,13 +15,16 @@ use rustix::termios::{LocalModes, isatty, tcgetattr};
 /// Capacity to which a pipe with heavy remote traffic is enlarged. This is the limit for unprivileged users.
 pub(crate) const PIPE_BYTES: usize = 1 << 20;
 
-/// Write credit for a terminal. Its queue holds only a few KiB, and the agent buffers the rest.
+/// Bytes that a guest may write to a terminal without waiting for home. The terminal's queue holds only a few
+/// KiB, and the agent buffers the rest.
 const TERMINAL_BYTES: usize = 32 << 10;
 
-/// Write credit for a regular file between checks of free disk space.
+/// Maximum bytes that a guest may write to a regular file without waiting for home. Free disk space is
+/// checked before more is allowed.
 const FILE_BYTES: usize = 4 << 20;
 
-/// Write credit for a regular file after a write blocked on the disk, which stalls all guests of the node.
+/// The reduced write-behind allowance, in bytes, for a regular file after a write to it blocked on the disk.
+/// Such a write stalls all guests of the node.
 const SLOW_FILE_BYTES: usize = 256 << 10;
 
 /// How long write-behind is suspended after a slow write. Deputies write meanwhile, blocking only their own
@@ -191,7 +194,8 @@ fn supports_nowait(release: &str) -> bool {
     (numbers.next(), numbers.next()) >= (Some(6), Some(4))
 }
 
-/// Returns how many bytes a pipe accepts regardless of write sizes. Small writes may leave pages half empty.
+/// Returns how many bytes can be written to a pipe without blocking, whatever the sizes of the writes. This
+/// is less than the free space, since small writes may leave pages half empty.
 fn pipe_credit(pipe: BorrowedFd<'_>, written: u64) -> rustix::io::Result<usize> {
     let mut size = fcntl_getpipe_size(pipe)?;
     if size < PIPE_BYTES && written > size as u64 {

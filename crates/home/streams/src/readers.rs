@@ -77,7 +77,7 @@ struct Uses {
 }
 
 impl Uses {
-    /// Adds the access mode of the process's descriptor `number`.
+    /// Records whether process `pid` can read or write the pipe through its descriptor `number`.
     fn add(&mut self, pid: u32, number: &str) {
         let information = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}")).unwrap_or_default();
         let flags = information.lines().find_map(|line| line.strip_prefix("flags:"));

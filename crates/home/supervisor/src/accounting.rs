@@ -28,7 +28,8 @@ struct Account {
     started: u64,
     parent: u32,
     total: Usage,
-    /// The part of `total` used by children that have been reaped and whose own records are removed.
+    /// The part of `total` that reaped children used. A child's usage is added here when its own record is
+    /// removed.
     reaped: Usage,
 }
 
@@ -167,7 +168,7 @@ impl Accounting {
     }
 }
 
-/// Adds to a `struct rusage` in the memory of a stopped thread.
+/// Adds `usage` to the `struct rusage` at `address` in a stopped thread's memory.
 fn add_to_rusage(thread: u32, address: u64, mut usage: Usage) -> io::Result<()> {
     /// Byte range of the `struct rusage` fields that [`Usage`] lacks, such as the block I/O counts.
     const OTHER_FIELDS: std::ops::Range<usize> = 80..128;

@@ -24,7 +24,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
-    /// A migration waiting for the program to permit tracing, and the thread that will grant it.
+    /// A planned migration that waits until the program allows the agent to trace it, with the id of the
+    /// thread that will be made to allow this.
     awaiting_permission: Option<(u32, PlannedMove)>,
     /// Number of completed migrations.
     pub moves: u64,
@@ -74,8 +75,8 @@ impl Balance {
 }
 
 impl Supervisor {
-    /// Returns when [`balance`](Self::balance) is next due. Needed only for programs on nodes, since those at
-    /// home are polled anyway.
+    /// Returns when the supervisor must wake up to run [`balance`](Self::balance). Returns `None` during a
+    /// migration, or if all programs run at home, where sampling them wakes it anyway.
     pub(crate) fn next_balance(&self) -> Option<Instant> {
         let is_worth_it = !self.balance.is_moving() && self.running.any_remote();
         is_worth_it.then_some(self.balance.next)
@@ -131,7 +132,8 @@ impl Supervisor {
             && Scope::current() == Scope::Descendants
     }
 
-    /// Interrupts a thread of `process` so that it can grant tracing permission. Returns the thread id.
+    /// Attaches to a runnable thread of `process` and interrupts it, in order to inject a call that lets the
+    /// agent trace the process. Returns the thread id.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
         let thread = caller::runnable_thread(process)?;
         if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
@@ -146,8 +148,8 @@ impl Supervisor {
         sys::interrupt(thread).ok().map(|()| thread)
     }
 
-    /// Injects `PR_SET_PTRACER` for the agent into a stopped thread. Returns the signal to resume the thread
-    /// with.
+    /// Lets the agent trace a process, by making its stopped thread call `prctl(PR_SET_PTRACER)`. Returns the
+    /// signal to resume the thread with.
     pub(crate) fn allow_agent(&self, thread: u32) -> i32 {
         let agent = self.agent.as_ref().and_then(Connection::agent);
         // If this fails, the agent reports why it cannot migrate the program.
@@ -159,8 +161,8 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Starts a migration that was waiting for the program to let the agent trace it, once the supervisor has
-    /// detached from the thread that granted this.
+    /// Starts a migration that was waiting for the program to let the agent trace it. Does nothing while the
+    /// supervisor is still injecting the call that grants this permission.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);

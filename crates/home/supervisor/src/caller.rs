@@ -151,7 +151,7 @@ impl ProcessContext {
         identity(file) == self.program
     }
 
-    /// Returns whether `process` has the same namespaces, root and user.
+    /// Returns whether `process` has the namespaces, root directory and user recorded in `self`.
     pub fn matches(&self, process: u32) -> bool {
         Self::of(&process.to_string()).is_ok_and(|other| {
             (other.namespaces, other.root, other.user) == (self.namespaces, self.root, self.user)

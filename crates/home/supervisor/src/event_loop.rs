@@ -56,12 +56,13 @@ const RETURNED: u64 = 4 << 32;
 /// this supervisor.
 const LOAN: u64 = 5 << 32;
 
-/// The processes that a supervisor watches, choosing a machine for each program that they execute.
+/// The set of processes under a supervisor's control. The supervisor chooses a machine for each program that
+/// they execute.
 #[derive(Debug)]
 pub enum Supervised {
     /// The supervisor's child and its descendants, with the listener of their seccomp filter.
     Child(u32, OwnedFd),
-    /// Processes that migrate home from a node.
+    /// Only processes that migrate home from a node are supervised. The agent announces them on this channel.
     Returned(ReturnChannel),
     /// A job whose first process is the supervisor's child but starts on a node. Its processes are supervised
     /// once they migrate home.
@@ -90,13 +91,15 @@ impl Listener {
 /// The stage of a traced process that is being sent to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The process is executing its original program at home, using this path.
+    /// The process is in its own `execve` call, which has not yet been redirected to afield. Holds the path
+    /// passed to the call.
     Executing(Vec<u8>),
     /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
     /// The process is executing afield through the injected `execve`.
     Redirected(Box<Undo>),
-    /// The process is to grant the agent tracing permission for a migration.
+    /// The supervisor is stopping the process to inject a `prctl` call that lets the agent trace and migrate
+    /// it.
     GrantingPtrace,
 }
 
@@ -107,7 +110,8 @@ pub(crate) struct Traced {
     pub(crate) since: Instant,
 }
 
-/// The supervisor's dispatch state for one node.
+/// A node to which the supervisor sends programs: its name, the encoded parameters for starting a program
+/// there, and the number sent so far.
 #[derive(Debug)]
 struct Node {
     name: String,
@@ -447,7 +451,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Handles a call that reads the resource usage of children.
+    /// Handles an intercepted `wait4` or `getrusage`, so that its result includes the resources that children
+    /// used on nodes.
     fn account(&mut self, call: &Notification) {
         // Deputies do their own accounting.
         if std::fs::metadata(format!("/proc/{}/exe", call.thread))

@@ -83,8 +83,8 @@ pub struct Spread {
 pub struct HomeStart {
     /// The program identity used to recognize later runs of the job.
     pub program: Program,
-    /// The time that an earlier run on the node spent waiting for replies from home. If this run uses more
-    /// CPU time than that, the next starts on the node again.
+    /// The time that an earlier run on the node spent waiting for replies from home. If the current run at
+    /// home uses that much CPU time, the job's next run starts on the node again.
     pub lost: Duration,
 }
 
@@ -168,10 +168,11 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Makes this process the parent of a job that starts on the only node of `spread`, and its supervisor if the
-/// job migrates home. Used on systems where only ancestors may trace a process. `execute` becomes the job's
-/// root deputy or returns an exit code. This process exits with the job's status, and the job is killed if
-/// this process dies.
+/// Forks a job that starts on the only node of `spread`. This process stays its parent, and supervises it if
+/// it migrates home. Used on systems where only ancestors may trace a process.
+///
+/// `execute` runs in the child: it becomes the deputy of the job's first process, or returns an exit code.
+/// This process exits with the job's status, and the job is killed if this process dies.
 ///
 /// The preconditions of [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
@@ -227,8 +228,8 @@ struct InheritedSignals {
 }
 
 impl InheritedSignals {
-    /// Forks the job's first process. The child keeps the inherited settings, closes `ours`, and exits with
-    /// the result of `first`.
+    /// Forks the job's first process. The child keeps the signal settings that the supervisor inherited,
+    /// closes the socket `ours`, and exits with the result of `first`.
     fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
         let inherited = Self {
             mask: masks::set_blocked(masks::ALL),

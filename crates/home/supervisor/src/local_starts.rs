@@ -10,10 +10,11 @@ use afield_sched::HomeStarts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Maximum time to wait for the file's lock. A supervisor cannot serve its job while it waits.
+/// Maximum time to wait for the lock on the stored list of jobs to start at home. A supervisor cannot serve
+/// its job while it waits.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Interval between attempts to acquire the lock.
+/// Interval between attempts to lock the stored list of jobs to start at home.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Returns the path of the `starts` file, which lists jobs to start at home instead of on their node. It is

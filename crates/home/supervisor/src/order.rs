@@ -31,13 +31,13 @@ pub struct Dispatch {
     pub verbose: bool,
     /// The agent's runtime directory.
     pub runtime: Vec<u8>,
-    /// The token, passed as fourth argument of `execve`, by which the supervisor recognizes a fallback to
-    /// home.
+    /// A token to pass as the fourth argument of `execve` if the program cannot start on its node. It tells
+    /// the supervisor that the program is being executed at home instead.
     pub fallback_token: u64,
 }
 
 impl Dispatch {
-    /// Encodes these instructions as a single command-line argument.
+    /// Encodes the parameters for starting the program on its node as one hexadecimal command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_hex(&wire::encode(self)?))
     }

@@ -10,7 +10,7 @@ use afield_link::machine::Cpus;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, RunUsage, Site, Ticket};
 
-/// The round-trip time assumed until one is measured.
+/// The round-trip time to a node that program placement assumes until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// How long to avoid a node after it rejects a program.
@@ -36,13 +36,14 @@ pub struct Placer {
     began: Instant,
     nodes: Vec<Node>,
     home: Load,
-    /// Smoothed number of CPUs demanded by other work at home.
+    /// Moving average of the number of home's CPUs that processes outside this job demand.
     external_load: f64,
     /// When to sample home's load next.
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
     file: PathBuf,
-    /// The update count of the programs' resource profiles at startup. They are saved only if it has changed.
+    /// The change counter of the programs' resource profiles when they were loaded. The profiles are saved
+    /// only if the counter has since advanced.
     changes: u64,
 }
 
@@ -152,8 +153,8 @@ impl Placer {
         }
     }
 
-    /// Samples home's load from other work, at most once per `HOME_SAMPLE_INTERVAL`. `own` returns the number of this
-    /// job's programs to exclude.
+    /// Samples the load that processes outside this job put on home, at most once per `HOME_SAMPLE_INTERVAL`.
+    /// `own` returns how many of the runnable threads to attribute to this job.
     pub fn sample_home_load(&mut self, own: impl FnOnce() -> usize) {
         let now = Instant::now();
         if now < self.home_next {
@@ -190,8 +191,8 @@ impl Placer {
         }
     }
 
-    /// Reports a running program's CPU time on its current machine. `is_ready` means that it is runnable,
-    /// which is known only at home.
+    /// Tells the planner how much CPU time a program has used on its current machine. `is_ready` means that
+    /// the program is runnable, which is known only for programs at home.
     pub fn record_progress(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
         self.planner
             .record_progress(ticket, cpu, is_ready, self.began.elapsed());
@@ -207,7 +208,7 @@ impl Placer {
         Some((relocation.ticket, node))
     }
 
-    /// Reports the result of a migration: its cost, or `None` if it failed.
+    /// Tells the planner how much time a migration cost, or `None` if it failed.
     pub fn relocated(&mut self, cost: Option<Duration>) {
         self.planner.relocated(cost, self.began.elapsed());
     }

@@ -20,7 +20,7 @@ const PROGRAMS_MAX: usize = 16 << 10;
 /// Delay before a program's resource usage is first sampled. The interval then doubles with each sample.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(25);
 
-/// Maximum interval between samples of a program.
+/// Maximum interval between samples of a program's resource usage.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of exit events collected at once.
@@ -37,7 +37,7 @@ pub struct Running {
     pub before: Duration,
     /// The program's resource usage at the last sample.
     pub used: Usage,
-    /// Whether the program has been sampled at least once.
+    /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
     started: Instant,
     next_sample: Instant,
@@ -56,7 +56,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Creates an empty table.
+    /// Creates an empty table of running programs.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             running: HashMap::new(),
@@ -65,12 +65,13 @@ impl Programs {
         })
     }
 
-    /// Returns the internal epoll descriptor, which must stay open.
+    /// Returns the epoll descriptor that watches for the exits of recently started programs. It must stay
+    /// open.
     pub fn descriptor(&self) -> RawFd {
         self.unsampled_epoll.as_raw_fd()
     }
 
-    /// Returns whether another program can be tracked.
+    /// Returns whether the table of running programs is below its size limit.
     pub fn has_capacity(&self) -> bool {
         self.running.len() < PROGRAMS_MAX
     }

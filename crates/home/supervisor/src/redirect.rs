@@ -17,10 +17,12 @@ const CODE: u64 = u64::from_le_bytes([0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0
 /// The code segment selector of 64-bit programs.
 const CODE_SEGMENT: u64 = 0x33;
 
-/// Maximum `argc` of a redirected program. The count is used to locate the environment.
+/// Largest `argc` accepted when patching a process to execute afield instead of its program. The count is
+/// used to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 
-/// Stack space below the arguments that the kernel has already mapped.
+/// Maximum bytes of extra `execve` arguments written to a new program's stack. The kernel has already mapped
+/// this much below the original arguments.
 const STACK_BYTES: usize = 64 << 10;
 
 /// The state to restore if the injected `execve` fails.
@@ -31,8 +33,9 @@ pub struct Undo {
     arguments: u64,
 }
 
-/// Patches a process stopped at its exec event to execute `program` when resumed, with `first` prepended to
-/// its arguments. `pass` is given as the fourth argument of `execve`.
+/// Patches a process stopped at its exec event so that, when resumed, it executes `program` with `first`
+/// prepended to its arguments. `pass` is the token that exempts this `execve` from the seccomp filter, as its
+/// fourth argument.
 pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io::Result<Undo> {
     let registers = sys::registers(pid)?;
     if registers.cs != CODE_SEGMENT {

@@ -30,8 +30,8 @@ use crate::event_loop::{Supervised, Supervisor};
 use crate::order::{from_hex, to_hex};
 use crate::{Spread, caller};
 
-/// The command-line word that runs afield as the supervisor of a job that migrated home. An [`SupervisorArgs`]
-/// follows it, and standard input is the channel from the agent.
+/// The subcommand that runs afield as the supervisor of a job that migrated home. Its argument is an encoded
+/// [`SupervisorArgs`], and its standard input is the channel from the agent.
 pub const SUBCOMMAND: &str = "supervise-returned";
 
 /// The startup parameters that the agent passes to the supervisor.
@@ -166,7 +166,7 @@ impl Supervisor {
         }
     }
 
-    /// Tracks a process that has migrated home, so that it can move back if it becomes CPU-bound.
+    /// Tracks a process that has migrated home, so that it can return to the node if it becomes CPU-bound.
     fn track_returned(&mut self, returned: &Returned) {
         let process = returned.pid;
         let end = Pid::from_raw(process as i32).map(|pid| pidfd_open(pid, PidfdFlags::empty()));

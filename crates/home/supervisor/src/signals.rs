@@ -72,7 +72,8 @@ impl Signals {
         self.descriptor.as_fd()
     }
 
-    /// Returns the internal descriptors, which must stay open.
+    /// Returns the `signalfd` and the socket to the helper process that detects group-directed signals. Both
+    /// must stay open.
     pub fn descriptors(&self) -> [RawFd; 2] {
         [self.descriptor.as_raw_fd(), self.witness_socket.as_raw_fd()]
     }
@@ -102,8 +103,8 @@ impl Signals {
         }
     }
 
-    /// Asks the witness, a helper in the same process group, which signals it has received since its last
-    /// timely reply. Those were sent to the whole group.
+    /// Asks a helper process in the same process group which signals it has received, including those in late
+    /// replies to earlier queries. These signals were sent to the whole group.
     fn query_witness(&mut self) -> io::Result<Set> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number])?;

@@ -11,7 +11,8 @@ use afield_abi::filter::SockFilter;
 const IOCTL_RECEIVE: libc::c_ulong = 0xc050_2100;
 const IOCTL_SEND: libc::c_ulong = 0xc018_2101;
 const IOCTL_SET_FLAGS: libc::c_ulong = 0x4008_2104;
-/// Listener flag that wakes the supervisor on the caller's CPU (Linux 6.6).
+/// Seccomp listener flag that wakes the supervisor on the CPU of the thread whose system call was intercepted
+/// (Linux 6.6).
 const SYNC_WAKE_UP: u64 = 1;
 const WAIT_KILLABLE_RECV: libc::c_ulong = 1 << 5;
 
@@ -132,13 +133,15 @@ pub fn install_filter(pass: u64) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })
 }
 
-/// Asks the kernel to wake the supervisor on the calling thread's CPU, where supported.
+/// Asks the kernel to wake the supervisor on the CPU of the thread whose system call was intercepted, where
+/// supported.
 pub fn wake_near_caller(listener: BorrowedFd<'_>) {
     // SAFETY: the call takes only integer arguments.
     unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SET_FLAGS, SYNC_WAKE_UP) };
 }
 
-/// Receives the next seccomp notification. Fails with `NotFound` if the calling thread has died.
+/// Receives the next seccomp notification. Fails with `NotFound` if the thread that made the intercepted call
+/// has died.
 pub fn receive(listener: BorrowedFd<'_>) -> io::Result<Notification> {
     let mut notification = Notification::default();
     // SAFETY: `notification` has the kernel's layout and is zeroed, as required.
@@ -301,9 +304,9 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments that the call itself ignores: `fourth`, a token by which the
-/// seccomp filter or supervisor recognizes it, and `fifth`, a message for the supervisor. Returns the errno
-/// on failure.
+/// Calls `execve` with two extra arguments that the kernel ignores. The seccomp filter or the supervisor
+/// recognizes the call by the token `fourth`; `fifth` is a message for the supervisor. Returns the errno on
+/// failure.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],

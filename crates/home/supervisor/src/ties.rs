@@ -1,4 +1,4 @@
-//! Recognizes processes that have to stay at home although the planner would send them away.
+//! Recognizes processes that must run at home even if a node has free capacity, such as those under fakeroot.
 
 use std::os::unix::fs::DirEntryExt;
 

@@ -281,7 +281,7 @@ impl Prepared {
         self.new_descriptor.take()
     }
 
-    /// Returns the output buffers in reply order.
+    /// Returns the system call's output buffers, in the order in which the reply to the node carries them.
     pub fn output(&self) -> impl Iterator<Item = &[u8]> {
         self.order
             .iter()

@@ -67,7 +67,7 @@ unsafe extern "C" {
 pub struct Flag(AtomicU32);
 
 impl Flag {
-    /// Resets the flag for a new call.
+    /// Clears the cancellation request, so that the flag can be used for another call.
     #[cfg(test)]
     pub fn clear(&self) {
         self.0.store(0, Ordering::SeqCst);

@@ -29,7 +29,7 @@ pub struct ReceiveBuffers {
     pub name_length: u32,
     /// The buffer for ancillary data. The call truncates it to the received length.
     pub control: Vec<u8>,
-    /// The payload buffer. The call does not truncate it.
+    /// The buffer for the received payload. It is not shortened to the received length.
     pub data: Vec<u8>,
     /// The `MSG_*` flags of the received message.
     pub flags: u32,

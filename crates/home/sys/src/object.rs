@@ -141,9 +141,9 @@ unsafe fn control_raw(flag: &Flag, file: BorrowedFd<'_>, command: u32, argument:
 /// The argument type of an `ioctl` command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operand {
-    /// An integer, or no argument.
+    /// The `ioctl` command takes an integer or no argument.
     Number,
-    /// A pointer to a buffer of this size that contains no pointers.
+    /// The `ioctl` argument points to a buffer of this many bytes, which itself contains no pointers.
     Memory(usize),
 }
 

@@ -142,8 +142,8 @@ pub fn die(status: i32) -> ! {
     exit(128 + (signal & 0x7f))
 }
 
-/// Enables a minimal core dump if the hard limit allows it. The node enforces the guest's own limit. One page
-/// suffices to set the core flag, and the deputy's dump is discarded.
+/// Sets the deputy's core size limit to one page, if the hard limit allows it. That suffices to set the core
+/// dump flag in its wait status; the dump itself is discarded. The node enforces the guest's own limit.
 fn raise_core_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
@@ -192,7 +192,7 @@ pub fn sync_child_attributes(pid: u32) {
     const SCHEDULING_BYTES: usize = 128;
     /// Number of `RLIMIT_*` resources in current kernels.
     const LIMITS: u32 = 16;
-    /// `IOPRIO_WHO_PROCESS`.
+    /// `IOPRIO_WHO_PROCESS`, which makes `ioprio_get` and `ioprio_set` select their target by pid.
     const PROCESS: i32 = 1;
     // SAFETY: the call takes no arguments.
     join_group(pid, unsafe { libc::getpgrp() } as u32);

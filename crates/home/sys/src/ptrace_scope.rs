@@ -3,7 +3,7 @@
 
 use afield_export::files::rights::Rights;
 
-/// Environment variable that overrides the sysctl, so that tests can simulate other systems.
+/// Environment variable that overrides `kernel.yama.ptrace_scope`, so that tests can simulate other systems.
 const VARIABLE: &str = "AFIELD_PTRACE_SCOPE";
 
 /// The capability bit of `CAP_SYS_PTRACE`.
@@ -12,7 +12,7 @@ const CAP_SYS_PTRACE: u64 = 1 << 19;
 /// The set of the user's processes that this process may trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// Any process of the same user.
+    /// This process may trace any process of the same user.
     All,
     /// Only descendants, and processes that have declared this process or an ancestor of it as their tracer
     /// ([`allow_tracer`](crate::signals::allow_tracer)).
@@ -22,7 +22,8 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Returns the scope that applies to the calling process.
+    /// Returns which processes the calling process may trace, given Yama's `ptrace_scope` setting and its own
+    /// privileges.
     pub fn current() -> Self {
         if let Ok(setting) = std::env::var(VARIABLE) {
             return Self::of(&setting, false);

@@ -64,7 +64,7 @@ pub enum BridgeError {
     /// The session journal could not be opened or recovered.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
-    /// Another I/O operation failed.
+    /// An I/O operation that no other variant covers failed.
     #[error("{what}: {source}")]
     Io {
         /// The operation that failed.

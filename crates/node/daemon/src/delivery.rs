@@ -1,5 +1,5 @@
-//! Delivers frames from home in link order, each only after the kernel has applied the invalidations that
-//! precede it ([`barrier`](afield_mount::fs::coherent::barrier)).
+//! Delivers frames from home in the order received. Each frame waits until the node's kernel has applied the
+//! cache invalidations that precede it ([`barrier`](afield_mount::fs::coherent::barrier)).
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use afield_trace::Order;
 use crate::server::Server;
 use crate::session::{SessionError, start};
 
-/// Number of threads that take turns reading the link.
+/// Number of threads that take turns reading frames from the connection to home.
 const READERS: usize = 3;
 
 /// Reads the link until it closes. The calling thread only waits, so that it can end the session even while
@@ -107,8 +107,8 @@ fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<
     }
 }
 
-/// Dispatches a frame without blocking, while the reader has exclusive use of the link. Work that accesses
-/// guest memory is returned to the caller.
+/// Dispatches a frame from home. Must not block, since no other thread can read the link meanwhile. Work that
+/// accesses guest memory is returned to the caller.
 fn take(
     server: &Server,
     endpoint: &Arc<Endpoint<Writer>>,

@@ -1,6 +1,6 @@
-//! Relays packets between a home and the hub through which homes share locks, mailboxes and names on this
-//! node. The hub is an agent of the node's account with its own directory. It starts on first use and exits
-//! when idle.
+//! Relays packets between a home and this node's hub, the process through which homes share locks, mailboxes
+//! and names. The hub is an afield agent that runs under the node's user account, with its own directory. It
+//! starts on first use and exits when idle.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -15,12 +15,12 @@ use afield_link::packets::{self, AUTHORITY_SILENCE_MAX};
 use afield_link::secure::{Fingerprint, SecureStream};
 use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Time that a refused home gets to read the reason.
+/// How long a refused connection stays open, so that the home can read the reason for the refusal.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Relays packets between an admitted home and the hub (the process through which homes share locks,
-/// mailboxes and names) until the home disconnects or its key is revoked. A home that is not admitted is sent
-/// the reason.
+/// Relays packets between a home and the hub until the home disconnects or its key is revoked. The hub is the
+/// process through which homes share locks, mailboxes and names. A home that is not admitted is sent only the
+/// reason.
 pub(crate) fn serve(
     directory: Option<&Path>,
     admitted: Result<(), String>,
@@ -52,8 +52,8 @@ pub(crate) fn serve(
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects on a home's behalf to the hub, the process through which homes share locks, mailboxes and names.
-/// Starts the hub if necessary.
+/// Connects to the hub on a home's behalf, starting it if necessary. The hub is the process through which
+/// homes share locks, mailboxes and names.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
     // Identify the home before relaying any of its packets.

@@ -35,8 +35,8 @@ const HOMES_MAX: usize = 1024;
 /// This process's journal and the key fingerprint of the home it serves.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
-/// Enables the journal in `directory` for this process and its children. Kills sessions left by dead daemons
-/// and returns their number.
+/// Makes this process and its children record their sessions in `directory`. Kills the sessions that dead
+/// daemons left behind, and returns how many there were.
 pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
@@ -158,7 +158,7 @@ impl Process {
 pub struct Owner {
     /// Fingerprint of the home's key. Homes with different keys never affect each other.
     pub key: String,
-    /// ID that distinguishes homes with the same key.
+    /// ID that distinguishes homes that authenticate with the same key.
     pub home: u64,
     /// Generation number of the home's agent, which increases each time the agent starts.
     pub epoch: u64,
@@ -188,7 +188,7 @@ pub struct Entry {
     pub namespace: u64,
     /// The daemon that forked the session.
     pub daemon: Process,
-    /// The session process.
+    /// The process that the daemon forked to serve the home's session.
     pub session: Process,
     /// The sandbox's init process, once it exists.
     pub init: Option<Process>,
@@ -368,7 +368,8 @@ impl Journal {
         Ok(file)
     }
 
-    /// Returns the entries of the current boot and pid namespace, and removes all others.
+    /// Returns the session records that belong to the current boot and pid namespace, and deletes the files
+    /// of all others.
     fn entries(&self) -> Vec<(PathBuf, Entry)> {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return Vec::new();
@@ -409,8 +410,8 @@ impl Journal {
         write_atomically(&path, &format!("{}\n", owner.epoch))
     }
 
-    /// Removes the oldest of the files that record each home's agent generation, so that one more fits within
-    /// `HOMES_MAX`.
+    /// Makes space for one more home within `HOMES_MAX` by deleting the oldest `epoch.*` files. Each such
+    /// file records the generation number of one home's latest agent.
     fn forget_oldest(&self) {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return;

@@ -49,7 +49,7 @@ const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 const UNAUTHENTICATED_MAX: usize = 64;
 const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 
-/// How often the daemon checks that connected homes are still admitted.
+/// How often the daemon checks that the keys of connected homes are still authorized.
 const ADMISSION_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often a draining daemon checks for remaining guests.
@@ -62,7 +62,7 @@ const VACATE_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time that an ending session gets to notify its home before it is killed.
 const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time that a refused home gets to read the reason.
+/// How long a refused connection stays open, so that the home can read the reason for the refusal.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Configuration of a node daemon.
@@ -80,7 +80,8 @@ pub struct Options {
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
     pub cache_policy: Policy,
-    /// Directory of the hub through which homes share locks, mailboxes and names. `None` disables sharing.
+    /// State directory of the hub, the service through which several homes share locks, message queues and
+    /// service names. `None` disables sharing.
     pub shared: Option<PathBuf>,
 }
 
@@ -219,7 +220,8 @@ struct Daemon<'a> {
     interrupted: bool,
     /// Deadline set by `SIGTERM`, at which the daemon exits even if guests remain.
     until: Option<Instant>,
-    /// Whether the daemon exits as soon as homes have been notified.
+    /// Whether the daemon has stopped waiting for guests to leave, and exits as soon as its sessions have
+    /// notified their homes.
     stopping: bool,
 }
 
@@ -406,7 +408,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Queues a new connection until its preamble arrives.
+    /// Queues a new connection until the header that selects its session has arrived. Drops it if too many
+    /// connections are unauthenticated.
     fn receive(&mut self, socket: TcpStream, peer: SocketAddr) {
         let strangers = self.sessions.iter().filter(|child| child.key.is_none());
         let all: Vec<IpAddr> = strangers
@@ -429,7 +432,8 @@ impl Daemon<'_> {
         });
     }
 
-    /// Dispatches connections whose preamble is complete.
+    /// Reads the initial header of each newly accepted connection. Once it is complete, starts a session,
+    /// hands the connection to an existing session, or refuses it.
     fn dispatch_pending(&mut self, listener: &TcpListener) {
         let now = Instant::now();
         let mut index = 0;
@@ -571,7 +575,7 @@ fn state_of(path: &Path) -> Option<(SystemTime, u64, u64)> {
     Some((SystemTime::UNIX_EPOCH + changed, found.size(), found.ino()))
 }
 
-/// The resources handed to a new session process.
+/// The id, quota table slot and sockets that the daemon hands to a new session process.
 struct SessionStart {
     session: SessionId,
     place: usize,

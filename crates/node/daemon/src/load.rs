@@ -13,7 +13,8 @@ use tracing::debug;
 
 use crate::admission::{Limits, Quota, resident_bytes};
 
-/// Maximum age at which the previous CPU time sample is reused as the baseline. The minimum is [`SPAN_MIN`].
+/// Maximum age of the previous CPU time sample for it to serve as the start of a load measurement. The
+/// minimum age is [`SPAN_MIN`].
 const SPAN_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum interval between CPU time samples. The kernel counts in 10 ms ticks.

@@ -11,7 +11,7 @@ pub const MANAGER: [&str; 3] = [
     "org.freedesktop.login1.Manager",
 ];
 
-/// Service, object path and interface of the calling user.
+/// D-Bus service, object path and interface of logind's object for the calling user.
 pub const USER: [&str; 3] = [
     "org.freedesktop.login1",
     "/org/freedesktop/login1/user/self",

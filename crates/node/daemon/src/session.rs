@@ -117,10 +117,11 @@ impl From<DispatchError<SessionError>> for SessionError {
     }
 }
 
-/// Limits and resources for serving a home. The default imposes no limits.
+/// The settings and channels with which a session serves one home, such as its guest quota and cache policy.
+/// The default imposes no limits.
 #[derive(Default)]
 pub struct SessionOptions {
-    /// The home's resource limits.
+    /// The node's limits for this home: CPUs, memory, number of guests, priority and permitted hours.
     pub limits: Limits,
     /// The home's quota of guests.
     pub quota: Quota,
@@ -381,7 +382,8 @@ fn serve_sandbox(
     ended
 }
 
-/// Opens the on-disk cache of a home's file contents. The embedded node needs none.
+/// Opens the on-disk cache of a home's file contents. Returns `None` if caching is disabled or unavailable.
+/// The embedded node, which runs on home's machine, needs no cache.
 fn open_store(terms: &SessionOptions) -> Option<Store> {
     let policy = terms
         .cache_policy

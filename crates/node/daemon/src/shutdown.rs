@@ -21,13 +21,14 @@ use crate::logind;
 
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 
-/// Maximum wait for the bus to accept this user.
+/// Read timeout while authenticating to the D-Bus system bus.
 const AUTHENTICATION_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Shortest time between two queries, which bounds the work that other users' messages can cause.
+/// Minimum interval between asking logind whether shutdown has begun. Any D-Bus message triggers that query,
+/// so this bounds the work that other users can cause.
 const QUERY_PERIOD: Duration = Duration::from_millis(100);
 
-/// Number of times that a failing query is tried for one message.
+/// Maximum number of attempts, after each D-Bus message, to ask logind whether shutdown has begun.
 const QUERY_ATTEMPTS: usize = 3;
 
 /// Destination, object path and interface of a method call.
@@ -46,7 +47,8 @@ pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
     })
 }
 
-/// Requests the lock, and calls `has_begun` after each message until it returns true.
+/// Asks logind for an inhibitor lock that delays shutdown, then calls `has_begun` after each D-Bus message
+/// until it returns true. Returns the lock if it was granted.
 fn watch(
     mut bus: UnixStream,
     mut has_begun: impl FnMut() -> io::Result<bool>,

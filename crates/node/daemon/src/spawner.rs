@@ -50,7 +50,8 @@ pub struct PrecopySpawn {
 pub struct DescriptorTransfer {
     /// The guest's descriptors.
     pub descriptors: Vec<Descriptor>,
-    /// The sending end of the target process's descriptor channel.
+    /// The socket over which the descriptors are sent to the process that holds the guest's pre-copied
+    /// memory.
     pub channel: OwnedFd,
     /// Receives the result once all descriptors are sent.
     pub answer: Sender<Result<(), SpawnError>>,

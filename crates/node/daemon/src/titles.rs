@@ -14,10 +14,10 @@ use tracing::debug;
 
 use crate::open_files::ReportedFiles;
 
-/// Polling interval.
+/// How often guests' names, command lines and open files are polled.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A snapshot of the registry entry of a guest to poll.
+/// A guest whose name, command line and open files are polled, as copied from the guest registry.
 #[derive(Debug, Clone, Copy)]
 struct Guest {
     serial: u64,

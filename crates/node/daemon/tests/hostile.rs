@@ -164,7 +164,8 @@ fn a_hostile_home_loses_its_session_and_no_more() {
 }
 
 impl Attacked {
-    /// Asserts that the session still works: starting a program in this home's empty tree fails at `step`.
+    /// Asserts that the session still responds, by starting a program that does not exist and checking that
+    /// startup fails at `step`.
     fn expect_start_of(&mut self, step: &str) {
         let imports = [&NODE_INTERFACE];
         // Call numbers continue from the previous client's.

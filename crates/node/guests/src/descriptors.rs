@@ -36,7 +36,7 @@ pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
 pub enum DescriptorKind {
     /// A proxy file that stands in for a descriptor held at home, identified by this handle.
     Handle(u64),
-    /// A file with any other path.
+    /// A file with a path, other than the proxy files that stand in for descriptors held at home.
     File,
     /// An object without a path, such as a pipe or a socket.
     Private,
@@ -168,8 +168,8 @@ pub struct CurrentCall {
 const SPIN_POLLS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// Maximum wait for a thread to block. Only the sender of an asynchronous request (`io_submit`) may never
-/// block.
+/// Maximum wait for a thread that has caused a FUSE request to block, so that its system call can be read.
+/// Only with asynchronous I/O (`io_submit`) might it never block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits for a thread that has sent a request to block, and returns the system call that it is in. Returns

@@ -38,7 +38,8 @@ impl QuotaTable {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Initializes the slot at index `place` for a new session with no guests.
+    /// Initializes quota table slot `place` for a new session with no guests. `key` identifies the session's
+    /// home, which may run up to `most` guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
         first.copy_from_slice(&key.bytes()[..8]);
@@ -89,7 +90,7 @@ impl QuotaTable {
     }
 }
 
-/// A session's access to the limit on how many guests its home may run on this node.
+/// A session's handle for counting its guests against the maximum that its home may run on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
     ledger: Option<(QuotaTable, usize)>,

@@ -100,7 +100,8 @@ impl SigchldDisposition {
         !self.ignored && self.flags & libc::SA_NOCLDWAIT as u32 == 0
     }
 
-    /// Applies `execve`, which resets the disposition unless the signal is ignored.
+    /// Updates the recorded `SIGCHLD` disposition after `execve`: clears its flags unless the signal is
+    /// ignored.
     pub fn executed(&mut self) {
         if !self.ignored {
             self.flags = 0;
@@ -118,7 +119,8 @@ pub struct Duplicates {
     any: bool,
 }
 
-/// Maximum number of duplicated handles tracked per process.
+/// Maximum number of a process's open files at home that are tracked as having several descriptors. Beyond
+/// that, all are assumed to have several.
 const DUPLICATES_MAX: usize = 4096;
 
 impl Duplicates {
@@ -164,7 +166,7 @@ pub struct Registry {
     descriptors: HashMap<u64, u32>,
 }
 
-/// Maximum number of remembered pidfd inodes.
+/// Maximum number of entries in the map from pidfd inodes to guest pids. The map is cleared when it is full.
 const DESCRIPTORS_MAX: usize = 65536;
 
 /// The guest registry and its lock. The lock is held only for lookups, never across a blocking system call.
@@ -226,8 +228,8 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.injected)
     }
 
-    /// Returns whether the tracer is injecting system calls into the process of `tid`, a thread that it is
-    /// still creating and has not registered.
+    /// Returns whether the tracer is injecting system calls into the process of thread `tid`. Finds the
+    /// process through `/proc`, because the thread is still being created and is not yet registered.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
         let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));

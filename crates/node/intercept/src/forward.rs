@@ -28,8 +28,8 @@ use crate::circuits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
 
-/// Builds the header that tells home which system call requires the guest to migrate home and repeat the call
-/// there.
+/// Builds the header for a system call that can only run at home. It asks home to migrate the guest back, so
+/// that the guest can repeat the call there.
 pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
     CallHeader {
         pid: pid.into(),

@@ -26,7 +26,7 @@ use crate::{SupervisorState, signal_checks, waits};
 pub struct PendingCalls {
     /// Pending calls by frame id.
     calls: Mutex<HashMap<u64, Call>>,
-    /// The most recently assigned frame id.
+    /// The id most recently given to a forwarded call, by which home's reply is matched to it.
     last_id: AtomicU64,
     /// Set once any guest has armed a timer.
     pub(crate) timers: AtomicBool,
@@ -73,7 +73,8 @@ impl Call {
 pub struct Unsent {
     /// The cause of the failure.
     pub errno: i32,
-    /// The call, unless another thread has already taken it.
+    /// The system call that could not be sent to home, or `None` if another thread has already removed it
+    /// from the pending calls.
     pub call: Option<Box<Call>>,
 }
 
@@ -93,7 +94,7 @@ pub enum ReplyAction {
 /// for answering the call.
 pub type Continuation = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Reply) + Send>;
 
-/// Home's reply to an operation.
+/// Home's reply to a forwarded system call or file operation.
 #[derive(Debug)]
 pub struct Reply {
     /// The return value or a negated errno.
@@ -206,7 +207,8 @@ impl SupervisorState {
         }
     }
 
-    /// Interrupts a call if it is marked as cancelled, which can happen before it is sent.
+    /// Interrupts a forwarded call if its cancellation was requested. Such a request can arrive before the
+    /// call has been sent to home.
     pub fn cancel_if_wanted(&self, id: u64) {
         let pid = self
             .calls()
@@ -223,7 +225,7 @@ impl SupervisorState {
         }
     }
 
-    /// Asks a deputy to close an object that its guest will not receive.
+    /// Asks a deputy to close a file or socket at home for which its guest will not get a descriptor.
     pub fn close_object(&self, pid: u32, handle: u64) {
         if let Err(errno) = handles::send_operation(&self.mount, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
             debug!("closing object {handle}: errno {errno}");

@@ -22,7 +22,7 @@ use afield_guests::sys::seccomp::Listener;
 
 use crate::installer::{HeldDescriptor, Installer};
 
-/// Maximum number of descriptors in flight.
+/// Maximum number of descriptors that guests have sent to each other (`SCM_RIGHTS`) but not yet received.
 const IN_FLIGHT_MAX: usize = 4096;
 
 /// Descriptors in transit between guests. They stay on the node, indexed by an id that travels through home's
@@ -139,8 +139,8 @@ impl DescriptorsInFlight {
         Some(InstalledDescriptor { number, in_socket })
     }
 
-    /// Calls `inspect` with the number and `/proc` link target of each descriptor that the session holds,
-    /// skipping the ids in `but`. Stops at the first error.
+    /// Calls `inspect` with the number and `/proc` link target of each descriptor that this process holds in
+    /// transit between guests, skipping the ids in `but`. Stops at the first error.
     pub fn check<E>(
         &self,
         but: &[u64],

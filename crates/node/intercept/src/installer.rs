@@ -59,10 +59,10 @@ const WRITE_OUT: u32 = 5;
 /// Request to hold a copy of a guest's descriptor under the id in `handle`. The `listener` field carries the
 /// descriptor number and `notification` the sandbox pid. Replies like [`INSTALL`].
 const HOLD: u32 = 6;
-/// Installs the descriptor held under the id `handle` in the blocked process. If `offset` is 1, init retains
-/// its copy. Replies like [`INSTALL`].
+/// Request to install a descriptor that init holds under the id `handle` in the guest blocked on a seccomp
+/// notification. If `offset` is 1, init retains its copy. Replies like [`INSTALL`].
 const INSTALL_HELD: u32 = 7;
-/// Closes the descriptor held under the id `handle`.
+/// Request to close the descriptor that init holds under the id `handle`, in transit between guests.
 const DROP_HELD: u32 = 8;
 
 /// Request to open a path with `flags` and install the descriptor in the blocked process. The path follows
@@ -70,8 +70,9 @@ const DROP_HELD: u32 = 8;
 /// `offset`, unless negative, the required device number. Replies like [`INSTALL`].
 const OPEN: u32 = 9;
 
-/// Request to open home's file `handle` at `offset` and substitute it for descriptors of blocked processes.
-/// These follow as [`Target`]s, whose count is in the `answers` field. Replies with the number replaced.
+/// Request to open home's file `handle` at `offset` and install it over existing descriptors of guests. The
+/// descriptors to replace follow the request as [`Target`]s, and the `answers` field carries their count.
+/// Replies with the number replaced.
 const REPLACE: u32 = 10;
 
 /// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
@@ -113,7 +114,7 @@ pub struct Installer {
 /// A descriptor to install in a guest, for a file or socket that is open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewDescriptor {
-    /// The object's handle, already registered with the FUSE server.
+    /// Handle of the file or socket open at home, already registered with the FUSE server.
     pub handle: u64,
     /// Open flags. `O_CLOEXEC` is the only per-descriptor flag among them.
     pub flags: u32,
@@ -126,11 +127,11 @@ pub struct NewDescriptor {
 /// Identifies a file of home's tree to open for a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedFile<'a> {
-    /// The expected inode number.
+    /// The inode number that the file opened by path must have.
     pub inode: u64,
     /// The expected device number inside the sandbox, if known.
     pub device: Option<u64>,
-    /// The path at which the file is expected.
+    /// The path that the sandbox's init opens to find the file.
     pub path: &'a [u8],
 }
 
@@ -149,8 +150,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Picks the start of a random handle range for this session. Ranges must differ because a migrated guest
-/// keeps the handles from its previous node.
+/// Picks the start of a random range from which this session numbers the files and sockets that it opens at
+/// home. Sessions need different ranges, because a migrated guest keeps the handles from its previous node.
 fn first_handle() -> u64 {
     const RANGE_BITS: u32 = 26;
     let random = RandomState::new().build_hasher().finish();
@@ -295,7 +296,8 @@ impl Installer {
         })
     }
 
-    /// Asks init to close a held descriptor that will never be received.
+    /// Asks the sandbox's init to close a descriptor that it holds in transit between guests, because it will
+    /// never be received.
     pub fn drop_held(&self, promise: u64) {
         let request = InitRequest {
             opcode: DROP_HELD,
@@ -334,11 +336,11 @@ impl Installer {
         self.ask_with(request, sought.path)
     }
 
-    /// Redirects the `targets` descriptors to a home object, and returns how many were replaced. Blocks on
-    /// init and on closing the previous files.
+    /// Points the guest descriptors in `targets` at a file or socket open at home, and returns how many were
+    /// replaced. Blocks until the sandbox's init has done so and the previous files are closed.
     ///
     /// # Errors
-    /// The object cannot be opened.
+    /// The file or socket cannot be opened.
     pub fn replace(&self, gift: NewDescriptor, targets: &[Target]) -> io::Result<usize> {
         let request = InitRequest {
             opcode: REPLACE,
@@ -405,7 +407,8 @@ impl AsFd for Helper {
 }
 
 impl Helper {
-    /// Creates a helper that serves the session at the other end of `channel`.
+    /// Creates the server, in the sandbox's init, for the session's requests on `channel` to install
+    /// descriptors in guests.
     pub fn new(channel: UnixStream) -> Self {
         Self {
             channel,
@@ -415,8 +418,8 @@ impl Helper {
         }
     }
 
-    /// Serves the session's next request. `hidden` is the directory of home objects, and `roots` has a
-    /// directory on each FUSE connection.
+    /// Serves the session's next request in the sandbox's init. `hidden` is the directory whose files stand
+    /// in for descriptors held at home, and `roots` has a directory on each FUSE connection.
     ///
     /// # Errors
     /// The session is gone.

@@ -55,7 +55,8 @@ pub(super) enum Verdict {
     Later,
 }
 
-/// Converts the result of sending a call to home into a verdict.
+/// Returns `Verdict::Later` (the guest is answered when home replies) if a call was sent to home, or the
+/// errno if sending failed.
 pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, i32> {
     asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
 }

@@ -101,9 +101,10 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl SyscallSupervisor {
-    /// Handles `readlink` on `/proc/PID/fd`, so that files and sockets open at home show the same target as
-    /// there. `found` means that the kernel has already read such a link and the tracer reissued the call
-    /// under a pseudo system call number, which the kernel cannot execute.
+    /// Handles `readlink` in `/proc/PID/fd`, so that files and sockets open at home show the target that they
+    /// have at home. `found` means that the kernel has already read such a link, and the tracer has reissued
+    /// the call to correct the result. The reissued call has a pseudo system call number, so the kernel
+    /// cannot execute it.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,
@@ -232,8 +233,9 @@ impl SyscallSupervisor {
         }
     }
 
-    /// For an ACL query, returns the cached inode of `path`, or zero. Directory listings query every file's
-    /// ACL, so home uses the inode to report which sibling files have none.
+    /// If `getxattr` asks for a POSIX ACL, returns the cached FUSE inode id of `path`; otherwise, or if it is
+    /// not cached, zero. Home uses the id to report which files in the same directory have no ACL, since
+    /// directory listings query every file.
     ///
     /// # Errors
     /// The cached errno, if home has already reported that the file lacks this ACL.
@@ -442,9 +444,9 @@ impl SyscallSupervisor {
         self.forward(notification, tid, pid, nr::GETCWD, arguments, ReplyAction::Answer)
     }
 
-    /// Returns a thread's working directory, NUL-terminated, if every component is cached and covered by
-    /// home's invalidations. `path` is the name according to the node's kernel, which may be stale after a
-    /// rename or removal.
+    /// Returns a thread's working directory, NUL-terminated, if the node's lookup cache confirms every
+    /// component and home would report changes to them. `path` is the name according to the node's kernel,
+    /// which may be stale after a rename or removal.
     fn cached_working_directory(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
         let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
         let (mount, node) = fuse_inode(&place("cwd")?)?;

@@ -38,8 +38,8 @@ impl SharedProcessTree {
     }
 }
 
-/// Maximum number of locally signalled exits remembered until home's duplicate `SIGCHLD` arrives. Some
-/// duplicates never arrive, because signals coalesce.
+/// Maximum number of exited children remembered per guest, to recognize home's `SIGCHLD` as a duplicate of
+/// one that the node already sent. Some duplicates never arrive, because signals coalesce.
 const SIGNALLED_MAX: usize = 64;
 
 /// The guests' process tree, as a state machine without I/O.
@@ -144,7 +144,8 @@ pub enum WaitOutcome {
     Home(Vec<PendingWait>),
 }
 
-/// The actions required after a guest exits.
+/// The work that follows a guest's exit: the parent to notify, and the wait calls to answer or forward to
+/// home.
 #[derive(Debug, Default)]
 pub struct ExitActions {
     /// The parent's pid and the exit information, if the node answers the parent's wait calls.
@@ -335,7 +336,7 @@ impl ProcessTree {
         self.families.remove(&pid);
     }
 
-    /// Records a guest's exit and returns the resulting actions.
+    /// Records a guest's exit. Returns the parent to notify, and the wait calls to answer or forward to home.
     pub fn ended(&mut self, pid: u32, status: i32, usage: Usage) -> ExitActions {
         let mut ended = ExitActions::default();
         let Some(family) = self.families.remove(&pid) else {

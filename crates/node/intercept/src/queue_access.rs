@@ -17,8 +17,8 @@ use super::notify::{SyscallSupervisor, Verdict};
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// Opens the directory of the caller's message queues, as a detached mount. Needs `CAP_SYS_ADMIN` over the
-/// IPC namespace.
+/// Returns a detached mount of the `mqueue` file system, which holds the POSIX message queues of the caller's
+/// IPC namespace. Needs `CAP_SYS_ADMIN` over that namespace.
 pub fn open_directory() -> io::Result<OwnedFd> {
     let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;

@@ -1,8 +1,9 @@
 //! Migrates a program home before it shares memory or IPC objects, if its job is spread over several
 //! machines.
 //!
-//! The other processes of such a job may be on any machine, or start later, and nothing announces that a
-//! process at home opens an object. So home is the only place where all of them are certain to meet.
+//! The other processes of such a job may be on any machine, or start later, and afield is not notified when a
+//! process at home opens such an object. So home is the only machine on which all of them are certain to see
+//! the same object.
 
 use std::os::unix::ffi::OsStrExt;
 

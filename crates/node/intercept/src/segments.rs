@@ -19,10 +19,11 @@ const NEXT: &str = "/proc/sys/kernel/shm_next_id";
 /// The value of `shm_next_id` when the kernel chooses the id.
 const NONE: &[u8] = b"-1\n";
 
-/// Lowest segment id given to guests, which use the upper half of the id space.
+/// Lowest System V shared memory id given to guests, which use the upper half of the id space.
 const FIRST: u32 = 1 << 30;
 
-/// Half the size of the kernel's segment table, which the low bits of an id index.
+/// Half the number of slots in the kernel's table of System V segments, which an id's low bits index. This
+/// bit is cleared in guests' ids, so that they fall in the lower half of the table.
 const SLOTS: u32 = 1 << 14;
 
 /// Maximum time to wait for a guest's `shmget` to use the id written to `shm_next_id`. A call that finds an
@@ -46,14 +47,16 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Creates the id allocator from the file returned by [`open`].
+    /// Creates the allocator of System V shared memory ids. `next` is the `shm_next_id` sysctl file returned
+    /// by [`open`].
     pub fn new(next: Option<OwnedFd>) -> Self {
         Self {
             next: Mutex::new(next.map(File::from)),
         }
     }
 
-    /// Picks a random id for the next segment, then calls `go_on` to resume the guest's `shmget`.
+    /// Picks a random id for the next System V shared memory segment, then calls `go_on` to resume the
+    /// guest's `shmget`.
     pub fn number(&self, go_on: impl FnOnce()) {
         // Serialize calls: the id goes to the next segment created by any process.
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
@@ -76,12 +79,12 @@ impl Segments {
     }
 }
 
-/// Maps a random value to a segment id in the guests' range.
+/// Maps a random value to a System V shared memory id in the range reserved for guests.
 fn number(random: u32) -> u32 {
     FIRST | random & (FIRST - 1) & !SLOTS
 }
 
-/// Returns whether a new segment has consumed the chosen id.
+/// Returns whether `shmget` has used the id written to `shm_next_id`, which resets that sysctl to -1.
 fn is_consumed(next: &File) -> bool {
     let mut text = [0; 16];
     next.read_at(&mut text, 0)

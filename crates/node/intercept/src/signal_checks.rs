@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use crate::SupervisorState;
 
-/// Age at which a blocked call is checked for pending signals. An early signal interrupts the call this much
-/// later.
+/// How long a forwarded call blocks before its thread is checked for pending signals. A signal that arrived
+/// just before the call was registered interrupts it only after this delay.
 const CHECK_DELAY: Duration = Duration::from_millis(5);
 
-/// Maximum number of calls queued for a signal check.
+/// Maximum number of forwarded calls whose threads are waiting to be checked for pending signals.
 const CALLS_MAX: usize = 1024;
 
 struct Call {
@@ -22,17 +22,19 @@ struct Call {
 }
 
 thread_local! {
-    /// Calls queued for a signal check; `None` if this thread does not defer checks.
+    /// Forwarded calls whose threads have yet to be checked for pending signals; `None` if the current thread
+    /// does not defer these checks.
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 
-/// Enables deferred signal checks for calls started by this thread, which must then call [`run_due`] regularly.
+/// Defers the check for pending signals on calls that this thread forwards to home. The thread must then call
+/// [`run_due`] regularly to perform the checks.
 pub fn begin() {
     CALLS.set(Some(VecDeque::new()));
 }
 
-/// Queues a signal check for a new call. Returns false if this thread does not defer checks or its queue is
-/// full.
+/// Schedules a check for pending signals on the thread blocked in forwarded call `id`. Returns false if the
+/// current thread does not defer checks or its queue is full.
 pub fn defer(id: u64) -> bool {
     CALLS.with_borrow_mut(|calls| match calls {
         Some(calls) if calls.len() < CALLS_MAX => {
@@ -46,7 +48,8 @@ pub fn defer(id: u64) -> bool {
     })
 }
 
-/// Runs the signal checks that are due. Returns the time until the next check.
+/// Checks for pending signals on the threads whose forwarded calls have been blocked for `CHECK_DELAY`.
+/// Returns the time until the next check is due.
 pub fn run_due(supervisor: &SupervisorState) -> Option<Duration> {
     CALLS.with_borrow_mut(|calls| {
         let calls = calls.as_mut()?;

@@ -44,8 +44,9 @@ pub(super) fn targets_single_thread(
     }
 }
 
-/// For a `SIGKILL` sent to a guest, returns a continuation that kills it as soon as home confirms. Home's own
-/// kill order arrives later, and the guest must not react to other signals in between.
+/// If the call sends `SIGKILL` to a guest, returns a callback that kills that guest as soon as home reports
+/// success. Home's own request to kill it arrives later, and the guest must not react to other signals in
+/// between.
 pub(super) fn after_killing(
     syscalls: &SyscallSupervisor,
     number: u32,

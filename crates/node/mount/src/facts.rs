@@ -16,7 +16,7 @@ use afield_abi::syscalls::{HOME_LIMITS, nr};
 /// Maximum number of cached results per guest: one for each kind of query.
 const KINDS: usize = 12;
 
-/// A query whose result can be cached.
+/// A system call that is forwarded to home and whose result the node can cache, such as `getpgrp` or `uname`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FactQuery {
     /// `getppid` of a guest whose parent is not a guest.
@@ -75,7 +75,7 @@ pub struct CachedResult {
     pub data: Vec<u8>,
 }
 
-/// The effect of a forwarded system call on the cache.
+/// The effect of a forwarded system call on the node's cache of system call results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CacheEffect {
     /// The call does not affect the cache.
@@ -175,7 +175,8 @@ impl Facts {
         self.invalidate_all();
     }
 
-    /// Snapshots the entries that a child of `pid` inherits. Call before sending the fork request to home.
+    /// Copies the cached system call results that a child of `pid` inherits. Call before sending the fork
+    /// request to home.
     pub fn to_inherit(&self, pid: u32) -> Inheritance {
         let state = self.lock();
         let cached = state.of.get(&pid).map_or(&[][..], Vec::as_slice);

@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use afield_guests::sys::memory;
 use afield_link::sys::{AREA_BYTES, Area, RawSlice, RawSliceMut};
 
-/// The allocation unit. A buffer consists of contiguous slots.
+/// Size of a slot, the allocation unit of the memory shared with home. A buffer consists of contiguous slots.
 const SLOT_BYTES: usize = 64 << 10;
 
-/// Number of slots in the shared memory.
+/// Number of fixed-size allocation units (slots) in the memory shared with home.
 const SLOTS: usize = AREA_BYTES / SLOT_BYTES;
 
 /// Minimum size of a shared memory buffer. Smaller payloads are sent inline in frames.
@@ -28,7 +28,7 @@ pub const LENGTH_MAX: usize = 16 * SLOT_BYTES;
 #[derive(Debug)]
 pub struct SharedBuffers {
     area: Area,
-    /// Whether each slot is allocated.
+    /// For each fixed-size slot of the memory shared with home, whether it is allocated to a buffer.
     allocated: Mutex<[bool; SLOTS]>,
     /// The buffers of in-flight operations, by frame ID.
     in_flight: Mutex<HashMap<u64, SharedBuffer>>,
@@ -38,7 +38,8 @@ pub struct SharedBuffers {
 #[derive(Debug)]
 pub struct SharedBuffer {
     leases: Arc<SharedBuffers>,
-    /// The index of the buffer's first slot; `count` is the number of slots.
+    /// The index of the first fixed-size slot of the shared memory that the buffer occupies; `count` is the
+    /// number of slots.
     first: usize,
     count: usize,
     length: usize,

@@ -71,7 +71,8 @@ pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
 /// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
 pub enum TracerCommand {
-    /// Deliver `reply`, an `EINTR`, and restart the thread's system call as the kernel would natively.
+    /// Deliver the FUSE `reply`, which carries `EINTR`, and restart the thread's system call as the kernel
+    /// would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
     /// Deliver `reply` to a thread, and correct the result of its system call.
     Correct {

@@ -23,7 +23,7 @@ pub(super) struct Attached {
     /// Home pid of the attaching guest.
     by: u32,
     stopped: bool,
-    /// Whether a wait call has already reported the stop.
+    /// Whether a wait call by the attaching guest has already reported that this thread has stopped.
     is_reported: bool,
     waiting: Option<Waiter>,
 }
@@ -44,7 +44,8 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Completes the wait, reporting that the thread with sandbox id `inner` has stopped.
+    /// Completes the attaching guest's wait call, reporting that a thread has stopped. `inner` is that
+    /// thread's ID in the sandbox's pid namespace.
     fn report_stop(mut self, mount: &Shared, inner: u32) {
         mount.with_memory(Box::new(move |_| {
             // Move all of `self` into the closure, because dropping it answers the call.

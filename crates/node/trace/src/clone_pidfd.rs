@@ -14,7 +14,7 @@ use super::{PendingOperation, Resume, Tracer};
 /// Progress in replacing the pidfd from `CLONE_PIDFD` with one for the child's deputy at home.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// The registers with which the caller resumes.
+    /// The registers with which the thread that called `clone` resumes once its pidfd has been replaced.
     registers: Registers,
     /// The pidfd number that `clone` returned to the caller.
     given: u32,
@@ -41,8 +41,8 @@ impl Step {
 }
 
 impl Tracer {
-    /// Starts replacing the pidfd of a thread stopped at the end of its fork; it later resumes with
-    /// `registers`. Returns false if the thread must keep the node-local pidfd.
+    /// Starts replacing the pidfd that `clone` has just given a stopped thread with a pidfd for the child's
+    /// deputy. The thread later resumes with `registers`. Returns false if it must keep the node-local pidfd.
     pub(super) fn hand_over(&mut self, tid: i32, registers: Registers, place: u64, child: u32) -> bool {
         let mut given = [0; 4];
         if memory::read(tid, place, &mut given).is_err() {
@@ -57,7 +57,8 @@ impl Tracer {
         self.make_step(tid, handover)
     }
 
-    /// Injects the system call for the current step of a pidfd replacement.
+    /// Injects the next of the system calls that replace the pidfd returned by `clone` with a pidfd from
+    /// home.
     fn make_step(&mut self, tid: i32, handover: Handover) -> bool {
         let (number, arguments) = handover.step.call(handover.given);
         let mut registers = handover.registers;

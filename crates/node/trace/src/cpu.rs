@@ -12,7 +12,8 @@ use super::{Resume, Tracer, resume};
 pub(super) enum CpuRequest {
     #[default]
     None,
-    /// The thread stays stopped until home answers. The address is that of its faulting instruction, if any.
+    /// The thread stays stopped until home decides whether to migrate it to a different CPU model. Holds the
+    /// address of the faulting instruction, if any.
     Pending(Option<u64>),
     /// Home has not migrated the guest, so the next `SIGILL` at this address is delivered.
     Declined(u64),
@@ -42,8 +43,8 @@ impl Tracer {
         true
     }
 
-    /// Resumes a guest after `execve`. If it has an option such as `-march=native`, first asks home whether
-    /// it must migrate to a different CPU model.
+    /// Resumes a guest after `execve`. If its command line has an option such as `-march=native`, first asks
+    /// home whether the guest must migrate to a machine with a different CPU model.
     pub(super) fn start_program(&mut self, tid: i32, pid: u32, arguments: &[u8]) {
         match native_flags::find(arguments) {
             Some(flag) => self.request_cpu(tid, pid, CpuNeed::NativeFlag(flag.to_owned())),

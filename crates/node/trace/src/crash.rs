@@ -26,13 +26,13 @@ const DUMPING: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
-/// Where a guest with a core-dumping signal dies.
+/// The machine, home or this node, on which a guest dies after receiving a core-dumping signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Death {
     /// The guest has no core-dumping signal.
     #[default]
     None,
-    /// The guest dies at home, provided that it can migrate.
+    /// The guest is moved back home to die of its core-dumping signal, provided that it can migrate.
     Home,
     /// The guest dies on the node.
     Here,

@@ -467,7 +467,8 @@ impl Tracer {
         }
     }
 
-    /// Kills a new process if its creator died before reporting it and its deputy has been discarded.
+    /// Kills a newly forked process whose deputy has been discarded because the forking thread died before
+    /// the kernel reported the fork. Leaves other processes running.
     pub(super) fn end_if_doomed(&mut self, tid: i32) {
         if self.doomed.is_empty() {
             return;

@@ -20,7 +20,7 @@ use afield_guests::sys::signals::{self, INFO_BYTES, State, bit, info};
 
 use super::Tracer;
 
-/// Maximum number of recent signals remembered.
+/// Maximum number of recent signals remembered in order to detect those sent to a whole process group.
 const RECENT_MAX: usize = 256;
 
 /// Window within which identical signals to different guests count as one group signal.
@@ -77,8 +77,8 @@ impl RecentSignals {
         to.fold(0, |set, sent| set | bit(sent.signal))
     }
 
-    /// Returns the probable group signals that `receiver` got at or after `since`. `is_guest` tests whether a
-    /// sender is a guest.
+    /// Returns the signals that `receiver` got at or after `since` and that were probably sent to its whole
+    /// process group. `is_guest` tests whether a sender is a guest.
     fn to_group_since(
         &self,
         receiver: u32,

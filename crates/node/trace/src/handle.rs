@@ -24,7 +24,8 @@ pub struct Handle {
     /// State shared with the FUSE server, including the connection to home and the guest registry.
     pub(super) mount: Arc<Shared>,
     pub(super) orders: Orders,
-    /// The real siginfos of pending signals from home.
+    /// The original siginfos of signals from home that are pending for guests. They are stored here because
+    /// the node's kernel does not allow forging a signal's sender.
     pub(super) siginfos: SignalInfos,
     /// Deputies that home has forked in advance.
     pub(super) spares: Spares,

@@ -14,7 +14,8 @@ use afield_guests::sys::process;
 
 use super::{MigrationState, Resume, Tracer};
 
-/// Polling interval for threads that wake up while all guests are frozen.
+/// How often the tracer checks for threads that have woken up and must be stopped, while guests are paused
+/// because home is unreachable.
 pub(super) const FROZEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Tracer {
@@ -71,9 +72,9 @@ impl Tracer {
         self.resume_parked(None);
     }
 
-    /// Stops running threads while guests are frozen. Sleeping threads use no CPU and are left until they
-    /// wake, because a stop makes some calls fail with `EINTR`. A thread that is just going to sleep has its
-    /// call restarted.
+    /// Stops any running thread while guests are paused because home is unreachable. Sleeping threads use no
+    /// CPU and are left until they wake, because a stop makes some calls fail with `EINTR`. A thread that is
+    /// just going to sleep has its call restarted.
     pub(super) fn check_frozen(&mut self) {
         if !self.frozen {
             return;

@@ -66,7 +66,7 @@ impl Handle {
     }
 
     /// Stops waiting for a thread to block, because its injected system calls have finished or failed.
-    /// Triggers the completion callback if it was the last.
+    /// Triggers the completion callback if no other thread is awaited.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);

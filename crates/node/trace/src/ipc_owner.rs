@@ -38,7 +38,7 @@ impl Tracer {
     }
 }
 
-/// Injects a `capset` that drops `CAP_IPC_OWNER` into a stopped thread, preserving all other state.
+/// Makes a stopped thread call `capset` to drop `CAP_IPC_OWNER`. All its other state is preserved.
 fn inject_capset(tid: i32) -> Result<(), afield_image::Error> {
     let failed = |error| afield_image::Error::Kernel {
         step: "capset".to_owned(),

@@ -203,7 +203,7 @@ struct Process {
     parent_thread: Option<i32>,
     /// The process's migration state.
     migration: MigrationState,
-    /// Where the process dies if it dumps core.
+    /// The machine, home or this node, on which the process dies after a core-dumping signal.
     death: Death,
     /// The scheduling priorities that the process's threads had when it migrated here, before the node
     /// imposed its own.
@@ -256,7 +256,8 @@ pub struct Tracer {
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// Children whose pre-forked deputy home has not finished setting up, with the time of the fork.
+    /// New children that were given a pre-forked deputy which home is still setting up. Maps each pid to the
+    /// time of the fork.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,

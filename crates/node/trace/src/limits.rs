@@ -29,9 +29,10 @@ const BEGIN_MAX: Duration = Duration::from_millis(20);
 /// `RLIMIT_FSIZE` is lifted.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
-    /// The writing threads, each with its voluntary context switch count at the start of the write.
+    /// The threads for whose writes `RLIMIT_FSIZE` is lifted. Each has its voluntary context switch count
+    /// from the start of the write, to detect whether it has blocked since.
     threads: Vec<(i32, Option<u64>)>,
-    /// The real soft limit, saved while it is lifted.
+    /// The process's soft `RLIMIT_FSIZE`, saved while the limit is lifted.
     soft: u64,
     lifted: bool,
 }
@@ -48,7 +49,7 @@ impl Exempt {
 /// State of a `seccomp` call that the tracer injects after a thread's own system call to add a filter.
 #[derive(Debug)]
 pub(super) struct FilterInstallation {
-    /// The registers with which the thread resumes.
+    /// The registers with which the thread resumes after the injected `seccomp` call.
     registers: Registers,
     blocked: u64,
     /// Whether the injected call has passed its syscall-entry stop.
@@ -168,8 +169,8 @@ impl Tracer {
         self.resume_or_park(tid, how);
     }
 
-    /// Ends a thread's exemption from `RLIMIT_FSIZE` after its write or exit. Restores the limit if it was
-    /// the last.
+    /// Ends a thread's exemption from `RLIMIT_FSIZE` after its write or exit. Restores the limit if no other
+    /// thread of the process is exempt.
     pub(super) fn end_exemption(&mut self, pid: u32, tid: i32) {
         let leader = self.mount.guests.leader_of(pid);
         let Some(process) = self.processes.get_mut(&pid) else {
@@ -204,8 +205,8 @@ fn lift(exempt: &mut Exempt, tid: i32) -> bool {
     true
 }
 
-/// Returns whether a thread's write is past the limit check, meaning that the thread is blocked or has
-/// blocked since. Spins for up to `BEGIN_MAX`.
+/// Returns whether a thread's write is past the kernel's `RLIMIT_FSIZE` check, which is certain once the
+/// thread has blocked during the write. Spins for up to `BEGIN_MAX`.
 fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
     let deadline = Instant::now() + BEGIN_MAX;
     loop {

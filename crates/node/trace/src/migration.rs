@@ -41,7 +41,7 @@ pub(crate) enum MigrationState {
 
 impl Tracer {
     /// Fails if a guest cannot migrate because of an exited main thread, an attached debugger or its own
-    /// seccomp filter. The guest may be running, so this avoids stopping its threads in vain.
+    /// seccomp filter. The check works on a running guest, so that its threads are not stopped in vain.
     pub fn check_movable(&self, pid: u32) -> Result<(), String> {
         let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {

@@ -13,9 +13,9 @@ use super::{PendingOperation, Resume, Tracer};
 /// State of an `open` that is retried without `O_NOFOLLOW`.
 #[derive(Debug)]
 pub(crate) struct OpenRetry {
-    /// The thread's registers at the end of the original call.
+    /// The thread's registers at the exit of the `open` that is being retried.
     registers: Registers,
-    /// The `O_PATH` descriptor for the link, if the original call opened it.
+    /// The `O_PATH` descriptor for the symlink itself, if that is what the original `open` returned.
     link: Option<u64>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,

@@ -66,7 +66,8 @@ pub enum Order {
         listener: Arc<Listener>,
         notification: u64,
     },
-    /// Send the FUSE `reply`, an `EINTR`, and give the thread's call its native restart behaviour.
+    /// Send the FUSE `reply`, which carries `EINTR`, and make the thread's system call restart or fail as it
+    /// would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
     /// Send the FUSE `reply` and fix up the result of the thread's call.
     Correct {
@@ -80,7 +81,8 @@ pub enum Order {
         soft: u64,
         answer: CallAnswer,
     },
-    /// Answer a receive call whose descriptors need further setup by the tracer.
+    /// Answer a call that received descriptors over a socket, when the tracer must finish installing them in
+    /// the guest.
     AnswerReceived { received: Received, answer: CallAnswer },
     /// Start tracing `lseek` or `readlink` in a thread's process, since they may now refer to descriptors
     /// held at home. The seccomp filter is installed when the thread's current call ends; `then` runs once
@@ -99,7 +101,8 @@ pub enum Order {
         later: bool,
         then: Task<OnQuiesced>,
     },
-    /// Inject calls into one thread of each quiesced guest, and then run `then`.
+    /// Make one thread of each listed guest, which is already stopped, execute the given system calls. Then
+    /// run `then`.
     InjectCalls {
         calls: Vec<(u32, Vec<InjectedCall>)>,
         then: Task<OnInjected>,
@@ -207,8 +210,8 @@ impl Orders {
         })
     }
 
-    /// Queues a command. Each command stems from an in-flight request, notification or frame, so the limits
-    /// on those bound the queue.
+    /// Queues a command for the tracer. The queue needs no limit of its own: each command stems from an
+    /// in-flight request, notification or frame, and the number of those is bounded.
     pub fn send(&self, order: Order) {
         // The receiver lives as long as `self`.
         let _ = self.sender.send(order);

@@ -16,8 +16,8 @@ use super::{CallAnswer, Process, Resume, Tracer, resume};
 const EXITING: u64 = 4;
 
 impl Tracer {
-    /// Requests an exit stop for the parent thread of `pid`, then answers its `PR_SET_PDEATHSIG` call.
-    /// Without the stop, a leader's exit is reported only after all other threads have exited.
+    /// Answers the `PR_SET_PDEATHSIG` call of `pid`, after arranging for its parent thread to stop on exit.
+    /// Without that stop, a thread group leader's exit is reported only after all other threads have exited.
     pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
@@ -118,8 +118,8 @@ impl Tracer {
         }
     }
 
-    /// Changes the parent thread of the children of `before`: to `None` when the process has exited, or to
-    /// the surviving thread after `execve`.
+    /// Changes the recorded parent thread of all processes whose parent is thread `before`. `now` is `None`
+    /// if that thread's process has exited, or the surviving thread after an `execve`.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {

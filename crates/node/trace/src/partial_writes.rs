@@ -19,14 +19,14 @@ use super::{PendingOperation, Resume, Tracer, resume};
 /// The remainder of a partial write or `MSG_WAITALL` receive.
 #[derive(Debug)]
 pub(super) struct PartialWrite {
-    /// The thread's registers at the end of the original call.
+    /// The thread's registers at the exit of the system call that was cut short.
     registers: Registers,
     /// Number of bytes transferred so far.
     done: u64,
     /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// The socket call and flags used for the remainder, or `None` to use `write`. A plain write also tries
-    /// `sendto` first.
+    /// The socket system call and flags with which to transfer the remaining data, or `None` to use `write`.
+    /// Even if the original call was a plain write, `sendto` is tried first.
     message: Option<(i64, u64)>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -248,8 +248,9 @@ fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<PartialWr
     Some(rest)
 }
 
-/// Returns whether a receive on a node-local stream socket must wait for the full length (`MSG_WAITALL`). If
-/// descriptors are queued, the short read may be legitimate.
+/// Returns whether a receive on a node-local stream socket must wait for the full length (`MSG_WAITALL`).
+/// Returns false if passed descriptors are queued on the socket, since they can legitimately cut a read
+/// short.
 fn wants_all((leader, descriptor): (i32, u32), flags: u64) -> bool {
     let how = flags & (libc::MSG_WAITALL | libc::MSG_PEEK) as u64;
     let is_stream = || {

@@ -8,20 +8,25 @@ use zerocopy::IntoBytes;
 
 use super::Tracer;
 
-/// The state other than memory that a pre-copy target process needs to become the guest.
+/// The descriptors and umask of a migrating guest, to be applied to the process into which its memory has
+/// been pre-copied.
 #[derive(Debug)]
 pub struct PrecopyState {
-    /// Descriptor number of the socket on which the guest's descriptors are queued.
+    /// Descriptor number of the socket from which the migration's target process receives the guest's
+    /// descriptors.
     pub channel: u32,
-    /// Number of queued descriptors, which are numbered from 0.
+    /// Number of the guest's descriptors that are queued on `channel`. Once received, they get the numbers
+    /// from 0 upwards.
     pub count: u32,
-    /// Descriptor numbers that only fill gaps and must be closed.
+    /// Numbers of dummy descriptors that only fill gaps in the guest's descriptor numbering. They are closed
+    /// after being received.
     pub unused: Vec<u32>,
     /// Descriptors to mark close-on-exec.
     pub closed_on_execve: Vec<u32>,
     /// File mode creation mask.
     pub umask: u32,
-    /// Descriptors of the mapped files, in the image's order.
+    /// Descriptors of the files that the guest has mapped, in the order in which its checkpoint image lists
+    /// them.
     pub files: Vec<i32>,
 }
 
@@ -37,7 +42,8 @@ impl Tracer {
         tracking.map_err(|error| error.to_string())
     }
 
-    /// Updates a pre-copy target process to the guest's final state, except for page contents and threads.
+    /// Applies a migrating guest's final state, except for page contents and threads, to the process into
+    /// which its memory was pre-copied.
     pub fn finish_precopy(
         &mut self,
         pid: u32,
@@ -71,8 +77,8 @@ impl Tracer {
     }
 }
 
-/// Makes the target process receive its descriptors. The kernel assigns the lowest free numbers, which are
-/// the intended ones.
+/// Makes the process that will become a migrating guest receive the guest's descriptors. The kernel assigns
+/// the lowest free numbers, which are the intended ones.
 fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
     /// Offsets of the `struct iovec`, the data byte and the control buffer in the guest memory used for the
     /// injected `recvmsg`. They follow the `struct msghdr`.

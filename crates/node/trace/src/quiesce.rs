@@ -23,16 +23,18 @@ use crate::injected::OnInjected;
 use crate::migration::MigrationState;
 use crate::signalfd::RED_ZONE_BYTES;
 
-/// Polling interval while quiescing guests. No event reports that a thread has blocked in a forwarded call.
+/// Polling interval while waiting for guests' threads to stop or block. No event reports that a thread has
+/// blocked in a call forwarded to home.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Callback that runs on a worker thread once all threads of the requested guests are stopped or blocked. The
 /// argument is false if the requesting thread has exited.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
-/// A quiesce request whose guests have not all stopped yet.
+/// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The guest thread whose blocked call triggered the request.
+    /// The guest thread whose system call caused the request to stop guests. It is already blocked in that
+    /// call.
     sender: Option<i32>,
     /// Earliest time at which the request may complete.
     from: Option<Instant>,
@@ -52,7 +54,8 @@ pub struct InjectedCall {
 const DATA_BYTES: usize = 12;
 
 impl InjectedCall {
-    /// Creates a `TAKE_DESCRIPTORS` call, which blocks while descriptors are installed.
+    /// Creates the pseudo system call `TAKE_DESCRIPTORS`. It blocks a thread in a seccomp notification, so
+    /// that descriptors can be installed in its process.
     pub fn take() -> Self {
         Self {
             number: TAKE_DESCRIPTORS.into(),
@@ -87,12 +90,13 @@ impl InjectedCall {
 /// State of a thread that is executing injected calls.
 #[derive(Debug)]
 pub(super) struct Injection {
-    /// The registers with which the thread resumes.
+    /// The registers with which the thread resumes after the injected `seccomp` call.
     registers: Registers,
     blocked: u64,
     /// Address of a `syscall` instruction in the guest.
     instruction: u64,
-    /// Address of scratch space below the stack, and its original contents.
+    /// Address of scratch space below the thread's stack, for an injected call's memory argument. The next
+    /// field saves its original contents.
     scratch: u64,
     saved_scratch: Option<[u8; DATA_BYTES]>,
     calls: VecDeque<InjectedCall>,
@@ -117,8 +121,9 @@ const TIMED: [i64; 12] = [
 ];
 
 impl Tracer {
-    /// Stops all threads of the given guests except the blocked thread `sender`, then runs `then`. `later`
-    /// delays that by one polling interval, for threads that are still on their way to a stop.
+    /// Stops all threads of the given guests, except the already blocked thread `sender`, and then calls
+    /// `then`. If `later` is set, the callback waits at least one polling interval, for threads that have yet
+    /// to reach a stop.
     pub(super) fn quiesce(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnQuiesced) {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.quiesced.insert(pid) {
@@ -145,7 +150,8 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest's threads are stopped, or being stopped, for a quiesce request.
+    /// Returns whether a guest's threads are stopped, or being stopped, to replace its descriptors or to
+    /// migrate it.
     pub(super) fn is_quiescing(&self, pid: u32) -> bool {
         self.quiesced.contains(&pid)
     }
@@ -161,7 +167,8 @@ impl Tracer {
         })
     }
 
-    /// Runs the pending quiesce callback if all affected threads are stopped or blocked.
+    /// Completes a pending request to stop guests: runs its callback if all their threads are now stopped or
+    /// blocked.
     pub(super) fn check_quiesced(&mut self) {
         let Some(stilling) = &self.quiesce_request else {
             return;
@@ -221,20 +228,22 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a quiesce request is pending. The tracer must then poll, since forwarded calls raise
-    /// no event.
+    /// Returns whether the tracer is waiting for guests' threads to stop or block. It must then poll, because
+    /// no event reports that a thread has blocked in a call forwarded to home.
     pub(super) fn awaits_quiescence(&self) -> bool {
         self.quiesce_request.is_some()
     }
 
-    /// Resumes all quiesced guests.
+    /// Resumes all guests that were stopped to have their descriptors replaced or in preparation for
+    /// migration.
     pub(super) fn end_quiesce(&mut self) {
         self.quiesce_request = None;
         self.quiesced.clear();
         self.resume_parked(None);
     }
 
-    /// Injects calls into one thread of each of the given quiesced guests.
+    /// Makes one thread of each given guest execute that guest's list of system calls. The guests must
+    /// already be stopped.
     pub(super) fn inject_calls(&mut self, calls: Vec<(u32, Vec<InjectedCall>)>, then: OnInjected) {
         let chosen: Vec<(i32, Vec<InjectedCall>)> = calls
             .into_iter()
@@ -300,7 +309,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Injects a thread's next call, or restores the thread if none is left.
+    /// Makes a stopped thread execute the next queued system call, or restores its saved state if the queue
+    /// is empty.
     fn inject_next(&mut self, tid: i32, mut forced: Box<Injection>) {
         let Some(call) = forced.calls.pop_front() else {
             return self.end_injection(tid, &forced);

@@ -14,12 +14,13 @@ use tracing::debug;
 use super::{CallAnswer, PendingOperation, Resume, Tracer, Watch};
 use crate::signalfd::RED_ZONE_BYTES;
 
-/// The setup that the tracer must still do for descriptors that a thread has received.
+/// The tracer's remaining work on descriptors that a thread received in a socket message: installing `O_PATH`
+/// descriptors and intercepting `lseek`.
 #[derive(Debug)]
 pub struct Received {
     /// Descriptor numbers of temporary sockets, each to be replaced by the `O_PATH` descriptor queued in it.
     pub sockets: Vec<u32>,
-    /// Whether the extracted descriptors are close-on-exec.
+    /// Whether the received `O_PATH` descriptors are to be close-on-exec.
     pub cloexec: bool,
     /// Whether any received file has its offset at home, so that `lseek` must be traced.
     pub seekable: bool,
@@ -36,7 +37,7 @@ impl Received {
 /// receive call returns.
 #[derive(Debug)]
 pub(super) struct Extraction {
-    /// The registers with which the thread resumes.
+    /// The registers with which the thread resumes after the injected `seccomp` call.
     registers: Registers,
     blocked: u64,
     received: Received,
@@ -98,8 +99,9 @@ impl Scratch {
 }
 
 impl Tracer {
-    /// Answers a receive call that passed descriptors. Before it returns, the thread is made to install any
-    /// `O_PATH` descriptors and, if needed, a seccomp filter that traces `lseek`.
+    /// Completes a guest's receive call whose message carried descriptors. Before the call returns, the
+    /// thread is made to install any `O_PATH` descriptors and, if needed, a seccomp filter that traces
+    /// `lseek`.
     pub(super) fn answer_received(&mut self, received: Received, answer: &CallAnswer) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);
@@ -118,8 +120,9 @@ impl Tracer {
         }
     }
 
-    /// Makes a thread stopped after a receive fetch its `O_PATH` descriptors from the temporary sockets that
-    /// hold them. Returns false if there are none or injection fails.
+    /// Starts installing the `O_PATH` descriptors that a stopped thread has just been sent in a socket
+    /// message. Injected calls fetch each from the temporary socket in which it is queued. Returns false if
+    /// there are none or injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
         let Some(mut received) = self
             .threads

@@ -85,7 +85,8 @@ fn result_place(registers: &Registers) -> Option<(u64, bool)> {
 }
 
 impl Tracer {
-    /// Applies any pending restart or result fix-up to a thread stopped after a system call.
+    /// Applies pending corrections to the system call that a stopped thread has just finished: makes an
+    /// interrupted call restartable, or rewrites output such as a `stat` result.
     pub(super) fn correct_result(&mut self, tid: i32) {
         self.restart_if_interrupted(tid);
         let Some(correction) = self
@@ -206,8 +207,9 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Overwrites `shown` (a `struct statx` if `extended`, else a `struct stat`) with home's `struct stat`.
-/// `here` is the file system's device number on the node, if it differs from the number in `shown`.
+/// Overwrites the guest's result `shown` with the attributes in `truth`, a `struct stat` from home. `shown`
+/// is a `struct statx` if `extended`, otherwise a `struct stat`. `here` is the file system's device number on
+/// the node, if it differs from the one in `shown`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];

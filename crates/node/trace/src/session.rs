@@ -1,11 +1,13 @@
-//! The interface that the tracer requires from its session.
+//! The callbacks through which the tracer reports guest events to the rest of the node and controls calls
+//! forwarded to home.
 
 use std::fmt::Debug;
 
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 
-/// The session operations that the tracer uses. Calls are identified by the ids stored in the guest registry.
+/// The callbacks through which the tracer reports guest events and controls intercepted system calls. Those
+/// calls are identified by the IDs stored in the node's table of guests.
 pub trait Session: Debug + Send + Sync {
     /// Records a signal from home for a guest. Returns false if the guest has already received it.
     fn record_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
@@ -13,8 +15,8 @@ pub trait Session: Debug + Send + Sync {
     /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
     fn kill(&self, pid: u32) -> bool;
 
-    /// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that
-    /// is `None`.
+    /// Records that process `maker` has created guest `pid`. `exit_signal` is `None` if the new guest is a
+    /// sibling of `maker` (`CLONE_PARENT`) rather than its child.
     fn record_fork(&self, maker: u32, pid: u32, exit_signal: Option<i32>);
 
     /// Reports a guest's exit to home and then to its parent.

@@ -18,8 +18,9 @@ const MARK: u64 = 0xaf1e_1d00 << 32;
 /// The kernel's first real-time signal number.
 const FIRST_REAL_TIME: i32 = 32;
 
-/// Maximum number of siginfos stored per process for one standard signal. The kernel keeps at most one
-/// pending: normally the first since the last delivery, or a later one if the process discarded that.
+/// Maximum number of siginfos stored per process for one non-real-time signal. The kernel keeps only one
+/// instance pending, but which one is unknown: normally the first since the last delivery, or a later one if
+/// the process discarded the first.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
@@ -88,8 +89,8 @@ impl SignalInfos {
         }
     }
 
-    /// Removes and returns the original siginfo whose key is in the `si_value` of `shown`. Returns `None` if
-    /// `shown` carries no key.
+    /// Removes and returns the original siginfo of a signal relayed from home. `shown` is the siginfo that
+    /// the kernel delivered, with the lookup key in its `si_value`. Returns `None` if it carries no key.
     pub(super) fn take(&self, pid: u32, shown: &[u8; INFO_BYTES]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown)?;
         let mut kept = self.lock();
@@ -141,7 +142,7 @@ impl SignalInfos {
 }
 
 /// Returns whether a signal came from a process outside the sandbox and was not relayed from home.
-/// Thread-directed signals are excluded: only the session sends those, on the kernel's behalf.
+/// Thread-directed signals do not count: only afield sends those from outside, on the kernel's behalf.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()
@@ -151,7 +152,8 @@ fn word_in(shown: &[u8; INFO_BYTES], at: usize) -> i32 {
     i32::from_ne_bytes([shown[at], shown[at + 1], shown[at + 2], shown[at + 3]])
 }
 
-/// Extracts the key of a stored siginfo from the `si_value` of `shown`, if it carries one.
+/// Returns the key under which the original siginfo of a signal relayed from home is stored. The key is read
+/// from the `si_value` of the delivered siginfo `shown`, if present.
 fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
     let value = (info::VALUE..info::VALUE + 8)
         .rev()

@@ -73,8 +73,8 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Records a siginfo that a guest queues or brings along when migrating. Otherwise, a signal without a
-    /// sender pid would be discarded as coming from outside the sandbox.
+    /// Records the siginfo of a signal that a guest queues, or that was pending when the guest migrated here.
+    /// A signal with no sender pid and no such record is discarded as coming from outside the sandbox.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -129,8 +129,8 @@ fn is_dropped(leader: i32, signal: i32) -> bool {
 /// Timeout for reading a process's `/proc/PID/syscall`.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Maximum number of helper threads that read `/proc/PID/syscall`. All but one are blocked by an `execve` and
-/// exit after it.
+/// Maximum number of helper threads that read `/proc/PID/syscall`. Only one takes requests. The others are
+/// stuck in a read until the inspected process finishes `execve`, and then exit.
 const PROBE_THREADS_MAX: usize = 5;
 
 /// A process to inspect, and the channel for reporting whether it is in `sigtimedwait`.
@@ -187,8 +187,9 @@ fn start_probe_thread() -> Option<Sender<ProbeRequest>> {
     }
 }
 
-/// Forces a restart after the handler for calls that signals never interrupt natively. Any intercepted call
-/// fails with `-ERESTARTSYS` if a signal arrives before the supervisor has received its notification.
+/// Makes a thread's interrupted system call restart after the signal handler, if signals cannot interrupt
+/// that call natively. This is needed because any intercepted call fails with `-ERESTARTSYS` if a signal
+/// arrives before afield has received the seccomp notification.
 fn force_restart(tid: i32) {
     let changed = ptrace::registers(tid).and_then(|mut registers| {
         if registers.rax as i64 == -ERESTARTSYS
@@ -205,8 +206,8 @@ fn force_restart(tid: i32) {
     }
 }
 
-/// Returns whether a signal handler would natively interrupt a thread's current call: a blocking call, unless
-/// its socket is non-blocking.
+/// Returns whether a handled signal would interrupt a thread's current system call in a native run. This
+/// holds for calls that can block, except on a non-blocking socket.
 fn is_interruptible(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
@@ -238,8 +239,9 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a buffered signal and records it immediately. Through the tracer's command queue, it would be
-    /// recorded after home's reply to a later fork, whose child would miss a process-group signal.
+    /// Delivers a deferred signal to a guest, and immediately adds it to the recent signals that are replayed
+    /// to new children. Going through the tracer's command queue could delay this past home's reply to a
+    /// later fork, and that child would miss a process-group signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -413,7 +415,8 @@ impl Tracer {
         }
     }
 
-    /// Turns the `EINTR` that the FUSE server had to return into the native `ERESTARTSYS`.
+    /// Changes the result of an interrupted FUSE operation from `EINTR` to `ERESTARTSYS`, so that the call
+    /// restarts as it would natively. The FUSE server cannot return that code itself.
     pub(super) fn restart_if_interrupted(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

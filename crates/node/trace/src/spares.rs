@@ -1,7 +1,8 @@
 //! Pids of spare deputies, which home forks in advance so that a guest's fork needs no round trip.
 //!
-//! `home::agent::spares` describes which guests get spares and when. The link reader updates the list itself,
-//! so that a guest that receives a reply cannot use a spare that home discarded before sending it.
+//! `home::agent::spares` describes which guests get spares and when. The thread that reads home's messages
+//! updates the list directly. So if home discards a spare and then replies to a guest's call, the resumed
+//! guest cannot use that spare.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -70,8 +71,8 @@ impl Handle {
 }
 
 impl Tracer {
-    /// Claims a pre-forked deputy for a single-threaded guest's new child, if one is available, and notifies
-    /// home. Returns its pid.
+    /// Claims a pre-forked deputy for a single-threaded guest's new child and notifies home. Returns the
+    /// deputy's pid, or `None` if there is no such deputy.
     pub(super) fn take_spare(&mut self, parent: u32) -> Option<u32> {
         let child = self.handle.spares.take(parent)?;
         self.settling.insert(child, Instant::now());

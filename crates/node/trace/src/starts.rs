@@ -13,7 +13,7 @@ use super::Handle;
 /// Where to report whether a guest has started successfully.
 #[derive(Debug)]
 pub(super) enum StartWaiter {
-    /// Home, which is starting a job.
+    /// Home waits for the result, because it asked to start the guest as a new job.
     Job(Answer<Result<(), SpawnError>>),
     /// The thread that restores a guest migrating to this node.
     Moved(Sender<Result<(), SpawnError>>),
@@ -24,7 +24,8 @@ impl Handle {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports whether a guest has started, to home or to the migration thread, if either is waiting.
+    /// Reports the result of starting guest `pid` to the requester, if one is waiting: home for a new job, or
+    /// the restoring thread for a migration.
     pub fn started(&self, pid: u32, result: Result<(), SpawnError>) {
         let starting = self.starting().remove(&pid);
         match starting {
@@ -49,7 +50,8 @@ impl Handle {
         }
     }
 
-    /// Registers a channel on which to report whether the process for a guest migrating here has started.
+    /// Registers `waiting` to receive the result of starting the process into which the migrating guest `pid`
+    /// will be restored.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
         self.starting().insert(pid, StartWaiter::Moved(waiting));
     }

@@ -1,13 +1,15 @@
-//! Calls that the node's kernel normally executes, but that may involve a home object in some processes.
+//! System calls that the node's kernel normally executes, but that in some processes may refer to a file held
+//! open at home.
 //!
-//! Such a process gets an additional seccomp filter that stops these calls in the tracer. A call that
-//! involves a home object is rewritten to a pseudo call for the syscall supervisor; all others continue
-//! unchanged.
+//! Such a process gets an additional seccomp filter that stops these calls in the tracer. If a call refers to
+//! such a file, the tracer changes its number so that the syscall supervisor handles it. All other calls
+//! continue unchanged.
 //!
 //! Examples are `lseek` in a process that received a regular file over a socket (the offset is shared with
-//! home), and `readlink` in a process whose working directory is `/proc/PID/fd`. `readlink` is not
-//! intercepted by default, because a compiler driver calls it a thousand times. A path through
-//! `/proc/self/fd` crosses a symlink that the session serves, which reveals that a `readlink` targets a
+//! home), and `readlink` in a process whose working directory is `/proc/PID/fd`.
+//!
+//! `readlink` is not intercepted by default, because a compiler driver calls it a thousand times. A path
+//! through `/proc/self/fd` crosses a symlink served by the FUSE server, which thus notices a `readlink` of a
 //! descriptor. The tracer then stops the thread after the call, restores the buffer, and repeats the call
 //! under an intercepted number.
 
@@ -21,14 +23,15 @@ use tracing::debug;
 use super::limits::has_no_guest_filters;
 use super::{Resume, Tracer};
 
-/// A group of system calls that can be traced on demand.
+/// A group of system calls that the tracer intercepts only in processes where they may involve a file at
+/// home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
-    /// `lseek` on files whose offset is at home. The sandbox's filter covers a job's inherited descriptor
-    /// numbers, but a file received over a socket can have any number.
+    /// `lseek` on files whose offset is kept at home. The default seccomp filter intercepts `lseek` by the
+    /// descriptor numbers that the job inherited, but a file received over a socket can have any number.
     Seeks,
-    /// `readlink` relative to a working directory of `/proc/PID/fd`. The FUSE server detects paths that lead
-    /// there from elsewhere.
+    /// `readlink` in a process whose working directory is `/proc/PID/fd`. Other processes need no tracing,
+    /// because the FUSE server sees their path lookups that lead to this directory.
     Links,
 }
 
@@ -41,7 +44,7 @@ impl Watch {
     }
 }
 
-/// The on-demand tracing filters that a process has installed.
+/// Records whether a process has the additional seccomp filters that trace `lseek` and `readlink`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Watches {
     seeks: bool,
@@ -56,7 +59,7 @@ impl Watches {
         }
     }
 
-    /// Returns the number of installed filters.
+    /// Returns how many additional seccomp filters the process has for tracing `lseek` and `readlink`.
     pub(super) fn count(self) -> usize {
         usize::from(self.seeks) + usize::from(self.links)
     }

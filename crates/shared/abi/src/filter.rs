@@ -33,8 +33,8 @@ pub struct FilterOptions {
     /// Descriptors of inherited regular files, at most 64. Their file offset lives at home, so `lseek` on
     /// them goes to the syscall supervisor.
     pub seekable: Vec<u32>,
-    /// Whether file owners need translation, in which case the `stat` and `chown` families go to the syscall
-    /// supervisor.
+    /// Whether file owners' user and group IDs must be translated between home and the sandbox. If so, the
+    /// `stat` and `chown` families are intercepted.
     pub correct_owners: bool,
     /// Whether a file size limit applies, in which case calls that can exceed it stop in the tracer.
     pub limit_files: bool,
@@ -94,7 +94,8 @@ impl FilterOptions {
         self.seekable.len() > SEEKABLE_MAX || self.seekable.contains(&descriptor)
     }
 
-    /// Returns the search tree leaf for a system call number.
+    /// Returns how the seccomp filter decides on system call `number`: by a fixed verdict, or by testing
+    /// arguments.
     fn leaf(&self, number: u32) -> Leaf {
         let Some(row) = row(number) else {
             return Leaf::Return(Action::Notify);
@@ -146,7 +147,7 @@ impl Action {
     }
 }
 
-/// A leaf of the binary search over call numbers.
+/// A leaf of the seccomp filter's binary search over system call numbers. It determines the verdict.
 #[derive(Clone, Copy)]
 enum Leaf {
     /// A fixed verdict, regardless of arguments.
@@ -351,7 +352,8 @@ mod tests {
         }
     }
 
-    /// Returns boundary values for every constant in the rules, with and without upper 32 bits set.
+    /// Returns argument values for testing the seccomp filter: boundary values for each constant that it
+    /// compares, with and without the upper 32 bits set.
     fn interesting() -> Vec<u64> {
         let mut values = vec![0, 1, 2, 3, 7, u64::from(u32::MAX), u64::MAX, 1 << 31, 1 << 32];
         for rule in rows().flat_map(|row| row.rules) {

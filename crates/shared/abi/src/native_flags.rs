@@ -1,6 +1,7 @@
 //! Detects compiler options whose result depends on the CPU that runs the compiler.
 
-/// The options of gcc, clang, rustc, LLVM's tools, Intel's compilers and others that mean "this CPU".
+/// Compiler options that generate code for the CPU on which the compiler runs, as spelled by gcc, clang,
+/// rustc, LLVM's tools, Intel's compilers and others.
 const FLAGS: [&str; 5] = [
     "-march=native",
     "-mtune=native",

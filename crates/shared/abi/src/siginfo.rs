@@ -45,8 +45,8 @@ fn fields(signal: i32, code: i32) -> &'static [Field] {
     }
 }
 
-/// Copies the signal number, errno and code, which come first in both layouts. Also returns the fields left
-/// to convert.
+/// Returns a new record with only the signal number, errno and code, which begin both `siginfo_t` and
+/// `signalfd_siginfo`. Also returns the list of fields left to convert.
 fn head(info: &[u8; INFO_BYTES]) -> ([u8; INFO_BYTES], &'static [Field]) {
     let word = |at: usize| i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
     let mut other = [0; INFO_BYTES];
@@ -84,8 +84,9 @@ mod tests {
         bytes
     }
 
-    /// Checks conversion in both directions. `head` is the signal number, errno and code; the slices are the
-    /// other fields of each layout.
+    /// Checks conversion between `siginfo_t` and `signalfd_siginfo` in both directions. `head` holds the
+    /// signal number, errno and code. `info` and `shown` list the other fields of the two structs as offset
+    /// and value.
     fn check(head: [i32; 3], info: &[(usize, i32)], shown: &[(usize, i32)]) {
         let head: Vec<_> = [0, 4, 8].into_iter().zip(head).collect();
         let info = with(&[&head, info].concat());

@@ -36,7 +36,7 @@ pub struct Message {
     pub padding: u32,
 }
 
-/// `struct mmsghdr`.
+/// `struct mmsghdr`: one message of `sendmmsg` or `recvmmsg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CountedMessage {
@@ -135,7 +135,7 @@ pub enum OptionValue {
     Filter,
     /// The value contains pointers or descriptors that cannot be forwarded.
     Refused,
-    /// The call creates a pidfd for the peer process.
+    /// Reading the option creates a pidfd for the socket's peer process.
     Process,
 }
 
@@ -151,7 +151,8 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     const SOL_SCTP: i32 = 132;
     const SCTP_CONNECTX: [i32; 2] = [110, 111];
     const SOL_PACKET: i32 = 263;
-    /// `PACKET_RX_RING`, `PACKET_TX_RING` (whose memory would have to be mapped) and `PACKET_FANOUT_DATA`.
+    /// Packet socket options that are refused: `PACKET_RX_RING` and `PACKET_TX_RING`, whose memory would have
+    /// to be mapped, and `PACKET_FANOUT_DATA`.
     const PACKET_REFUSED: [i32; 3] = [5, 13, 22];
     const SOL_XDP: i32 = 283;
     use OptionValue::{Bytes, Filter, Process, Refused};

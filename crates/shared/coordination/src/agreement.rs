@@ -31,7 +31,8 @@ pub struct LockRequest {
     pub extra_tokens: u64,
 }
 
-/// An output of the majority lock's state machine.
+/// An output of the client that acquires a lock from a majority of servers: a message to send, or a lock
+/// event to report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send this protocol line to the server with this index.
@@ -42,7 +43,7 @@ pub enum Action {
     Wanted,
     /// The lock was not granted before the deadline.
     TimedOut,
-    /// A majority of the servers could not be obtained or has been lost.
+    /// The lock could not be acquired or kept on a majority of the lock servers, for this reason.
     Failed(String),
 }
 
@@ -55,7 +56,8 @@ enum Vote {
     Asked,
     /// The server granted the lock with this fencing token.
     Granted(u64),
-    /// The server has been asked to raise its fencing token to the highest one.
+    /// The server has been asked to raise the grant's fencing token to the value that the client chose for
+    /// all servers.
     Raising,
     /// The server granted the lock and will issue only higher fencing tokens to later holders.
     Agreed,
@@ -63,7 +65,8 @@ enum Vote {
     Gone,
 }
 
-/// The state of one majority lock request, until the lock is released or lost.
+/// A client's state for one lock that a majority of lock servers must grant, from the request until the lock
+/// is released or lost.
 #[derive(Debug)]
 pub struct Agreement {
     terms: LockRequest,
@@ -126,7 +129,7 @@ impl Agreement {
         }
     }
 
-    /// Returns the next pending action, if any.
+    /// Returns the next message to send to a lock server, or the next lock event to report to the client.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }

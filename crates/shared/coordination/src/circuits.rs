@@ -1,29 +1,31 @@
-//! Circuits: direct message exchange between two clients of a mailbox, bypassing its hub.
+//! Direct channels ("circuits") between two clients of a mailbox, bypassing the mailbox server (the hub).
 //!
-//! If only two clients use a mailbox, the hub can *lend* their connections to their nodes. The *front* client
-//! sends or calls, and the *back* client receives or serves. Each gets an [`Endpoint`] on its node, and the two
-//! endpoints exchange [`Packet`]s. When another client uses the mailbox, or either client does something that
-//! an endpoint does not support, both endpoints are [returned](Endpoint::close) and [`settle`] computes the
-//! messages left for the hub. The hub then continues as if it had relayed everything.
+//! If only two clients use a mailbox, the hub can hand their connections over to their nodes (*lend* them).
+//! The *front* client sends messages or requests, and the *back* client receives or answers them. Each gets
+//! an [`Endpoint`] on its node, and the two endpoints exchange [`Packet`]s. When another client uses the
+//! mailbox, or either client does something that an endpoint does not support, both endpoints are
+//! [closed](Endpoint::close) and [`settle`] computes the messages left for the hub. The hub then continues as
+//! if it had relayed everything.
 //!
 //! An endpoint retains its client's packets until the peer has completed them, so losing one endpoint loses
-//! no messages. A receiver completes a message by reading it, a server completes a call by answering it, and
-//! a caller completes a reply by reading it.
+//! no messages. A message or reply is complete once it is read, and a request once it is answered.
 //!
-//! A client that polls its connection sleeps until it is woken. Wake it when [`Endpoint::take_wakeup`] says so, and
-//! also when the endpoint is returned, because the hub does not know what readiness the endpoint reported.
+//! A client that polls its connection sleeps until it is woken. Wake it when [`Endpoint::take_wakeup`] says
+//! so, and also when the endpoint is closed, because the hub does not know what readiness the endpoint
+//! reported.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number and total size of the packets that one end of a direct client-to-client channel buffers. A
-/// writer further ahead of its reader must send through the mailbox server instead.
+/// Maximum number of packets buffered at one end of a direct channel between mailbox clients; the next
+/// constant limits their total size. A writer that would exceed either must send through the mailbox server
+/// instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Number of packets or bytes after which an endpoint sends an acknowledgement even if it has no data to
-/// send.
+/// Number of unacknowledged packets at which a receiver sends an acknowledgement even if it has no data to
+/// send. The next constant is the same threshold in bytes.
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
@@ -84,14 +86,15 @@ pub struct Endpoint {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of packets acknowledged to the peer. `unacked_bytes` counts the bytes read since then.
+    /// Number of packets acknowledged to the peer. The next field counts the bytes read since the last
+    /// acknowledgement.
     acknowledged: u64,
     unacked_bytes: usize,
     needs_wakeup: bool,
 }
 
 impl Endpoint {
-    /// Creates the endpoint for a client with no messages in flight.
+    /// Creates a mailbox client's end of a direct channel to its peer, with no messages in flight.
     pub fn new(role: Role) -> Self {
         Self {
             role,
@@ -233,9 +236,10 @@ impl Endpoint {
 pub struct Outstanding {
     /// The messages that the receiving client has not read, or the requests that it has not answered.
     pub written: Vec<Vec<u8>>,
-    /// Whether the first entry of `written` is a call that the server may have read but has not answered.
+    /// Whether the first entry of `written` is a request that the receiving client may have read but has not
+    /// answered.
     pub call_in_progress: bool,
-    /// The replies that the caller has not read.
+    /// The replies that the requesting client has not read.
     pub answers: Vec<Vec<u8>>,
 }
 
@@ -269,7 +273,8 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the packets that `writer` wrote after the first `done`, from whichever endpoint still has them.
+/// Returns the packets that `writer` sent, skipping the first `done` packets. If the writer's state is lost,
+/// they are taken from the unread packets of `reader`.
 fn outstanding(writer: Option<&EndpointState>, reader: Option<&EndpointState>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (

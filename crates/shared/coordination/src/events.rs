@@ -137,7 +137,7 @@ impl EventLog {
         self.clock.now()
     }
 
-    /// Returns the events later than `after`, oldest first.
+    /// Returns the events whose logical timestamp is greater than `after`, oldest first.
     pub fn after(&self, after: u64) -> impl Iterator<Item = &Event> {
         let first = self.events.partition_point(|event| event.time <= after);
         self.events.range(first..)

@@ -108,7 +108,7 @@ pub struct LockTable {
     by_connection: BTreeSet<(Connection, Ticket)>,
     deadlines: BTreeMap<(Time, Ticket), ()>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
-    /// Number of granted requests.
+    /// Number of requests that currently hold a lock.
     held: usize,
     /// The fencing tokens that are still available.
     tokens: std::ops::Range<u64>,
@@ -285,7 +285,7 @@ impl LockTable {
         self.outcomes.pop_front()
     }
 
-    /// Returns the number of granted requests.
+    /// Returns the number of requests that currently hold a lock.
     pub fn held(&self) -> usize {
         self.held
     }
@@ -357,7 +357,8 @@ impl LockTable {
         self.grant(now, &name);
     }
 
-    /// Grants the lock to the eligible waiters. If others still wait, notifies the holders that asked for it.
+    /// Grants the lock to the eligible waiters. If others still wait, notifies those holders that requested
+    /// contention notifications.
     fn grant(&mut self, now: Time, name: &Arc<str>) {
         self.grant_all(now, name);
         let Some(lock) = self.locks.get(name) else {

@@ -91,7 +91,7 @@ pub enum Outcome {
     ReceiverGone,
     /// A message for a receiver, which must acknowledge it.
     Received {
-        /// The message number.
+        /// The ID with which the receiver acknowledges the message.
         message: Ticket,
         /// The sender's pid.
         from: u32,
@@ -134,7 +134,8 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Addresses `outcome` to the message's sender. Returns `None` if the sender is not waiting for a result.
+    /// Returns `outcome` with the request ID and connection of the message's sender, or `None` if the sender
+    /// is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -191,8 +192,8 @@ impl Mailboxes {
         self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
 
-    /// Submits a message. There must be [capacity](Self::has_capacity), and its `ticket` must be higher than
-    /// those of earlier messages.
+    /// Sends a message to its mailbox. The caller must first check for [capacity](Self::has_capacity). The
+    /// message's ID (`ticket`) must be higher than those of earlier messages.
     pub fn send(&mut self, now: Time, message: Message) {
         let (ticket, mailbox) = (message.ticket, Arc::clone(&message.mailbox));
         let until = match message.acknowledgement {
@@ -224,7 +225,8 @@ impl Mailboxes {
         }
     }
 
-    /// Submits a receive request. There must be [capacity](Self::has_capacity).
+    /// Requests the next message from `mailbox`, waiting at most until `until`. The caller must first check
+    /// for [capacity](Self::has_capacity).
     pub fn receive(
         &mut self,
         now: Time,
@@ -385,7 +387,8 @@ impl Mailboxes {
         self.by_connection.range(all).map(|(_, ticket)| *ticket).collect()
     }
 
-    /// Stores blocked messages as space allows, and delivers messages to waiting receivers.
+    /// Admits messages that were waiting for space into the mailbox, as far as they fit, and delivers
+    /// messages to waiting receivers.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
             self.store_blocked(mailbox);
@@ -467,7 +470,8 @@ impl Mailboxes {
         true
     }
 
-    /// Cleans up a request whose client has stopped waiting.
+    /// Removes a send or receive request whose client has stopped waiting. A message that is already stored
+    /// or delivered is kept, unless it expects a reply.
     fn abandon(&mut self, ticket: Ticket) {
         if let Some(receiver) = self.receivers.remove(&ticket) {
             self.by_connection.remove(&(receiver.connection, ticket));

@@ -1,4 +1,5 @@
-//! CPU affinity across machines. CPU numbers mean nothing on another machine, so their count is preserved.
+//! Carries CPU affinity across machines. CPU numbers mean nothing on another machine, so only the count of
+//! allowed CPUs is preserved.
 
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -23,8 +24,8 @@ pub fn restriction(tid: i32) -> Vec<u16> {
     }
 }
 
-/// Pins a thread to as many CPUs as `wanted` lists (all if it is empty). They are chosen from the caller's
-/// affinity mask, avoiding those in `occupied`.
+/// Pins a thread to `wanted.len()` CPUs from the caller's affinity mask, or to the whole mask if `wanted` is
+/// empty. CPUs in `occupied` are avoided where possible.
 pub fn restrict(tid: i32, wanted: &[u16], occupied: &[u16]) -> std::io::Result<()> {
     let mut set = CpuSet::new();
     for cpu in choose(cpus_of(0), wanted, occupied) {

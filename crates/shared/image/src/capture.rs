@@ -20,7 +20,7 @@ use crate::sys::ptrace::{self, Resume};
 use crate::waits::{self, SleepSamples};
 use crate::{checks, pages, settings};
 
-/// `MEMBARRIER_CMD_GET_REGISTRATIONS`
+/// `MEMBARRIER_CMD_GET_REGISTRATIONS`, which returns the barrier types that a process has registered for.
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
 
 /// Maximum number of single steps to get a thread out of the vDSO.
@@ -274,11 +274,11 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
     Ok(())
 }
 
-/// Returns the index of the executable among the mapped files. Matches by path, because `stat` could need
-/// another machine that is waiting for us.
+/// Returns the index of the executable among the mapped files. Matches by path, because `stat` could block on
+/// another machine that is itself waiting for this capture.
 ///
-/// The path's "(deleted)" mark may have changed since the mappings were read: the kernel also applies it to
-/// FUSE entries that need a new lookup.
+/// The path's "(deleted)" suffix may have appeared or vanished since the mappings were read: the kernel also
+/// appends it for FUSE entries that need a new lookup.
 fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     let path = std::fs::read_link(format!("/proc/{tid}/exe")).step("the program's path")?;
     let shown = path.as_os_str().as_encoded_bytes();
@@ -443,9 +443,11 @@ fn capture_process_state(
     })
 }
 
-/// Finds a process's `membarrier` registrations before Linux 6.3, which cannot report them. A private barrier
-/// fails unless it is registered, and the command that registers it is the next bit. The global barrier never
-/// fails, so it counts as registered, which is harmless.
+/// Finds a process's `membarrier` registrations by trying each barrier, because Linux before 6.3 cannot
+/// report them. Returns a mask of registration commands, each one bit above its barrier's command.
+///
+/// A private barrier fails unless it is registered. The global barrier never fails, so it counts as
+/// registered, which is harmless.
 fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error> {
     let barriers = [
         libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED,
@@ -461,8 +463,8 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
-/// Detects the process's `MCL_FUTURE` and `MCL_ONFAULT` flags from how the newly mapped scratch memory is
-/// locked.
+/// Detects the process's `mlockall` flags `MCL_FUTURE` and `MCL_ONFAULT` by checking how the kernel has
+/// locked the newly created mapping `scratch`.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
     let invalidate = Call::new(
         libc::SYS_msync,
@@ -563,8 +565,8 @@ impl<'a> CallBatch<'a> {
         }
     }
 
-    /// Adds one call per item, passing it the address of its output buffer. Returns the index of the first
-    /// call.
+    /// Appends one system call per item to the batch to inject, and returns the index of the first. `call`
+    /// builds each from its item and the address of its output buffer.
     fn add<T>(&mut self, of: &[T], call: impl Fn(&T, u64) -> Call) -> usize {
         let first = self.calls.len();
         let calls = of.iter().enumerate();
@@ -579,7 +581,7 @@ impl<'a> CallBatch<'a> {
         memory::read(caller.tid, self.scratch.results, &mut self.written).step("reading results")
     }
 
-    /// Returns a call's output buffer, or an error if the call failed.
+    /// Returns the output buffer of the injected system call at `index`, or an error if that call failed.
     fn read(&self, index: usize, step: &str) -> Result<[u64; 4], Error> {
         succeeded(self.results.get(index).copied().unwrap_or(-1)).step(step)?;
         let written = self.written.get(index * RESULT_BYTES..).unwrap_or_default();

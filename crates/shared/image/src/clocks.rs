@@ -22,19 +22,20 @@ impl Clocks {
     /// a real offset.
     pub const TOLERANCE: Duration = Duration::from_secs(3);
 
-    /// Reads the clocks of the calling process.
+    /// Reads `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` as the calling process sees them.
     pub fn now() -> Self {
         let times = [ClockId::Monotonic, ClockId::Boottime].map(clock_gettime);
         Self(times.map(|time| nanoseconds(time.tv_sec, time.tv_nsec)))
     }
 
-    /// Reads the clocks of the initial time namespace, to which all offsets refer.
+    /// Reads `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` as the initial time namespace sees them. The offsets of
+    /// all other time namespaces are relative to these.
     pub fn of_kernel() -> Self {
         let own = Self::offsets("self");
         Self::now().minus(own)
     }
 
-    /// Reads the clocks of another process.
+    /// Reads `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` as process `pid` sees them in its time namespace.
     pub fn of(pid: u32) -> Self {
         Self::offsets(pid).plus(Self::of_kernel())
     }
@@ -78,12 +79,13 @@ impl Clocks {
         self.combine(other, i64::saturating_sub)
     }
 
-    /// Returns the later reading of each clock.
+    /// Returns the later of the two readings, separately for `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`.
     pub fn later(self, other: Self) -> Self {
         self.combine(other, i64::max)
     }
 
-    /// Returns the time until both clocks have reached `other`.
+    /// Returns the time until both `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` have advanced from these readings
+    /// to those in `other`.
     pub fn lag_behind(self, other: Self) -> Duration {
         Duration::from_nanos(other.minus(self).0.into_iter().fold(0, i64::max) as u64)
     }

@@ -13,7 +13,7 @@ pub enum CpuMismatch {
         "compared with the CPU on which its program was started, the target's {0}; `afield move --force` moves it anyway, and a job started with `afield run --portable` can always come home"
     )]
     Unsafe(Hazard),
-    /// A thread has data in registers that cannot be restored.
+    /// A thread has data in registers that cannot be restored on the target machine.
     #[error(
         "a thread has data in {0} registers, which cannot be restored on the target; `afield run --portable` keeps common libraries from using registers that home lacks"
     )]
@@ -25,10 +25,11 @@ pub enum CpuMismatch {
 }
 
 impl Image {
-    /// Checks that the process can continue on `target`.
+    /// Checks that the captured process can continue on the CPU `target`.
     ///
     /// # Errors
-    /// The first difference that prevents it. With `force`, only [`CpuMismatch::Registers`].
+    /// Returns the first CPU difference that prevents this. With `force`, all differences except
+    /// [`CpuMismatch::Registers`] are ignored.
     pub fn check_cpu(&self, target: &Cpu, force: bool) -> Result<(), CpuMismatch> {
         if !force && let Some(hazard) = self.origin.cpu.hazard(self.origin.hidden, target) {
             return Err(CpuMismatch::Unsafe(hazard));

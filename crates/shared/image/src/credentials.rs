@@ -19,7 +19,7 @@ const STEP: &str = "credentials";
 const SECBIT_NOROOT: u32 = 1;
 const SECBIT_KEEP_CAPS: u32 = 1 << 4;
 
-/// Real, effective, saved and file-system ids.
+/// A thread's real, effective, saved and file-system user and group IDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ids {
     users: [u32; 4],
@@ -27,7 +27,7 @@ pub struct Ids {
 }
 
 impl Ids {
-    /// Reads a thread's ids as its own user namespace shows them.
+    /// Reads a thread's user and group IDs, as seen in its own user namespace, by injecting system calls.
     pub(crate) fn read(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<Self, Error> {
         let calls = [
             Call::new(libc::SYS_setfsuid, [u32::MAX.into()]),
@@ -45,7 +45,8 @@ impl Ids {
         Ok(Self { users, groups })
     }
 
-    /// Sets a guest's user and group ids. Its capabilities in the node's sandbox do not depend on them.
+    /// Sets a restored guest's user and group IDs. This does not affect its capabilities in the node's
+    /// sandbox.
     pub(crate) fn restore(
         &self,
         injector: &mut Injector,

@@ -5,7 +5,8 @@ use std::io;
 use afield_abi::state::Row;
 use afield_abi::state::memory::KERNEL_MEMORY;
 
-/// Why a process cannot be moved, although nothing has failed.
+/// A reason for refusing to migrate a process, such as unsupported state, as opposed to a failure during
+/// migration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The process has kernel state that cannot be migrated; the message says which.
@@ -23,7 +24,8 @@ pub enum Refusal {
     /// A thread runs 32-bit code.
     #[error("it runs 32-bit code")]
     NotNative,
-    /// The process has memory that belongs to a kernel object.
+    /// The process has a mapping that cannot be recreated on another machine, such as one of a device or
+    /// kernel object.
     #[error("{}", KERNEL_MEMORY.refusal(.what))]
     KernelMemory { what: &'static str },
     /// The process has attached a System V shared memory segment, which others may attach to.

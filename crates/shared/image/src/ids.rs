@@ -67,8 +67,8 @@ impl Image {
 /// The bits of a futex word that hold a thread id.
 const FUTEX_TID_MASK: u32 = 0x3fff_ffff;
 
-/// If `address` is the owner field of a glibc lock that thread `old` holds, gives the lock to `new`, which could not
-/// unlock it otherwise.
+/// Changes the owner of a glibc lock from thread ID `old` to `new`, so that the renumbered thread can still
+/// unlock it. Does nothing unless `address` is the owner field of a lock that `old` holds.
 pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::io::Result<()> {
     for before in owner_fields(pid, address, old) {
         let mut word = [0; 4];
@@ -79,9 +79,9 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
     Ok(())
 }
 
-/// If `address` is the owner field of a `pthread_mutex_t` or `pthread_rwlock_t` held by thread `id`, returns
-/// the offsets back from `address` of all words that store `id`. They will be overwritten, so the rest of the
-/// structure must look like a lock too.
+/// Locates the copies of thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t` whose owner field is at
+/// `address`. Returns their distances in bytes before `address`. The caller overwrites these words, so the
+/// result is empty unless the whole structure looks like a lock held by `id`.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;
     const ERROR_CHECKING: u32 = 2;

@@ -60,7 +60,8 @@ pub struct Image {
     pub executable: u32,
     /// The populated ranges of private memory. Set only after a pre-copy ([`crate::Tracking::finish`]).
     pub present: Option<Vec<Span>>,
-    /// The address space layout that the kernel records.
+    /// The addresses of the code, data, heap, stack, arguments and environment that the kernel records for
+    /// the process.
     pub memory: Memory,
     /// Contents of the vDSO as it was mapped.
     pub vdso: Vec<u8>,
@@ -84,15 +85,16 @@ pub struct Image {
     /// node.
     #[serde(skip)]
     pub credentials: Option<Credentials>,
-    /// Addresses and values of the words that may name a lock's owner ([`Image::find_lock_owners`]), to patch
-    /// if threads get new ids.
+    /// Addresses and values of the memory words that may hold a lock owner's thread ID
+    /// ([`Image::find_lock_owners`]). They are candidates for patching if the restored threads get new IDs.
     #[serde(skip)]
     pub lock_owners: std::collections::BTreeMap<u64, u32>,
     /// Bitmask of the process's `membarrier` registrations.
     pub barriers: u32,
     /// The `PR_GET_DUMPABLE` flag.
     pub dumpable: bool,
-    /// Descriptor state that the restored process sets up itself. The caller of [`crate::capture()`] adds it.
+    /// Descriptor state that only the restored process itself can set up, such as open files in its own
+    /// `/proc/PID`. Filled in by the caller of [`crate::capture()`].
     pub bindings: Vec<crate::Binding>,
     /// The System V IPC objects that the process can access. They are not restored.
     pub system_v: Vec<crate::IpcObject>,
@@ -146,9 +148,9 @@ impl Signal {
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// Returns a copy in which a kernel-generated `SIGTRAP` or `SIGSYS` is marked `SI_USER`. The kernel
-    /// dequeues synchronous signals first, even if blocked, so they would be delivered between injected
-    /// calls.
+    /// Returns a copy of the siginfo, with `si_code` changed to `SI_USER` for a kernel-generated `SIGTRAP` or
+    /// `SIGSYS`. Otherwise the signal would be delivered between injected calls, because the kernel dequeues
+    /// synchronous signals first, even if blocked.
     pub(crate) fn as_sent(&self) -> Self {
         let mut info = self.0.clone();
         if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())

@@ -65,7 +65,8 @@ pub struct Injector {
 pub(crate) const STUB_PAGE_BYTES: u64 = 4096;
 
 impl Injector {
-    /// Creates an injector for the process of a stopped thread.
+    /// Prepares to inject system calls into the process of the stopped thread `tid`, by finding a `syscall`
+    /// instruction in its vDSO.
     pub fn new(tid: i32) -> Result<Self, Error> {
         let code = maps::vdso_of(tid).step("the vDSO's address")?;
         let code = code

@@ -17,7 +17,7 @@ pub struct Mapping {
     pub span: Span,
     /// Protection bits (`PROT_*`).
     pub protection: u32,
-    /// Bits of [`flags`].
+    /// The mapping's properties, as a bit mask of the constants in [`flags`].
     pub flags: u32,
     /// Protection key, 0 for none.
     pub key: u8,
@@ -92,8 +92,8 @@ pub mod flags {
     pub const ACCOUNTED: u32 = 1 << 14;
     /// `MLOCK_ONFAULT`
     pub const LOCKED_ON_FAULT: u32 = 1 << 15;
-    /// The mapping replaces one of a deleted file, which the target cannot open, so all of its pages are
-    /// transferred.
+    /// The mapping stands in for a mapping of a deleted file. The target machine cannot open that file, so
+    /// all of the pages are transferred.
     pub const COPIED: u32 = 1 << 16;
 }
 
@@ -199,7 +199,7 @@ fn unescape(path: &[u8]) -> Vec<u8> {
 
 pub(crate) const DELETED: &[u8] = b" (deleted)";
 
-/// A mapping's backing according to its header line.
+/// The memory or file that backs a mapping, according to the header line of its `smaps` entry.
 enum Backing {
     Anonymous(Option<String>),
     Kernel(String),
@@ -265,7 +265,7 @@ fn protection_of(permissions: &str) -> u32 {
     })
 }
 
-/// An address space.
+/// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
     /// Mappings in ascending order. Their `guards` are not filled in.
@@ -335,7 +335,7 @@ impl Maps {
         Ok(())
     }
 
-    /// Returns the index of `file`, adding it if it is new.
+    /// Returns the index of `file` in the list of mapped files, adding it if it is new.
     pub fn file(&mut self, file: MappedFile) -> u32 {
         let is_same = |known: &MappedFile| (known.device, known.inode) == (file.device, file.inode);
         let index = self.files.iter().position(is_same).unwrap_or_else(|| {
@@ -442,7 +442,8 @@ mod tests {
         assert!(is_refused("1000-2000 rw-s 0 00:01 5 /SYSV00000000 (deleted)"));
     }
 
-    /// Uses an idle process, like one being captured, because the kernel lists only a few mappings per read.
+    /// Reads the mappings of an idle child. They must not change meanwhile, because the kernel lists only a
+    /// few per read.
     #[test]
     fn mappings_of_a_process_are_read() {
         use std::io::{BufRead, Write};

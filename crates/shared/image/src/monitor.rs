@@ -20,8 +20,8 @@ use crate::origin::{self, Origin};
 use crate::procfs;
 use crate::sys::ptrace::{self, Resume};
 
-/// `waitpid` and a channel cannot be awaited together, so the monitor polls: less often the longer nothing
-/// has happened, within these bounds.
+/// Shortest polling interval of the `SIGILL` monitor; it backs off to `POLL_MAX` while idle. The monitor
+/// polls because `waitpid` and a channel cannot be awaited together.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(20);
 /// Maximum time to wait for all threads of a process to stop.
@@ -46,8 +46,8 @@ enum Request {
     Resolve { pid: i32, deliver: bool },
 }
 
-/// Starts the thread that traces processes to catch `SIGILL`. It calls `report` for each fault, which must
-/// not block and returns whether it will [`resolve`] the fault.
+/// Starts the thread that traces processes to catch `SIGILL`, and calls `report` for each fault. `report`
+/// must not block. If it returns true, the caller must later [`resolve`] the fault.
 ///
 /// # Errors
 /// If the thread cannot be created.
@@ -65,7 +65,8 @@ pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
 }
 
-/// Completes the handling of a [`Fault`]. With `deliver`, the process was not moved and gets its `SIGILL`.
+/// Tells the `SIGILL` monitor that a [`Fault`] has been handled. Set `deliver` if the process was not moved,
+/// so that it gets the signal.
 pub fn resolve(pid: u32, deliver: bool) {
     send(Request::Resolve {
         pid: pid as i32,
@@ -140,8 +141,8 @@ impl Parked {
 
 /// The state of a monitored thread.
 enum State {
-    /// Just taken over from another tracer. The saved registers and signal mask are restored at its first
-    /// stop.
+    /// The thread has just been taken over from another tracer. Its saved registers and signal mask are
+    /// restored at its first stop.
     Adopted(Box<Parked>),
     Running,
     /// Stopped for a `SIGILL` that is being handled.
@@ -156,7 +157,8 @@ struct Monitor {
     threads: HashMap<i32, (i32, State)>,
     /// Pending requests to take over tracing a process ([`take`]), by pid, with their deadlines.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
-    /// The processes with a reported fault that is not resolved yet.
+    /// Pids of the processes whose `SIGILL` the monitor has reported and for which `resolve` has not been
+    /// called yet.
     reported: Vec<i32>,
 }
 
@@ -280,8 +282,8 @@ impl Monitor {
         self.threads.insert(tid, (pid, state));
     }
 
-    /// Hands each requested process to its new tracer once all its threads have stopped, or resumes it if
-    /// that takes too long.
+    /// Serves pending requests to take over tracing a process. Each process is handed over once all its
+    /// threads have stopped, or resumed if that takes too long.
     fn serve_takers(&mut self) {
         for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
             let tids = procfs::threads(pid).unwrap_or_default();

@@ -25,7 +25,8 @@ const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", 
 /// The maximum number of stacked Landlock rulesets.
 const LANDLOCK_LAYERS_MAX: usize = 16;
 
-/// Checks that a thread is confined no more than the caller, apart from `filters` seccomp filters.
+/// Checks that a thread has the caller's namespaces and root directory, no enforced security profile other
+/// than the caller's, and at most `filters` seccomp filters.
 ///
 /// # Errors
 /// A refusal that names the confinement.
@@ -53,10 +54,11 @@ pub fn check_confinement(tid: i32, filters: u32) -> Result<(), Error> {
 }
 
 impl StoppedProcess {
-    /// Captures a native process that is to become a guest. Its main thread has passed [`check_confinement`].
+    /// Captures an ordinary process at home that is to become a guest. Its main thread must already have
+    /// passed [`check_confinement`].
     ///
     /// # Errors
-    /// [`Error::Refused`] says why it has to stay at home.
+    /// [`Error::Refused`] says why the process has to stay at home.
     pub fn image(&self) -> Result<Image, Error> {
         let leader = self.threads.first().ok_or(Error::Malformed("no thread"))?.outer;
         let (status, privileges) = (procfs::status(leader)?, Privileges::of(leader)?);
@@ -127,8 +129,8 @@ fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Resul
     }
 }
 
-/// Whether the thread is confined by Landlock, detected by a temporary clone failing to add the maximum
-/// number of layers.
+/// Returns whether the thread is confined by Landlock. A temporary clone of the thread tries to add the
+/// maximum number of rulesets, which fails if it has inherited any.
 fn has_landlock_layer(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<bool, Error> {
     const STEP: &str = "checking for Landlock rules";
     const ACCESS_FS_EXECUTE: u64 = 1;

@@ -17,9 +17,11 @@ use crate::sys::memory::{self, Span};
 /// start stays zero, because the vDSO reads it as kernel data.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
-/// Offset of an endless loop, in which a thread waits while it passes from one tracer to another.
+/// Offset of an endless loop in the page added below a moved process's original vDSO. A thread spins there
+/// while it passes from one tracer to another.
 pub(crate) const SPIN: u64 = 0xd00;
-/// Offset of the trampolines to the current kernel's vDSO.
+/// Offset of the trampolines that jump to the current kernel's vDSO, within the page added below a moved
+/// process's original vDSO.
 pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
@@ -41,7 +43,8 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Reads the `Origin` that an earlier move stored in the process's memory, if any.
+    /// Reads the record of the machine on which the process started its program. Returns `None` unless an
+    /// earlier move stored one in the process's memory.
     pub fn recorded(tid: i32) -> Option<Self> {
         let mut auxiliary = std::fs::read(format!("/proc/{tid}/auxv")).ok()?;
         let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(PAGE_BYTES)?;

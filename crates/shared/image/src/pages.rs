@@ -37,9 +37,11 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Written pages whose mapping is still registered for dirty-page tracking. The target may be unable to
-    /// store the pages of a mapping that has replaced it: the dynamic loader maps a library's data over a
-    /// mapping that extends past the end of the file.
+    /// Written pages whose mapping is still registered for dirty-page tracking.
+    ///
+    /// This excludes mappings that have replaced a tracked one, because the target may be unable to store
+    /// their pages yet. For example, the dynamic loader maps a library's data over a mapping that extends
+    /// past the end of the file.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,
@@ -55,7 +57,8 @@ pub struct Pages {
     pagemap: File,
     /// Ranges still to be scanned, in reverse order.
     wanted: Vec<ScanRange>,
-    /// Spans found but not yet read, in reverse order, each with its `skip_zero_pages` flag.
+    /// Address ranges that the pagemap scan has selected but whose pages have not been read yet. In reverse
+    /// order, each with its `skip_zero_pages` flag.
     found: Vec<(Span, bool)>,
     /// Memfds whose contents are still to be read.
     files: Vec<Reader>,
@@ -142,7 +145,7 @@ impl Pages {
         })
     }
 
-    /// Adds the contents of the memfd that the process has open under this number.
+    /// Includes in the transfer the contents of the memfd that the process has open as descriptor `number`.
     pub fn add_memory_file(&mut self, number: u32) {
         self.files.push(Reader { number, offset: 0 });
     }
@@ -327,12 +330,13 @@ fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result
     Ok(end)
 }
 
-/// Encoded size of a span's start and end.
+/// Size of one address range (start and end) as encoded in a chunk of memory pages.
 const HEAD_BYTES: usize = 16;
-/// Encoded size of the span count.
+/// Size of the last field of a chunk of memory pages, which gives its number of address ranges.
 const COUNT_BYTES: usize = 4;
 
-/// Builds a chunk by compacting the retained pages at the start of the buffer.
+/// Builds a chunk of memory pages in place, by moving the pages that must be transferred to the start of the
+/// buffer.
 #[derive(Default)]
 struct ChunkBuilder {
     spans: Vec<Span>,
@@ -352,7 +356,8 @@ impl ChunkBuilder {
         self.length += PAGE_BYTES as usize;
     }
 
-    /// Appends the chunk's trailer. Returns false if no page was retained.
+    /// Completes a chunk of memory pages by appending their address ranges and the number of ranges. Returns
+    /// false if the chunk has no pages.
     fn finish(self, bytes: &mut Vec<u8>) -> bool {
         if self.spans.is_empty() {
             return false;
@@ -367,7 +372,8 @@ impl ChunkBuilder {
     }
 }
 
-/// Splits a chunk into its spans and their contents. Returns `None` if it is malformed.
+/// Decodes a chunk of memory pages into its address ranges and their contents. Returns `None` if it is
+/// malformed.
 pub(crate) fn parse(piece: &[u8]) -> Option<(Vec<Span>, &[u8])> {
     let (rest, count) = piece.split_last_chunk::<COUNT_BYTES>()?;
     let heads = (u32::from_le_bytes(*count) as usize).checked_mul(HEAD_BYTES)?;

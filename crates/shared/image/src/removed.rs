@@ -70,7 +70,8 @@ fn has_writer(file: &MappedFile) -> bool {
     })
 }
 
-/// The address at which a mapping passes the end of its file.
+/// Returns the address of the first page in the mapping `span` that lies beyond the end of its file, or the
+/// mapping's end if there is none.
 fn end_of_file(memory: &File, span: Span) -> u64 {
     let (mut low, mut high) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
     while low < high {
@@ -84,11 +85,11 @@ fn end_of_file(memory: &File, span: Span) -> u64 {
 }
 
 impl Image {
-    /// Marks a stopped home process's mappings of deleted files to be transferred by content, unless the
-    /// files serve as shared memory.
+    /// Marks the mappings of deleted files in a stopped process at home, so that all their pages are
+    /// transferred. Files that serve as shared memory are left out.
     ///
     /// # Errors
-    /// If such a file cannot be read.
+    /// If a deleted file cannot be read.
     pub fn copy_removed_files(&mut self, tid: i32) -> Result<(), Error> {
         let mut is_shared = vec![false; self.files.len()];
         for mapping in &self.mappings {

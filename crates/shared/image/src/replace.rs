@@ -134,7 +134,8 @@ fn prepare_exec(
 /// `sizeof(struct robust_list_head)`
 const ROBUST_BYTES: u64 = 24;
 
-/// Undoes what [`prepare_exec`] has done to the threads.
+/// Undoes [`prepare_exec`]: registers each thread's robust futex list and `clear_child_tid` address again,
+/// and sets `FD_CLOEXEC` on the `kept` descriptors.
 fn undo_prepare_exec(
     injector: &mut Injector,
     callers: &[Caller],
@@ -198,8 +199,8 @@ fn execute(
     }
 }
 
-/// Clears the old program's interval timers and pending signals, so that the new program does not see them.
-/// Returns the signals that are not in the image.
+/// Clears the old program's interval timers and pending signals after the `execve`, so that the new program
+/// does not see them. Returns the signals that arrived after `image` was captured.
 fn clear_signals_and_timers(
     tid: i32,
     image: &Image,

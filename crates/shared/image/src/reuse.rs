@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use crate::maps::{Content, Mapping, flags};
 use crate::sys::memory::Span;
 
-/// Immutable flags in which mappings must agree to be merged.
+/// Mapping flags that cannot change after `mmap`. Adjacent anonymous mappings count as one range only if they
+/// agree in these.
 const KIND: u32 = flags::DROPPABLE | flags::GROWS_DOWN;
 
 /// Returns the contiguous runs of anonymous memory, each with its `KIND` flags.
@@ -25,8 +26,9 @@ fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     runs
 }
 
-/// Returns the anonymous ranges whose pages can be reused, in ascending order. Each boundary is a mapping
-/// boundary in `former` or `later`.
+/// Returns the ranges of anonymous memory whose pre-copied pages can be kept when the mappings change from
+/// `former` to `later`, in ascending order. Each range starts and ends at a mapping boundary in one of the
+/// two.
 pub(crate) fn kept(former: &[Mapping], later: &[Mapping]) -> Vec<Span> {
     let mut former_by_kind: HashMap<u32, Vec<Span>> = HashMap::new();
     for (span, kind) in runs(former) {

@@ -32,7 +32,8 @@ pub enum Setting {
     Policy,
 }
 
-/// The settings of a thread; the main thread also has those of the process. A missing one keeps the target's value.
+/// A thread's kernel settings, such as `prctl` options and scheduling policy. The main thread's map also
+/// holds the process-wide ones. A setting that is absent is left unchanged on restore.
 pub type Settings = BTreeMap<Setting, i64>;
 
 const PR_SET_MDWE: i32 = 65;
@@ -52,8 +53,8 @@ fn read_file(tid: i32, name: &str, radix: u32) -> Option<i64> {
     i64::from_str_radix(text.trim(), radix).ok()
 }
 
-/// Writes `/proc/TID/NAME` without `CAP_SYS_RESOURCE`, with which a new `oom_score_adj` would also become the
-/// process's minimum.
+/// Writes `/proc/TID/NAME` with `CAP_SYS_RESOURCE` temporarily dropped. With that capability, a new
+/// `oom_score_adj` would also become the process's minimum.
 fn write_file(tid: i32, name: &str, value: i64) -> io::Result<()> {
     let own = capabilities(None)?;
     let mut reduced = own;
@@ -118,7 +119,8 @@ pub(crate) fn read(injector: &mut Injector, caller: &Caller, is_leader: bool) ->
     Ok(settings)
 }
 
-/// Gives a thread its settings, using memory at `scratch`. Tuning that the target's kernel lacks or denies is left out.
+/// Applies `settings` to a thread, using its memory at `scratch` for system call arguments. Tuning options
+/// that this kernel lacks or denies are skipped.
 pub(crate) fn restore(
     injector: &mut Injector,
     caller: &Caller,
@@ -223,8 +225,8 @@ impl NodePriorities {
         own
     }
 
-    /// Restores in a departing process's image the priorities that it arrived with, except those that it has
-    /// since changed itself.
+    /// Undoes the node's scheduling and OOM priorities in the image of a departing process, restoring the
+    /// values that the process arrived with. Values that the process has since changed itself are kept.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
             for (setting, floor) in self.inherited {

@@ -28,7 +28,8 @@ pub enum IpcKind {
     Queue,
 }
 
-/// A System V object that a process may read. Linux does not record which processes know its id.
+/// A System V IPC object that a process has permission to read. The process does not necessarily use it:
+/// Linux does not record which processes know an object's id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpcObject {
     pub kind: IpcKind,

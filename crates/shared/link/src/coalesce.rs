@@ -11,16 +11,17 @@ use std::time::{Duration, Instant};
 
 use crate::frame::Frame;
 
-/// Maximum time a frame is held.
+/// Maximum time that a frame is delayed so that more data can be merged into it.
 pub const DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// Idle time after which the flush thread stops polling and sleeps until a frame is held.
+/// Idle time after which the flush thread stops polling and sleeps until the next frame is delayed for
+/// coalescing.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A slot for one delayed frame, with the state of the thread that flushes it.
 #[derive(Debug, Default)]
 pub struct Coalescer {
-    /// Whether a frame is held. Modified only under the `state` lock.
+    /// Whether a frame is being delayed for coalescing. Modified only under the `state` lock.
     has_frame: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
@@ -28,7 +29,7 @@ pub struct Coalescer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The held frame and the time it was stored.
+    /// The frame that is being delayed for coalescing, and when its delay began.
     held: Option<(Frame, Instant)>,
     /// The flush thread has been started.
     has_flusher: bool,
@@ -43,20 +44,21 @@ impl Coalescer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns true if a frame is held.
+    /// Returns true if a frame is being delayed so that more data can be merged into it.
     pub fn has_frame(&self) -> bool {
         self.has_frame.load(Ordering::SeqCst)
     }
 
-    /// Sends the held frame, if any. Concurrent callers block until it has been sent.
+    /// Sends the frame that is being delayed for coalescing, if any. Concurrent callers block until it has
+    /// been sent.
     pub fn release(&self, send: impl FnOnce(Frame)) {
         if self.has_frame.load(Ordering::SeqCst) {
             self.release_locked(&mut self.lock(), send);
         }
     }
 
-    /// Sends the held frame under the lock, so that a thread that finds the slot empty can safely send the
-    /// next frame.
+    /// Sends the delayed frame, if any. The lock stays held while sending, so that another thread's frame
+    /// cannot overtake it.
     fn release_locked<T>(&self, state: &mut State, send: impl FnOnce(Frame) -> T) -> Option<T> {
         let (frame, _) = state.held.take()?;
         let sent = send(frame);
@@ -64,7 +66,8 @@ impl Coalescer {
         Some(sent)
     }
 
-    /// Lets `extend` append to the held frame. Returns false if no frame is held or it was left unchanged.
+    /// Lets `extend` append to the frame that is being delayed for coalescing. Returns false if there is no
+    /// such frame or it was left unchanged.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         if !self.has_frame.load(Ordering::SeqCst) {
             return false;
@@ -75,8 +78,8 @@ impl Coalescer {
         }
     }
 
-    /// Sends the currently held frame and holds `frame` instead. Returns `frame` as the error if no flush
-    /// thread is running.
+    /// Delays `frame` so that more data can be merged into it, after passing any previously delayed frame to
+    /// `send`. Returns `frame` as the error if no flush thread is running.
     pub fn hold(&self, frame: Frame, send: impl FnOnce(Frame)) -> Result<(), Frame> {
         let mut state = self.lock();
         if !state.has_flusher || state.stopped {
@@ -91,8 +94,8 @@ impl Coalescer {
         Ok(())
     }
 
-    /// Starts the thread that flushes held frames on time; call only once. The result of `send` is dropped
-    /// outside the lock.
+    /// Starts the thread that passes a delayed frame to `send` when its coalescing delay expires; call only
+    /// once. The result of `send` is dropped outside the lock.
     pub fn start_flusher<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
         let hold = Arc::clone(self);
         std::thread::Builder::new()

@@ -17,10 +17,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Size of a file chunk in bytes.
+/// Size in bytes of the chunks in which file contents are hashed and cached.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum size of a file for which home sends chunk hashes. At this size they are still a small part of one
+/// Maximum size of a file for which home sends chunk hashes. Even at this size, the hashes fit easily in one
 /// reply.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 
@@ -42,18 +42,19 @@ pub fn chunk_count(size: u64) -> u64 {
     size.div_ceil(CHUNK_BYTES as u64)
 }
 
-/// The form in which a file's contents are described.
+/// The information about a file's contents in an open reply: none, chunk hashes, or the data itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentInfo<'a> {
     /// Neither hashes nor data are included: home has none, or the node already has them.
     Nothing,
-    /// The hash of each chunk.
+    /// The BLAKE3 hash of each fixed-size chunk of the file.
     Hashes(&'a [Hash]),
     /// The complete file contents.
     Inline(&'a [u8]),
 }
 
-/// Home's description of a file's contents.
+/// A file's size and optionally its chunk hashes or data. Home appends this to an open reply, for the node's
+/// content cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contents<'a> {
     /// File size in bytes.
@@ -72,7 +73,7 @@ struct Head {
     path: U16,
 }
 
-/// Appends a content description to a reply.
+/// Appends a file's size, path, and any chunk hashes or inline data to an open reply.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     let (form, info) = match contents.info {
         ContentInfo::Nothing => (0, &[][..]),
@@ -94,10 +95,11 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     reply.extend_from_slice(info);
 }
 
-/// Decodes a content description that spans all of `bytes`.
+/// Decodes the file size, path, and any chunk hashes or inline data that follow an open reply. They must span
+/// all of `bytes`.
 ///
 /// # Errors
-/// The description is malformed.
+/// The bytes are malformed.
 pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     let malformed = || WireError::Malformed("contents of a file");
     let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| malformed())?;

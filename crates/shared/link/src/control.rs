@@ -28,7 +28,7 @@ pub trait Node {
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
     /// Replaces the list of home's mounts sent in [`Hello`](crate::wire::Hello), for jobs started from now
-    /// on. A file system keeps its number while it stays mounted.
+    /// on. Each file system keeps its `file_system` index while it stays mounted.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
     /// Reports that the guests running as home's user no longer all have the same Linux capabilities, so file
@@ -95,13 +95,16 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUsage>;
-    /// The guests among `pids`, and all that share memory with them, directly or through others.
+    /// Returns the guests among `pids`, plus all guests that share memory with them, directly or
+    /// transitively.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
-    /// Describes a guest's descriptors of objects that it shares within `group`, the guests that move
-    /// together, listed in the order in which the target creates them. Called after all have been
-    /// [stopped](Self::depart) and before the guest's pages are requested.
+    /// Returns guest `pid`'s descriptors for the memory and files that it shares with the other guests in
+    /// `group`.
+    ///
+    /// `group` lists the guests that move together, in the order in which the target creates them. Home calls
+    /// this after all have been [stopped](Self::depart) and before it requests the guest's pages.
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
@@ -116,8 +119,10 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// Stops a guest for a move to another node, until [`stay`](Self::stay) or [`departed`](Self::departed).
-    /// If it cannot be moved, the error gives the reason and the guest resumes. `follows` means that its
+    /// Stops a guest for a move to another node and returns its state. It remains stopped until
+    /// [`stay`](Self::stay) or [`departed`](Self::departed).
+    ///
+    /// If the guest cannot be moved, it resumes and the error gives the reason. `follows` means that its
     /// memory was pre-copied, so [`pages`](Self::pages) sends only the remainder; the call can be retried
     /// after a temporary refusal.
     #[at_most_once]
@@ -144,8 +149,8 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn prepare(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Updates the process [prepared](Self::prepare) for an arriving guest's pre-copied memory to the guest's
-    /// final state. After an error the process is unusable.
+    /// Applies an arriving guest's final state to the process that was [prepared](Self::prepare) to receive
+    /// its pre-copied memory. After an error the process is unusable.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
@@ -161,17 +166,19 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Delegates a guest's mailbox connection to the node, so that its messages bypass home after
-    /// [`Home::lent`]. `end` identifies this connection and `end ^ 1` its peer. `way` identifies the channel
-    /// to the peer's node; 0 if that is this node.
+    /// Hands a guest's mailbox connection over to the node. Once the node has confirmed with [`Home::lent`],
+    /// the connection's messages bypass home.
+    ///
+    /// `end` identifies this connection and `end ^ 1` its peer. `way` is the id of the direct channel to the
+    /// peer's node, or 0 if the peer is on this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
     /// Asks the node to hand back a mailbox connection whose messages have been bypassing home. The node
     /// responds with [`Home::returned`].
     #[maybe]
     fn recall(&self, end: u64);
-    /// Reports that home has taken back a mailbox connection and its queued messages. Requests that were
-    /// waiting for this resume.
+    /// Reports that home relays a mailbox connection's messages again, including those already queued. The
+    /// node can now continue the requests that it held back during the handover.
     #[maybe]
     fn restore(&self, end: u64);
     /// Returns the fingerprint of the key that identifies this session to home's other nodes.
@@ -183,12 +190,14 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn listen(&self, way: u64, from: Fingerprint) -> Result<(SocketAddr, Fingerprint), String>;
-    /// Opens the direct channel `way` to the node that listens on `at` and has the key `key`.
+    /// Opens a direct node-to-node channel, with id `way`, to the node that listens on `at` and has the key
+    /// fingerprint `key`.
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers a sequence number that the peer node on channel `way` asked home to [relay](Home::mark).
-    /// Direct messages from that node wait for it, so that they cannot overtake traffic through home.
+    /// Delivers a sequence number that the other node of the direct channel `way` asked home to
+    /// [relay](Home::mark). Messages on that channel are held back until the number arrives, so that they
+    /// cannot overtake traffic through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
 }
@@ -258,8 +267,8 @@ pub trait Home {
     /// Reports why the node is ending the session.
     #[maybe]
     fn farewell(&self, why: String);
-    /// Reports that no guest references an object retained by
-    /// [`HandleOp::Share`](crate::wire::HandleOp::Share) any more.
+    /// Reports that no guest references the object `handle` any more. Home has kept it open since
+    /// [`HandleOp::Share`](crate::wire::HandleOp::Share).
     #[maybe]
     fn released(&self, handle: u64);
     /// Makes a round trip and does nothing else.
@@ -292,9 +301,11 @@ pub trait Home {
     /// resume relaying them.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// Relays the sequence number `mark` to the peer node on channel `way`, after everything home currently
-    /// has to send there. Direct node-to-node messages wait for it, so that they cannot overtake that
-    /// traffic.
+    /// Asks home to relay the sequence number `mark` to the other node of the direct channel `way`, after
+    /// everything that home currently has to send there.
+    ///
+    /// That node holds back direct messages until the number arrives, so that they cannot overtake traffic
+    /// through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Reports that the node-to-node channel `way` is disconnected.
@@ -307,7 +318,7 @@ pub trait Home {
 pub enum CpuNeed {
     /// An instruction has raised `SIGILL`.
     Instruction {
-        /// The instruction's address.
+        /// The address of the instruction that raised `SIGILL`.
         address: u64,
         /// The features of the CPU on which the program was started.
         origin: Features,
@@ -317,7 +328,7 @@ pub enum CpuNeed {
     NativeFlag(String),
 }
 
-/// A guest's connection to a mailbox.
+/// A guest's connection to a mailbox, one of afield's named message queues.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailSocket {
     /// The process that connected to the mailbox.
@@ -328,13 +339,15 @@ pub struct MailSocket {
     pub messages: u64,
 }
 
-/// Maximum number of files in one `opened` report to home.
+/// Maximum number of files per `opened` call, which tells home of files that guests opened using prefetched
+/// replies.
 pub const OPENED_REPORTED_MAX: usize = 4096;
 
 /// Exclusive upper bound on the guest descriptor numbers reported to home.
 pub const DESCRIPTORS_REPORTED_MAX: u32 = 4096;
 
-/// Pseudo descriptor number that stands for the guest's executable.
+/// Pseudo descriptor number under which a node reports a guest's executable to home, along with its real
+/// descriptors.
 pub const PROGRAM: u32 = DESCRIPTORS_REPORTED_MAX;
 
 /// A change to a guest's descriptor table, reported so that home can display it.
@@ -397,7 +410,8 @@ pub struct Load {
     pub guests: u32,
     /// Speed of one CPU, as measured by [`machine::speed`](crate::machine::speed).
     pub speed: f64,
-    /// Maximum fraction of a CPU that one program can get; below 1 if a CPU quota limits the node to that.
+    /// Maximum fraction of one CPU that a program can get. It is 1 unless the node's CPU quota is less than
+    /// one CPU.
     pub part: f64,
     /// Whether the node accepts new programs.
     pub openness: Availability,

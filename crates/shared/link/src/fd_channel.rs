@@ -116,7 +116,8 @@ impl FdChannel {
     }
 }
 
-/// This process's descriptor for a guest's connection.
+/// A descriptor for a guest's connected socket. Dropping it does not block, even if the guest set
+/// `SO_LINGER`.
 #[derive(Debug)]
 pub struct Connection(Option<OwnedFd>);
 

@@ -18,7 +18,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 8 << 20;
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = size_of::<Header>();
 
-/// Bit set in the ids of requests from a node's FUSE server; the remaining bits are the kernel's `unique`.
+/// Bit set in the frame ids of requests from a node's FUSE server. The remaining bits are the FUSE request's
+/// `unique` field.
 pub const FILE_ID: u64 = 1 << 63;
 
 /// Wire format of a frame header.
@@ -60,7 +61,8 @@ pub enum Kind {
     Invalidate = 11,
     /// Home to node: replies to anticipated requests; see [`prefetch`](crate::prefetch).
     Prefetch = 12,
-    /// Home to node: stream data and state updates; see [`streams`](crate::streams).
+    /// Home to node: read-ahead data and state updates for sockets and pipes; see
+    /// [`streams`](crate::streams).
     Streams = 13,
     /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,

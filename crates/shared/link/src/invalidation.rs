@@ -18,8 +18,8 @@ pub const BYTES_MAX: usize = 32 << 10;
 /// Maximum file name length on Linux.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Cache timeout in seconds for files that home watches: valid until invalidated. Replies with a zero timeout
-/// must not be cached.
+/// The effectively infinite cache timeout in FUSE replies for files that home watches: such a reply is valid
+/// until invalidated. Replies with a zero timeout must not be cached.
 pub const FOREVER_SECONDS: u64 = 1 << 32;
 
 /// One cache invalidation.

@@ -96,8 +96,8 @@ impl Cpus {
         self.allowed.min(1.0)
     }
 
-    /// Returns the CPU capacity lost to other programs that demand `others` CPUs. A container with its own
-    /// quota loses none.
+    /// Returns how many CPUs this process loses to other programs that demand `others` CPUs: all of those, or
+    /// none if it runs in a container with its own CPU quota.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,

@@ -11,7 +11,7 @@ use crate::wire::{self, WireError};
 
 /// Maximum number of messages in one operation, as for `sendmmsg` (`UIO_MAXIOV`).
 pub const MESSAGES_MAX: usize = 1024;
-/// Maximum total data size of all messages in one operation.
+/// Maximum total data size of the socket messages in one forwarded send or receive call.
 pub const DATA_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a message's ancillary data.
 pub const CONTROL_BYTES_MAX: usize = 64 << 10;
@@ -39,8 +39,9 @@ pub enum PassedDescriptor {
         /// File offset.
         offset: i64,
     },
-    /// A kernel object that stays on the node, held under this id for the receiving guest. A dummy memfd
-    /// passes through home's socket in its place; see [`placeholder_name`].
+    /// A descriptor that one guest passes to another on the same node, through a socket at home. The node
+    /// holds it under this id, and a dummy memfd travels through the socket instead; see
+    /// [`placeholder_name`].
     InFlight(u64),
 }
 

@@ -21,7 +21,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Creates a permanent refusal.
+    /// Creates an error saying that a guest cannot be moved, and that retrying will not help.
     pub fn new(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -29,7 +29,7 @@ impl Refusal {
         }
     }
 
-    /// Creates a temporary refusal, after which a retry may succeed.
+    /// Creates an error saying that a guest cannot be moved now, but that a retry may succeed.
     pub fn temporary(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -71,13 +71,14 @@ pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 /// Maximum number of memory chunks in flight.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
-/// Node-side state of a guest's connection to a mailbox.
+/// The node's state for a moving guest's connection to a mailbox, one of afield's named message queues.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
     /// The mailbox endpoint, as `NAME/ROLE`.
     pub endpoint: String,
-    /// How many messages the guest has written and read.
+    /// Number of messages that the guest has written to this mailbox connection. `read` counts those that it
+    /// has read.
     pub written: u64,
     pub read: u64,
     /// Whether the socket is blocking. `receive_timeout` is its `SO_RCVTIMEO`.
@@ -93,11 +94,14 @@ pub struct MovedGuest {
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
-    /// Files in home's tree that the guest has mapped, in image order ([`Inherited::File`]).
+    /// The files at home that the guest has mapped, each an [`Inherited::File`]. They are in the same order
+    /// as the file list of the process image.
     pub mapped: Vec<Inherited>,
-    /// As sent by the source node: the guest's own pid if it may share memory, in which case home must call
-    /// [`Node::shared`](crate::control::Node::shared). As sent to the target: the pids of the guests that
-    /// move with it and were created before it.
+    /// Pids of guests that may share memory. The meaning depends on the direction of the message:
+    ///
+    /// * From the source node: the guest's own pid if it may share memory. Home must then call
+    ///   [`Node::shared`](crate::control::Node::shared).
+    /// * To the target node: the guests that move with this one and were created there before it.
     pub sharers: Vec<u32>,
     /// Descriptors of files on which the guest may hold record locks. Closing such a descriptor releases the
     /// locks.

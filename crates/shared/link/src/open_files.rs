@@ -13,7 +13,8 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
-/// A process younger than this is probably about to call `execve` or to close what it has inherited.
+/// If a shared open file prevents a move and either process is younger than this, the refusal counts as
+/// temporary. Such a process is probably about to call `execve` or to close what it has inherited.
 const YOUNG_SECONDS: u64 = 2;
 
 /// A registration of an epoll instance: descriptor, events and user data.
@@ -58,7 +59,7 @@ impl Info {
         self.0.lines().filter_map(value)
     }
 
-    /// The value of a numeric field.
+    /// Parses the `fdinfo` field `key` as a number in the given radix.
     pub fn number(&self, key: &str, radix: u32) -> Option<u64> {
         u64::from_str_radix(self.values(key).next()?, radix).ok()
     }
@@ -74,7 +75,8 @@ impl Info {
             .filter_map(|lock| lock.split_ascii_whitespace().nth(1))
     }
 
-    /// The registrations of an epoll instance, each with its index among those of the same descriptor number.
+    /// Returns the registrations of an epoll instance. Several can share a descriptor number, so each comes
+    /// with its index among the registrations for that number.
     pub fn registrations(&self) -> Vec<(Registration, u32)> {
         let mut counts = std::collections::HashMap::new();
         // `5 events:       19 data:                5  pos:0 ino:61af sdev:7`
@@ -91,7 +93,7 @@ impl Info {
 }
 
 /// Builds the error for a process that cannot be moved because of descriptor `number`. `row` gives the
-/// reason.
+/// reason, and `link` is the descriptor's link target in `/proc`.
 pub fn refuse(row: Row, number: u32, link: &[u8]) -> Refusal {
     let link = String::from_utf8_lossy(link);
     Refusal::new(row.refusal(format_args!("descriptor {number} ({link})")))
@@ -122,7 +124,8 @@ fn is_young(tid: i32) -> Option<bool> {
     Some((clock_gettime(ClockId::Boottime).tv_sec as u64) < start + YOUNG_SECONDS)
 }
 
-/// Checks that all threads of a process use one descriptor table, and that none of the `others` does.
+/// Checks that all threads of a process use the same descriptor table, and that no process in `others` shares
+/// it.
 pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Result<(), Refusal> {
     let threads = numbers_in(&format!("/proc/{leader}/task"))?;
     if threads.iter().any(|&tid| other_table(leader, tid as i32)) {
@@ -138,9 +141,9 @@ pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Resu
 /// Returns the interest list with which to recreate a moving process's epoll instance. `sharer` finds another
 /// process that has the instance open.
 ///
-/// `fork` copies the descriptor of every event loop into children that never use it, such as the workers of a
-/// pool. Such an instance is recognized by `FD_CLOEXEC`, and each process takes the entries for the files
-/// that it has open.
+/// Forked children, such as the workers of a pool, often inherit an epoll descriptor that they never use. So
+/// a shared instance does not prevent a move if it has `FD_CLOEXEC`. Each process then takes the entries for
+/// the files that it has open.
 pub fn epoll_registrations(
     (tid, epoll): (i32, u32),
     sharer: impl FnOnce() -> Option<Other>,

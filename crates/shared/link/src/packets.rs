@@ -1,9 +1,9 @@
-//! Tunnels a local socket's packets over a stream to another machine.
+//! Tunnels a local socket's packets over a stream to another machine, such as between a lock holder and the
+//! lock server.
 //!
 //! Each packet is prefixed with its length (four bytes, little-endian). A zero length is a ping, which both
-//! ends send when idle; a connection that stays silent for too long is dropped. So both a lock holder and the
-//! authority that granted the lock detect a failure, and the holder, with the shorter timeout, detects it
-//! first.
+//! ends send when idle; a connection that stays silent for too long is dropped. So both ends detect a
+//! failure. The lock holder has the shorter timeout and detects it first.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, OwnedFd};
@@ -23,17 +23,18 @@ pub const PACKET_BYTES_MAX: usize = 1 << 20;
 /// Time between pings.
 const PING_PERIOD: Duration = Duration::from_secs(1);
 
-/// Silence after which a lock holder drops the connection.
+/// Time without input after which a lock holder drops its connection to the lock server.
 pub const HOLDER_SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// Time without input after which the lock server drops the connection. Leaves the lock holder time to stop
 /// the work it was doing under a lock.
 pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 
-/// Forwards packets in both directions until either side closes, then closes the other.
+/// Forwards packets between `socket` and `stream` until either closes, then closes the other.
 ///
-/// A lock holder that loses its connection must stop its work before the lock is released. So the stream is
-/// not shut down before the authority would have timed out anyway, unless the holder's process exits earlier.
+/// The stream may connect a lock holder to the lock server. A holder that loses its connection must stop its
+/// work before the lock is released. So a failed stream stays open until the server would have timed out
+/// anyway, or the holder's process exits.
 pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duration) -> io::Result<()> {
     let (socket, is_lost) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
     let (sending, from, lost) = (Arc::clone(stream), Arc::clone(&socket), Arc::clone(&is_lost));

@@ -5,14 +5,16 @@ use std::fmt;
 
 use crate::frame::Kind;
 
-/// Payloads of the frames to send before a frame. Empty payloads are skipped.
+/// Updates, such as cache invalidations, to send just before another frame. Each non-empty payload becomes a
+/// frame of its own.
 #[derive(Debug, Default)]
 pub struct PiggybackFrames {
     /// Payload of an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
     /// Payload of a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame.
+    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame, which reports mailbox messages that
+    /// guests read without going through home.
     pub passed: Vec<u8>,
 }
 
@@ -29,34 +31,37 @@ impl PiggybackFrames {
     }
 }
 
-/// Hook called before each frame, under the lock that orders frames. It must not write to any link and should
-/// be quick.
+/// Hook that supplies updates, such as cache invalidations, to send ahead of each frame. It runs under the
+/// lock that orders frames, so it must not write to any link and should be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Adds the payloads to send before the frame. `about` is the inode whose contents the frame carries, if
-    /// any: sending more of a file must not itself invalidate the parts sent earlier.
+    /// Adds to `news` the updates, such as cache invalidations, that must precede the frame being sent.
+    ///
+    /// `about` is the inode whose contents that frame carries, if any. Sending more of a file must not itself
+    /// invalidate the parts sent earlier.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 
-/// Callback invoked right after a frame is sequenced. Any bytes it appends are sent in an
-/// [`Invalidate`](crate::frame::Kind::Invalidate) frame that follows immediately.
+/// Callback invoked right after a frame has been given its place in the sending order. Any bytes it appends
+/// are sent in an [`Invalidate`](crate::frame::Kind::Invalidate) frame that follows immediately.
 pub type Trailer<'a> = dyn FnMut(&mut Vec<u8>) + 'a;
 
-/// Context for a reply frame that may be followed by an invalidation.
+/// The inputs for generating the cache invalidations that are sent just before and after a reply frame.
 pub struct ReplyContext<'a> {
     /// The file whose contents the frame carries, passed to [`Piggyback::piggyback`].
     pub file: Option<u64>,
-    /// Produces the invalidation that follows the frame.
+    /// Callback that produces the cache invalidations to send immediately after this reply.
     pub trailer: &'a mut Trailer<'a>,
 }
 
-/// The hooks that run before and after one frame.
+/// The callbacks that supply extra frames, such as cache invalidations, to send just before and after one
+/// frame.
 pub(crate) struct FrameHooks<'a> {
     pub piggyback: Option<&'a dyn Piggyback>,
     pub answer: Option<ReplyContext<'a>>,
 }
 
 impl FrameHooks<'_> {
-    /// Collects the frames that precede this one.
+    /// Collects the updates, such as cache invalidations, that must precede the frame being sent.
     pub fn before(&self) -> PiggybackFrames {
         let mut news = PiggybackFrames::default();
         let about = self.answer.as_ref().and_then(|answer| answer.file);

@@ -19,7 +19,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Maximum number of post-operation records after one reply.
+/// Maximum number of inodes whose new attributes home appends to its reply to one modifying FUSE request.
 pub const RECORDS_MAX: usize = 3;
 
 /// Flag: the inode is a directory whose entries home watches, so a removed name can be cached as negative.
@@ -38,7 +38,7 @@ pub const HAS_BIRTH_TIME: u32 = 8;
 /// invalidation when that changes.
 pub const WRITABLE: u32 = 16;
 
-/// Post-operation attributes of one inode.
+/// An inode's attributes just after a modifying FUSE request. Home appends them to its reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct PostOpAttributes {
@@ -54,7 +54,8 @@ pub struct PostOpAttributes {
     pub attributes: Attributes,
 }
 
-/// Decodes all of `bytes` as post-operation records.
+/// Decodes the file attributes that home appends to its reply to a modifying FUSE request. They must span all
+/// of `bytes`.
 ///
 /// # Errors
 /// The records are malformed or too many.

@@ -32,8 +32,8 @@ const ANSWER_HEAD_BYTES: usize = 14;
 pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
-    /// Reserved id that selects the node's coordination server, which homes share for locks, instead of a
-    /// session; see [`packets`](crate::packets).
+    /// Reserved id that routes a connection to the node's coordination server instead of a session. Several
+    /// homes use that server to share locks; see [`packets`](crate::packets).
     pub const HUB: Self = Self([0xff; 16]);
 
     /// Generates a random session id.
@@ -94,7 +94,7 @@ pub enum PreambleError {
     Version {
         /// The peer's protocol version.
         theirs: u32,
-        /// The peer's message, possibly empty.
+        /// The text that the peer sent along with its protocol version, possibly empty.
         message: String,
     },
     /// The node refused the connection.

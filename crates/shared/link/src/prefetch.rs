@@ -82,7 +82,7 @@ pub enum PrefetchedRequest<'a> {
 pub enum Item<'a> {
     /// A prefetched reply.
     Answer {
-        /// The anticipated request.
+        /// The file system request that this prefetched reply answers.
         request: PrefetchedRequest<'a>,
         /// The reply body, or a positive errno.
         result: Result<&'a [u8], i32>,
@@ -97,13 +97,14 @@ pub enum Item<'a> {
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],
     },
-    /// A range of chunks that are likely to be read, in a file for which an open reply has been sent.
+    /// A hint that a guest is likely to read this range of a file's chunks. Home has already sent the open
+    /// reply for the file.
     Chunks {
         /// The file's inode id.
         inode: u64,
-        /// Index of the first chunk.
+        /// Index of the first file chunk that is likely to be read.
         first: u32,
-        /// Index one past the last chunk.
+        /// Exclusive end of the range of file chunks that are likely to be read.
         end: u32,
     },
 }
@@ -129,7 +130,8 @@ const TAG_LISTING: u8 = 6;
 const TAG_STATUS: u8 = 7;
 const TAG_ATTRIBUTES: u8 = 8;
 
-/// Appends an item to a payload. Names must not exceed Linux's length limit.
+/// Appends a prefetched reply, directory listing or read hint to a prefetch frame's payload. Names must not
+/// exceed Linux's length limit.
 pub fn append(payload: &mut Vec<u8>, item: &Item<'_>) {
     let (tag, node, number, errno, name, body) = match *item {
         Item::Chunks {

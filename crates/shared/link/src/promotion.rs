@@ -17,7 +17,7 @@ pub enum Kind {
     Pipe = 1,
     /// An `eventfd`, in `ends[0]`. `value` is the count, and the flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty, sealable memfd, in `ends[0]`. Its name follows.
+    /// An empty, sealable memfd, in `ends[0]`. Its name follows the request header.
     Memory = 3,
     /// A pair of UNIX sockets: `value` is their type (`SOCK_*`), and a [`Pair`] follows.
     Pair = 4,
@@ -45,20 +45,21 @@ impl Kind {
     }
 }
 
-/// Header of the data in a [`HandleOp::Make`](crate::wire::HandleOp::Make) request.
+/// Describes a pipe, socket pair or similar kernel object to recreate on another machine. It is the header of
+/// the data in a [`HandleOp::Make`](crate::wire::HandleOp::Make) request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct ObjectSpec {
     /// The object type, a [`Kind`].
     pub kind: U32,
-    /// Open-file flags of each end.
+    /// Open-file flags of each end of the pipe or socket pair. Other objects use only the first.
     pub flags: [U32; 2],
     /// Padding; always zero.
     pub padding: U32,
     /// The handle to assign to each end of the new pipe or socket pair; 0 for a closed end. Other objects use
     /// only the first.
     pub ends: [U64; 2],
-    /// A type-specific value; see [`Kind`].
+    /// A parameter that depends on the object's [`Kind`], such as a pipe's capacity or an eventfd's count.
     pub value: U64,
 }
 
@@ -113,8 +114,8 @@ pub const SHUT_WRITING: u8 = 2;
 /// Maximum length of a memfd name that the kernel accepts.
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// Maximum amount of buffered data in a pipe or socket pair, so that it fits in a frame with its length
-/// prefixes.
+/// Maximum amount of unread data in a pipe or socket pair that is transferred to another machine. The data
+/// and its length prefixes must fit in one frame.
 pub const CONTENTS_BYTES_MAX: usize = PAYLOAD_BYTES_MAX / 2;
 
 /// Appends a length-prefixed chunk of a pipe's buffered data.

@@ -1,4 +1,5 @@
-//! Recreates objects from another kernel: pipes, socket pairs, eventfds, timerfds and signalfds.
+//! Creates local copies of pipes, socket pairs, eventfds, timerfds and signalfds that existed on another
+//! machine.
 //!
 //! Home does this when a guest passes such an object to a process at home; a node does it for a guest
 //! arriving from another node. The creator's descriptor limit bounds the number of objects, and the frame
@@ -24,7 +25,7 @@ use crate::wire::{self, WireError};
 /// File status flags that can be set after opening.
 const SETTABLE: OFlags = OFlags::APPEND.union(OFlags::NONBLOCK).union(OFlags::DIRECT);
 
-/// Maximum pipe capacity in bytes. The kernel imposes no limit on root.
+/// Maximum capacity of a recreated pipe, in bytes. Needed because the kernel sets no limit for the root user.
 const CAPACITY_BYTES_MAX: usize = 16 << 20;
 
 /// The descriptors of a recreated object, one for each end that is open.
@@ -74,7 +75,8 @@ pub fn set_flags(file: &OwnedFd, flags: u32) -> Result<(), Errno> {
     rustix::fs::fcntl_setfl(file, OFlags::from_bits_retain(flags) & SETTABLE)
 }
 
-/// Gives a reopened file the flags that only affect caching and access times, where the file system permits them.
+/// Applies `O_DIRECT` and `O_NOATIME` from `flags` to a reopened file. Failure is ignored, since they only
+/// affect caching and access times.
 pub fn set_hints(file: &OwnedFd, flags: u32) {
     if flags & (libc::O_DIRECT | libc::O_NOATIME) as u32 != 0 {
         let _ = rustix::fs::fcntl_setfl(

@@ -1,7 +1,8 @@
 //! Decides which shared file mappings force a process to run at home when its job is spread over several
 //! machines (`afield run --spread`).
 
-/// The kind of object that a guest is about to map. Replaces the address in the `mmap` call that the node sends home.
+/// The kind of object that a guest is about to map with `MAP_SHARED`. When the node reports the `mmap` call
+/// to home, it sends this value in place of the address argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.
@@ -10,8 +11,8 @@ pub enum Mapped {
     File,
 }
 
-/// Directories of the statistics files that every JVM and Go tool maps shared. No result depends on them, so
-/// they do not force a process to run at home.
+/// Directories of the statistics files that every JVM and Go tool maps with `MAP_SHARED`. No program's output
+/// depends on these files, so mapping them does not force a process to run at home.
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
 /// Classifies a `MAP_SHARED` mapping of `path` through which `program` may communicate with other processes.

@@ -37,7 +37,8 @@ pub struct SharedReader {
     wake: OwnedFd,
     /// Set when a woken thread finds the reader locked, so that the lock holder checks for input again.
     missed: AtomicBool,
-    /// The peer has hung up. Its last bytes and the end of stream may share a single wakeup.
+    /// The peer has hung up. Readers must keep reading, because a single wakeup may cover both the last bytes
+    /// and the end of stream.
     closing: AtomicBool,
     /// Reading has stopped for all threads.
     stopped: AtomicBool,
@@ -152,7 +153,7 @@ impl SharedReader {
         })
     }
 
-    /// Wakes one more thread.
+    /// Wakes one of the threads that are waiting to read the link.
     fn wake_next(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }

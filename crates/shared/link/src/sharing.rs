@@ -9,7 +9,8 @@ use crate::wire::Descriptor;
 /// it.
 pub const ALIAS_PREFIX: &str = ".afield-removed-";
 
-/// Device (major and minor) and inode number of a shared object at the source of a move.
+/// Identifies memory or a file that moving processes share, by its device (major and minor) and inode number
+/// on the source machine.
 pub type ObjectId = ((u32, u32), u64);
 
 /// Guests that share memory.
@@ -39,8 +40,8 @@ pub struct MemoryFile {
 }
 
 impl MemoryFile {
-    /// Describes a read-write open file of the shared memory `id`. The memfd's name is taken from `path`, as
-    /// `/proc` shows it.
+    /// Creates the description of a file that is open for reading and writing on the shared memory object
+    /// `id`. `path` is the object's path as `/proc` shows it, and supplies the memfd's name.
     pub fn new(id: ObjectId, path: &[u8]) -> Self {
         Self {
             id,

@@ -31,7 +31,8 @@ pub enum LinkError {
     /// The peer closed the link.
     #[error("the other side closed the link")]
     Closed,
-    /// The grace period expired without a connection, or reconnecting is impossible.
+    /// The session is lost: it stayed disconnected for longer than the grace period, or reconnecting is
+    /// impossible.
     #[error("{0}")]
     Dead(String),
     /// The link can no longer send. Frames from the peer may still be unread, including its reason for
@@ -53,7 +54,7 @@ pub enum LinkError {
     /// The first frame was of the wrong kind.
     #[error("link: expected {expected:?}, got {got:?}")]
     Unexpected {
-        /// The kind that the protocol requires.
+        /// The frame kind that the protocol requires as the first frame.
         expected: Kind,
         /// The kind that was received.
         got: Kind,
@@ -304,7 +305,7 @@ struct WriterShared {
     last: AtomicU64,
 }
 
-/// Placeholder id for a frame that has no id and gets no reply.
+/// Recorded as the id of the last frame written if that frame has no id and gets no reply.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -327,8 +328,8 @@ impl Writer {
     }
 
     /// Writes a data frame for the process identified by `stream`, immediately followed by any cache
-    /// invalidation from `answer`. Later frames may overtake a large one, and processes share the link
-    /// evenly.
+    /// invalidation from `answer`. If the frame is large, later frames may overtake it. Bandwidth for large
+    /// frames is shared evenly between processes.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -673,7 +674,7 @@ pub(crate) mod tests {
         assert!(matches!(reader.read_frame(), Err(LinkError::Closed)));
     }
 
-    /// A piggyback hook that emits its stored bytes once.
+    /// A test hook that sends its stored bytes once, as an invalidation ahead of the next frame.
     #[derive(Debug, Default)]
     struct TestPiggyback(Mutex<Vec<u8>>);
 

@@ -14,7 +14,8 @@ use crate::wire::{self, HandleOp, WireError};
 /// round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
-/// Low-water mark: home sends any further data once the node has at most this many unread bytes of a stream.
+/// Low-water mark for socket and pipe read-ahead: home sends more of a stream once the node has at most this
+/// many unread bytes.
 pub const LOW_WATER_BYTES: usize = 256 << 10;
 
 /// Maximum size of a write that the node may send without waiting for a reply.
@@ -27,30 +28,33 @@ pub const MORE: u32 = 2;
 /// Flag: the node must discard its cached state of the stream and ask home.
 pub const UNKNOWN: u32 = 4;
 
-/// Header of a stream update record.
+/// Header of a record in which home sends a node the state and read-ahead data of a socket or pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {
-    /// The stream's handle.
+    /// The handle that identifies the socket or pipe at home.
     pub handle: U64,
-    /// Frame id of the node's latest request on this stream that home has received. The record is void if the
-    /// node has sent a later request.
+    /// Frame id of the latest request on this socket or pipe that home has received from the node. The node
+    /// ignores this update if it has sent a later request.
     pub after: U64,
-    /// Write credit: the limit on the cumulative [`cost`] of writes that the node sends without a reply.
-    /// Counted in bytes for an [`OUTPUT`].
+    /// Write credit: the limit on the cumulative [`cost`] of writes that the node may send without waiting
+    /// for a reply. With the [`OUTPUT`] flag, it limits the plain byte count instead.
     pub limit: U64,
     /// The events that the stream is ready for (`POLL*`).
     pub ready: U32,
-    /// [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`], [`DIRECT`], [`WRITES_PENDING`], [`OUTPUT`].
+    /// Any combination of the flags [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`],
+    /// [`DIRECT`], [`WRITES_PENDING`] and [`OUTPUT`].
     pub flags: U32,
-    /// Length of the data that follows, which continues the data already sent to the node.
+    /// Length of the read-ahead data after this header. The data continues where the stream's previous data
+    /// ended.
     pub length: U32,
 }
 
 /// Flag: home's kernel reported an event on the stream, so pollers must check it again.
 pub const EVENT: u32 = 8;
 
-/// Flag: home is withholding the data that has arrived; none of it is in flight to the node.
+/// Flag: home is holding back the stream's incoming data instead of sending it ahead. None of it is in flight
+/// to the node.
 pub const WITHHELD: u32 = 16;
 
 /// Flag: the node is on home's machine and reads the socket directly. The record's data is a count of the
@@ -62,16 +66,17 @@ pub const DIRECT: u32 = 32;
 /// directly.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: the stream is an output pipe, terminal or file that the job inherited from home. The record carries
-/// only write credit and, if the node has no state for a pipe or terminal, its `fstat` result as data.
-/// Everything else requires a request.
+/// Flag: the stream is an output pipe, terminal or file that the job inherited from home. The record only
+/// grants write credit; for anything but writing, the node must ask home.
+///
+/// If the node has no state for the pipe or terminal yet, the record's data is its `fstat` result.
 pub const OUTPUT: u32 = 512;
 
 /// Sentinel that a node sends instead of a consumed byte count, to report that it no longer has its own
 /// descriptor for reading home's socket directly.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
-/// A decoded stream update record.
+/// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamUpdate<'a> {
     /// The record header.
@@ -92,7 +97,8 @@ impl StreamUpdate<'_> {
 /// How a request on a stream is ordered against buffered writes that have not reached home's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The request does not wait for buffered writes: the peer may need the guest to read first.
+    /// The request does not wait for buffered writes. Waiting could deadlock, because the peer may not accept
+    /// them until the guest has read.
     Unordered,
     /// The request runs after the buffered writes.
     After,
@@ -100,7 +106,8 @@ pub enum Order {
     End,
 }
 
-/// Returns how a system call on a stream is ordered against buffered writes.
+/// Returns how a system call on a socket or pipe must be ordered relative to earlier writes that are still
+/// buffered.
 pub fn order_of_call(number: u32, arguments: &[u64; 6]) -> Order {
     const SOL_TLS: i32 = 282;
     match number {
@@ -116,7 +123,8 @@ pub fn order_of_call(number: u32, arguments: &[u64; 6]) -> Order {
     }
 }
 
-/// Returns how an operation on a stream is ordered against buffered writes.
+/// Returns how an operation on a socket or pipe must be ordered relative to earlier writes that are still
+/// buffered.
 pub fn order_of(op: HandleOp) -> Order {
     match op {
         // Other processes may write to the stream afterwards.
@@ -126,8 +134,8 @@ pub fn order_of(op: HandleOp) -> Order {
     }
 }
 
-/// Returns the credit that a write consumes: an upper bound on its buffer space at home, including kernel
-/// overhead.
+/// Returns the flow-control credit that a write-behind of `bytes` consumes: an upper bound on its buffer
+/// space at home, including kernel overhead.
 pub fn cost(bytes: usize) -> u64 {
     const PACKET: u64 = 4096;
     let bytes = bytes as u64;
@@ -144,7 +152,7 @@ pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
     payload.extend_from_slice(data);
 }
 
-/// Decodes the records of a payload.
+/// Decodes the socket and pipe update records in the payload of a `Streams` frame.
 ///
 /// # Errors
 /// A record is truncated, malformed, or longer than [`WINDOW_BYTES`].

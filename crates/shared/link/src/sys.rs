@@ -52,7 +52,7 @@ pub fn lower_priority() {
     let _ = rustix::process::setpriority_process(None, NICE);
 }
 
-/// Size of the shared memory area in bytes.
+/// Size of the I/O buffer memory that home shares with a node on the same machine, in bytes.
 pub const AREA_BYTES: usize = 16 << 20;
 
 /// A buffer that a system call reads from.
@@ -158,7 +158,8 @@ unsafe impl Send for Area {}
 unsafe impl Sync for Area {}
 
 impl Area {
-    /// Creates the shared memory as a memfd that is sealed against resizing.
+    /// Creates the I/O buffer memory that home shares with a node on the same machine: a memfd sealed against
+    /// resizing.
     pub fn create() -> io::Result<OwnedFd> {
         let file = rustix::fs::memfd_create("afield", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&file, AREA_BYTES as u64)?;
@@ -200,7 +201,8 @@ impl Area {
         (end <= AREA_BYTES).then(|| self.base.as_ptr().wrapping_add(place))
     }
 
-    /// Returns `length` bytes at offset `place` for reading, or `None` if out of bounds.
+    /// Returns `length` bytes at offset `place` of the shared memory, for a system call to read from. `None`
+    /// if out of bounds.
     pub fn slice(&self, place: usize, length: usize) -> Option<RawSlice<'_>> {
         Some(RawSlice {
             start: self.at(place, length)?,
@@ -209,7 +211,8 @@ impl Area {
         })
     }
 
-    /// Returns `length` bytes at offset `place` for writing, or `None` if out of bounds.
+    /// Returns `length` bytes at offset `place` of the shared memory, for a system call to write to. `None`
+    /// if out of bounds.
     pub fn slice_mut(&self, place: usize, length: usize) -> Option<RawSliceMut<'_>> {
         Some(RawSliceMut {
             start: self.at(place, length)?,
@@ -218,7 +221,8 @@ impl Area {
         })
     }
 
-    /// Copies `bytes` into the area at offset `place`. Returns false if out of bounds.
+    /// Copies `bytes` to offset `place` of the memory that home and the node share. Returns false if out of
+    /// bounds.
     pub fn put(&self, place: usize, bytes: &[u8]) -> bool {
         let Some(start) = self.at(place, bytes.len()) else {
             return false;
@@ -229,7 +233,8 @@ impl Area {
         true
     }
 
-    /// Fills `bytes` from the area at offset `place`. Returns false if out of bounds.
+    /// Fills `bytes` from offset `place` of the memory that home and the node share. Returns false if out of
+    /// bounds.
     pub fn get(&self, place: usize, bytes: &mut [u8]) -> bool {
         let Some(start) = self.at(place, bytes.len()) else {
             return false;

@@ -65,7 +65,7 @@ pub fn refusal(home_protocol: u32) -> String {
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Extracts the package version from a [`refusal`].
+/// Extracts the peer's afield version from its version-mismatch message (see [`refusal`]).
 pub fn version_in(refusal: &str) -> &str {
     refusal.split_once(';').map_or(refusal, |(version, _)| version)
 }

@@ -67,10 +67,11 @@ pub struct Hello {
     pub boottime_ns: u64,
     /// Distinguishes this home from the same user's other homes.
     pub home: u64,
-    /// Home's incarnation number. The node kills the guests of earlier incarnations.
+    /// A counter that increases each time home's afield daemon is restarted. The node kills any guests left
+    /// from this home's earlier epochs.
     pub epoch: u64,
-    /// Home's mount points below the root, parent mounts first. At most [`MOUNT_POINTS_MAX`], followed by the
-    /// root's own mount.
+    /// Up to [`MOUNT_POINTS_MAX`] of home's mount points below `/`, each listed before those beneath it. A
+    /// final entry describes `/` itself.
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
@@ -79,7 +80,7 @@ pub struct Hello {
 /// A mount point in home's file tree.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MountPoint {
-    /// Absolute path of a directory or file, without symbolic links.
+    /// Absolute path of the mount point, which may be a directory or a file. Contains no symbolic links.
     pub path: Vec<u8>,
     /// Index of the file system: 0 for the root, others from 1 upwards. The value [`FILE_SYSTEMS_MAX`] stands
     /// for all file systems beyond that limit.
@@ -118,10 +119,11 @@ pub struct Welcome {
     pub name: String,
     /// Number of CPUs that guests may use.
     pub cpus: u32,
-    /// The node caches file contents and wants the descriptions defined in [`contents`](crate::contents).
+    /// The node caches file contents, and wants home to append chunk hashes or inline data to open replies;
+    /// see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// How many of the file systems in home's list appear to guests as separate devices, counted from the
-    /// first. At least 1, for the root.
+    /// The first this many file systems in home's mount list appear to guests as separate devices. At least
+    /// 1, for the root.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -184,8 +186,8 @@ pub enum Inherited {
     /// An open `/proc` file of a migrating process. The descriptor starts as the target's `/proc` directory,
     /// and the restored process replaces it with the file named in its checkpoint image.
     Proc,
-    /// A channel to the process that receives a migrating guest's memory during pre-copy. The guest's
-    /// descriptors arrive through it later. Never sent by home.
+    /// A socket given to the process that a migration's target creates for pre-copy. That process later
+    /// receives the guest's descriptors through it. Never sent by home.
     Channel,
     /// Shared memory of a process that is moved.
     Memory(Box<crate::sharing::MemoryFile>),
@@ -242,8 +244,8 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// If set, `stat` in the guest reports home's device numbers, with these overrides. If `None`, it may
-    /// report the node's.
+    /// If set, `stat` in the guest reports home's device numbers, except for those that this list maps to
+    /// other numbers. If `None`, it may report the node's.
     pub devices: Option<DeviceNumbers>,
     /// Inherited descriptors.
     pub descriptors: Vec<Descriptor>,
@@ -268,7 +270,8 @@ pub struct Usage {
 pub const RUSAGE_BYTES: usize = 144;
 
 impl Usage {
-    /// Accumulates `other`, as the kernel does for the children of a process.
+    /// Adds `other` to this resource usage, as the kernel does for a process's children: times and counters
+    /// are summed, and the larger peak memory is kept.
     pub fn add(&mut self, other: &Self) {
         self.user_us = self.user_us.saturating_add(other.user_us);
         self.system_us = self.system_us.saturating_add(other.system_us);
@@ -313,7 +316,7 @@ pub struct SpawnError {
     pub errno: i32,
 }
 
-/// Prefix of the `step` text for process creation; the pid follows.
+/// Prefix of `SpawnError::step` when `clone3` fails to create the guest. The requested pid follows it.
 const CLONE_STEP: &str = "clone3 with pid ";
 
 impl SpawnError {
@@ -424,7 +427,8 @@ pub enum HandleOp {
     /// negative. Used for FIFOs, devices and files that will be passed to another process. Reply: a new
     /// handle, and one byte that is 1 for a terminal or 2 for a regular file.
     Open = 13,
-    /// Get the object's link target in home's `/proc/PID/fd`. Reply: length, name.
+    /// Read the `/proc/PID/fd` symlink of the deputy's open file. Reply: the link target's length, and the
+    /// target.
     Name = 14,
     /// Test (`argument` 0), set (1), or wait for and set (2) the lock in the data, a `fuse_lk_in`. Reply: 0
     /// and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
@@ -435,8 +439,9 @@ pub enum HandleOp {
     /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a `BufferSizes` per
     /// message. Reply: bytes received or number of messages, and the `Incoming` messages.
     Receive = 17,
-    /// Make home's agent daemon keep a duplicate of the descriptor, until
-    /// [`released`](crate::control::Home::released), for guests that receive it from another guest. Reply: 0.
+    /// Make home's agent daemon keep a duplicate of the descriptor, for use by guests that receive it from
+    /// another guest. The duplicate is kept until the node calls
+    /// [`released`](crate::control::Home::released). Reply: 0.
     Share = 18,
     /// `fcntl` with command `argument`, for I/O signal ownership, seals or pipe capacity. Its parameter is
     /// the integer in `offset`, or a buffer of `size` bytes initialized from the data. Reply: result, the
@@ -445,12 +450,14 @@ pub enum HandleOp {
     /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
     /// its lower half; the data holds the BPF instructions. Reply: 0.
     Filter = 20,
-    /// `getsockopt(SO_PEERPIDFD)`: the new object gets the handle in `argument`. Reply: 0.
+    /// `getsockopt(SO_PEERPIDFD)`. `argument` is the handle by which the node will refer to the resulting
+    /// pidfd. Reply: 0.
     PeerProcess = 21,
     /// Report that the guest consumed `argument` bytes of a stream's read-ahead data
     /// ([`streams`](crate::streams)). No reply.
     Consume = 22,
-    /// Write the data to a stream for which the node holds write credit. No reply.
+    /// Write the data to a socket or pipe, within the byte allowance that home has granted the node for
+    /// asynchronous writes. No reply.
     Append = 23,
     /// Create a kernel object, such as a pipe or memfd, at home. The data (a
     /// [`ObjectSpec`](crate::promotion::ObjectSpec)) gives its parameters and the handles to assign. Reply: 0.
@@ -516,7 +523,7 @@ pub struct HandleHeader {
     pub op: U32,
     /// Identifies the deputy's open file on which to operate.
     pub handle: U64,
-    /// File offset, or -1 for the shared offset; see [`HandleOp`].
+    /// File offset, or -1 for the open file's current position; see [`HandleOp`].
     pub offset: I64,
     /// An operation-specific argument.
     pub argument: U64,
@@ -528,7 +535,8 @@ pub struct HandleHeader {
     /// machine, if `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single
     /// message, which then has no inline data.
     pub area_offset: U32,
-    /// Length of the buffer in shared memory; 0 if there is none.
+    /// Length of the operation's data buffer in the memory that home shares with a node on the same machine;
+    /// 0 if that memory is not used.
     pub area_length: U32,
 }
 
@@ -585,7 +593,8 @@ pub mod reply_flags {
     /// With [`PIPE_SIGNAL`]: the object is a socket, so no signal is raised if the call partly succeeded.
     pub const SOCKET: u32 = 16;
 
-    /// The events that home watches: `POLLIN`, `POLLPRI`, `POLLOUT` and `POLLRDHUP`.
+    /// The poll events that home watches for on a deputy's open file and reports to the node: `POLLIN`,
+    /// `POLLPRI`, `POLLOUT` and `POLLRDHUP`.
     pub const WATCHED: u32 = 0x1 | 0x2 | 0x4 | 0x2000;
 }
 

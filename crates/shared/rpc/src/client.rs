@@ -60,7 +60,7 @@ struct Server {
 
 #[derive(Debug)]
 enum State {
-    /// No binding has been requested.
+    /// The client has not asked this server for a session.
     Idle,
     /// A bind request is outstanding.
     BindPending {
@@ -72,7 +72,7 @@ enum State {
     Bound(Binding),
     /// The server is unresponsive. It is retried after this time, or earlier if there is no alternative.
     Silent(Time),
-    /// The server refused the binding.
+    /// The server refused the client's request for a session.
     Refused(BindError),
 }
 
@@ -100,7 +100,8 @@ pub struct Client {
 const SILENCE: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// Creates incarnation `epoch` of a client. The servers are bound on demand.
+    /// Creates a client. `epoch` is its incarnation number, which must increase with each restart. Sessions
+    /// with `servers` are opened on demand.
     pub fn new(
         settings: Settings,
         interface: &'static Interface,
@@ -321,7 +322,8 @@ impl Client {
         }
     }
 
-    /// Sends a call to the next usable server, or queues it and requests a binding.
+    /// Sends a call to the next usable server. If there is none, queues the call and asks a server for a
+    /// session.
     fn assign(&mut self, now: Time, id: CallId) {
         let count = self.servers.len();
         let order: Vec<usize> = (0..count).map(|step| (self.next_server + step) % count).collect();

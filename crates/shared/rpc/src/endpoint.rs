@@ -84,8 +84,8 @@ pub struct Endpoint<C> {
 
 struct Inner {
     server: Server,
-    /// The binding id and client for each of the peer's interfaces that this side calls, in the order passed
-    /// to `new`.
+    /// For each of the peer's interfaces that this side calls: the id that messages use for it, and its
+    /// client state machine. In the order passed to `new`.
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
     /// Cancellation flags of the requests being executed.
@@ -170,7 +170,8 @@ impl<C: Connection> Endpoint<C> {
         }))
     }
 
-    /// Returns a handle for the interface at index `import` of `imports`.
+    /// Returns a handle for calling one of the peer's interfaces. `import` is its index in the `imports`
+    /// passed to `new`.
     pub fn remote(self: &Arc<Self>, import: usize) -> Remote<C> {
         Remote {
             endpoint: Arc::clone(self),

@@ -25,18 +25,18 @@ pub enum Envelope<'a> {
     },
     /// The server's reply to `Bind`.
     Bound {
-        /// The epoch from the bind request.
+        /// The client's incarnation number, copied from the bind request.
         epoch: u64,
         /// The interface name from the bind request.
         name: &'a str,
-        /// The granted binding, or the reason for refusal.
+        /// The session id that the server granted, or its reason for refusing.
         outcome: Result<Binding, BindError>,
     },
     /// A call that expects a reply.
     Request {
         /// The session id that the server granted in reply to the caller's `Bind`.
         binding: Binding,
-        /// Sequence number assigned by the client, starting at 1 in each binding.
+        /// Sequence number assigned by the client, starting at 1 in each session.
         number: u64,
         /// The client has finished with all requests numbered below this.
         floor: u64,
@@ -95,7 +95,7 @@ fn serialize_outcome<S: Serializer>(
 /// Why a request was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The binding is unknown to the server or has expired.
+    /// The request's session id is unknown to the server or has expired.
     UnknownBinding,
     /// The server has no capacity for the request.
     Busy,

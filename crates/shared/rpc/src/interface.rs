@@ -16,7 +16,7 @@ pub enum Semantics {
     AtMostOnce,
 }
 
-/// The description of an RPC operation.
+/// An RPC operation's name and call settings: execution guarantee, whether it has a reply, and timeout.
 #[derive(Debug, Clone, Copy)]
 pub struct Operation {
     /// The operation's name.
@@ -55,7 +55,8 @@ impl Interface {
         }
     }
 
-    /// Returns this interface's index in a peer's `offers`, which serves as its binding id.
+    /// Returns this interface's index in `offers`, the interfaces that a peer advertises. Calls to that peer
+    /// identify the interface by this index.
     ///
     /// # Errors
     /// The peer does not offer the interface, or offers a different version.
@@ -108,9 +109,9 @@ pub enum BindError {
     /// The server has already seen a later incarnation of this client.
     #[error("this is incarnation {ours} of a client that is at incarnation {theirs} already")]
     Stale {
-        /// The client's epoch.
+        /// The incarnation number that the client sent in its bind request.
         ours: u64,
-        /// The client's latest epoch known to the server.
+        /// The highest incarnation number that the server has seen from this client.
         theirs: u64,
     },
     /// The client is not on the server's allowlist.

@@ -101,7 +101,7 @@ pub enum CallError {
     /// The caller cancelled the call, which may have been executed.
     #[error("the call was cancelled")]
     Cancelled,
-    /// No server accepts a binding for this interface and version.
+    /// No server grants the client a session for this interface and version.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// Too many calls are outstanding.
@@ -133,8 +133,8 @@ pub enum CallError {
 pub struct Settings {
     /// The transport's delivery guarantees.
     pub transport: Transport,
-    /// Maximum number of outstanding calls per client, and of concurrently executing requests per server
-    /// binding.
+    /// Maximum number of calls that a client may have outstanding, and of requests that a server executes
+    /// concurrently for one client session.
     pub calls_max: usize,
     /// Maximum size in bytes of a server's reply cache for one binding.
     pub reply_cache_bytes_max: usize,

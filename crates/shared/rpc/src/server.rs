@@ -39,7 +39,7 @@ pub enum Event {
     },
     /// The caller cancelled this execution. Abort it if possible; it must still be completed.
     Cancel(ExecutionId),
-    /// The client of these executions is gone. They need not be completed.
+    /// The client that sent these still-executing requests is gone. They need not be completed.
     Orphaned(Vec<ExecutionId>),
 }
 
@@ -62,10 +62,11 @@ struct BindingState {
     interface: usize,
     floor: u64,
     entries: BTreeMap<u64, Entry>,
-    /// Number of this binding's requests that are still executing.
+    /// Number of requests in this client session that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Duplicate detection for notifications and, on an ordered transport, for requests.
+    /// Recently seen sequence numbers of notifications, for duplicate detection. The next field does the same
+    /// for requests on an ordered transport.
     notices: Window,
     requests: Window,
     expires: Option<Time>,
@@ -77,7 +78,7 @@ pub struct Server {
     settings: Settings,
     interfaces: Vec<&'static Interface>,
     bindings: HashMap<Binding, BindingState>,
-    /// Maps each client to its epoch and its binding for each interface.
+    /// Maps each client id to the client's incarnation number and its session id for each interface.
     clients: HashMap<u64, (u64, HashMap<usize, Binding>)>,
     /// The allowlist of clients; `None` admits all.
     admitted: Option<HashSet<u64>>,
@@ -87,7 +88,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server. `incarnation` must never be reused; it forms the upper 32 bits of the binding ids.
+    /// Creates a server. `incarnation` must differ after every restart; it forms the upper 32 bits of the
+    /// session ids that the server grants.
     pub fn new(settings: Settings, incarnation: u32, interfaces: Vec<&'static Interface>) -> Self {
         Self {
             settings,
@@ -101,12 +103,13 @@ impl Server {
         }
     }
 
-    /// Restricts new bindings to the given clients.
+    /// Allows only the given clients to open new sessions.
     pub fn admit_only(&mut self, clients: impl IntoIterator<Item = u64>) {
         self.admitted = Some(clients.into_iter().collect());
     }
 
-    /// Adds a binding that both sides agreed on out of band.
+    /// Registers a client session without a bind handshake. Both sides must have agreed on its id, `binding`,
+    /// beforehand.
     pub fn bind_as(&mut self, binding: Binding, address: Address, interface: usize) {
         self.insert(binding, address, 0, interface, None);
     }
@@ -218,7 +221,7 @@ impl Server {
         }
     }
 
-    /// Drops the bindings whose leases have expired.
+    /// Drops the sessions of clients that have been silent for longer than their lease.
     pub fn handle_time(&mut self, now: Time) {
         let over: Vec<Binding> = self
             .bindings
@@ -241,7 +244,8 @@ impl Server {
         self.transmits.pop_front()
     }
 
-    /// Dequeues the next action to perform.
+    /// Dequeues the next action for the code that drives the server, such as executing or cancelling a
+    /// request.
     pub fn next_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -361,7 +365,8 @@ impl Server {
         }
     }
 
-    /// Returns the binding if it belongs to the sender, and renews its lease.
+    /// Returns the state of the session `binding` and renews its lease, if that session belongs to the client
+    /// at `from`.
     fn renew_binding(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut BindingState> {
         let lease = self.settings.lease;
         let bound = self

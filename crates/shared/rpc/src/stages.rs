@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub enum Stage {
     /// The arguments or result have been marshalled.
     Marshalled,
-    /// The message has been numbered and wrapped in its envelope.
+    /// The RPC message, with its header and sequence number, has been built around the marshalled data.
     Enveloped,
     /// The message has been encrypted, if the link uses encryption.
     Encrypted,
@@ -67,8 +67,8 @@ pub fn between_ns(from: Stage, to: Stage) -> u64 {
     time_ns(to).saturating_sub(time_ns(from))
 }
 
-/// Server-side timings of a call, in nanoseconds. The stages after execution are taken from the previous
-/// call.
+/// Server-side timings of a call, in nanoseconds. The timings for encoding and sending the reply come from
+/// the previous call, since this call's reply is not sent yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerTimings {
     /// Time to decrypt the request; 0 without encryption.
@@ -81,7 +81,7 @@ pub struct ServerTimings {
     pub execute: u64,
     /// Time to marshal the result.
     pub marshal: u64,
-    /// Time to wrap the result in its envelope.
+    /// Time to build the reply message around the marshalled result.
     pub envelope: u64,
     /// Time to encrypt the reply; 0 without encryption.
     pub encrypt: u64,
@@ -103,7 +103,7 @@ impl ServerTimings {
         }
     }
 
-    /// Returns the reply timings of the most recently executed call.
+    /// Returns how long the server took to encode, encrypt and send its most recent reply.
     pub fn sent() -> Self {
         let (encrypt, send) = encrypt_and_send_ns();
         Self {

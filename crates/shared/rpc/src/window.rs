@@ -1,7 +1,7 @@
 //! Sliding-window detection of duplicate sequence numbers.
 
-/// Number of recent sequence numbers tracked. On an ordered connection, only threads that send concurrently
-/// can reorder them.
+/// Number of recent sequence numbers remembered for duplicate detection. On an ordered connection, numbers
+/// arrive out of order only when threads send concurrently.
 const WIDTH: u64 = 1024;
 
 /// A sliding bitmap of recently seen sequence numbers.

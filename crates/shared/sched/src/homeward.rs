@@ -19,15 +19,16 @@ const LOSS_DECAY: f64 = 0.4;
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
 const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 
-/// Weight of a cache-miss round trip relative to an unavoidable one. A program has many misses at startup and
-/// none later.
+/// How much a cache-miss round trip counts towards migrating a job home, relative to an unavoidable round
+/// trip. Misses count less because a program has many at startup and none later.
 const MISS_WEIGHT: f64 = 0.5;
 
-/// Fixed number of round trips per migration. Each process adds `PROCESS_TRIPS`.
+/// Base number of round trips assumed when estimating the cost of migrating a job home. Each process adds
+/// `PROCESS_TRIPS`.
 const MOVE_TRIPS: u32 = 12;
 const PROCESS_TRIPS: u32 = 3;
 
-/// Minimum interval over which a job's behaviour is evaluated.
+/// Minimum time between two samples used to decide whether a job mostly waits for home.
 const TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Cumulative counters of all of a job's processes on their node.
@@ -37,7 +38,7 @@ pub struct JobCounters {
     pub home_trips: u64,
     /// Round trips for cache misses and revalidations on the node.
     pub miss_trips: u64,
-    /// CPU time.
+    /// CPU time that the job's processes have used on the node.
     pub cpu: Duration,
 }
 
@@ -56,9 +57,10 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Returns the time lost to unavoidable round trips during `time` on a node, if the job would have run
-    /// better at home. That requires the wait to be a large part of `time`, and to exceed both twice the CPU
-    /// time and the cost of a migration. Cache misses are excluded, since the cache will be warm next time.
+    /// Returns how much of `time` on a node the job spent waiting for round trips, or `None` unless it would
+    /// have run better at home. Home is better if the wait is a large part of `time` and exceeds both twice
+    /// the CPU time and the cost of a migration. Cache misses are excluded, since the cache will be warm next
+    /// time.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
@@ -75,13 +77,13 @@ impl JobCounters {
 pub struct MigrationSize {
     /// Number of processes to migrate.
     pub processes: u32,
-    /// Total memory of the processes, in bytes.
+    /// Total memory of the processes to migrate, in bytes.
     pub memory: u64,
     /// Link bandwidth in bytes per second.
     pub rate: f64,
 }
 
-/// The measurements that justify migrating a job home.
+/// How many round trips a job waited for, and over what period. Reported as the reason for migrating it home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// Number of round trips that the job waited for.
@@ -97,7 +99,8 @@ pub struct ReturnPolicy {
     last: (Duration, JobCounters),
     /// The time and counters at which the job began to accumulate time spent waiting for home.
     since: (Duration, JobCounters),
-    /// Seconds lost to waiting since `since`.
+    /// Seconds that the job has spent waiting for round trips to home, counted from `since`. The job migrates
+    /// home when this reaches the cost of migrating.
     lost: f64,
     returns: u32,
 }
@@ -130,8 +133,8 @@ impl ReturnPolicy {
         self.reset(now, done);
     }
 
-    /// Returns whether the round trips alone could make the job latency-bound. Its CPU time needs to be
-    /// measured only in that case.
+    /// Returns whether the job's round trips since the last sample took enough time that it may be
+    /// latency-bound. Only then does the caller need to measure the job's CPU time.
     pub fn may_be_latency_bound(&self, now: Duration, done: &JobCounters, round_trip: Duration) -> bool {
         let time = now.saturating_sub(self.last.0);
         let trips = done.since(&self.last.1).trips();
@@ -218,8 +221,8 @@ mod tests {
             }
         }
 
-        /// Adds `each` to the counters for up to `steps` steps. Returns the time after which the job should
-        /// migrate home, if any.
+        /// Simulates up to `steps` steps of 100 ms, adding `each` to the job's counters per step. Returns the
+        /// elapsed time if the policy decides to migrate the job home.
         fn advance(
             &mut self,
             steps: u32,

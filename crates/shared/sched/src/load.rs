@@ -28,7 +28,8 @@ pub struct Load {
     pub closed: bool,
 }
 
-/// Lower bound on the CPU fraction [`cpu_fraction`](Load::cpu_fraction).
+/// Lower bound to which a reported [`cpu_fraction`](Load::cpu_fraction) is clamped, since it is used as a
+/// divisor.
 const CPU_FRACTION_MIN: f64 = 0.01;
 
 impl Load {

@@ -100,13 +100,15 @@ pub struct Pins {
 /// Initial estimate of the overhead of starting a program on a node, excluding round trips.
 const START_COST: Duration = Duration::from_millis(25);
 
-/// A node is chosen only if it beats home by this factor plus [`GAIN_MIN`].
+/// A node is chosen only if a program's expected time there, multiplied by this factor, is less than its time
+/// at home by more than [`GAIN_MIN`].
 const GAIN_FACTOR: f64 = 1.15;
 
-/// Minimum time that a node must save in addition to [`GAIN_FACTOR`].
+/// Margin by which a program's expected time on a node, multiplied by [`GAIN_FACTOR`], must still beat its
+/// time at home for the node to be chosen.
 const GAIN_MIN: Duration = Duration::from_millis(5);
 
-/// Penalty factor on CPU time at home when the user prefers nodes.
+/// Factor by which the planner inflates a program's expected CPU time at home when the user prefers nodes.
 const HOME_PENALTY: f64 = 4.0;
 
 /// A program expected to use at least this much CPU time counts as a full CPU of home's load from its start.
@@ -115,17 +117,18 @@ const LONG: Duration = Duration::from_millis(30);
 /// A program that spawns others stays at home if its own CPU time is below this.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
-/// Initial load charged for an unknown program at home, in thousandths of a CPU.
+/// The load that a program with no recorded runs is at first assumed to put on home, in thousandths of a CPU.
 const UNKNOWN_SHARE: u32 = 500;
 
-/// CPU utilization at which home counts as saturated. A program whose contention-adjusted share is at least
-/// [`COMPUTING_SHARE`] is then assumed to need a whole CPU.
+/// CPU utilization at which home counts as saturated. A program there is then assumed to need a whole CPU if
+/// it uses at least [`COMPUTING_SHARE`] of one, after correcting for contention.
 const SATURATION: f64 = 0.9;
 
-/// CPU share from which a program on a saturated home counts as CPU-bound. See [`SATURATION`].
+/// Minimum fraction of a CPU that a program must use to count as CPU-bound while home's CPUs are saturated.
+/// See [`SATURATION`].
 const COMPUTING_SHARE: f64 = 0.3;
 
-/// Minimum interval for measuring a program's CPU share.
+/// Minimum time between two samples from which a program's CPU utilization is computed.
 const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
@@ -158,9 +161,11 @@ struct Machine {
     /// The peak load of the programs placed on the machine since the last `take_peak_usage` call, in
     /// thousandths of a CPU.
     taken_max: u32,
-    /// Expected memory of the programs placed since the last report.
+    /// Expected memory use of the programs placed on this machine since its last load report. It is
+    /// subtracted from the reported free memory.
     recent_memory: u64,
-    /// Learned startup overhead in seconds, excluding round trips.
+    /// Moving average of the overhead of starting a program on this machine, in seconds, excluding round
+    /// trips.
     start_seconds: Option<f64>,
     /// Number of consecutive failures to reach the machine.
     failures: u32,
@@ -177,14 +182,14 @@ struct TrackedProgram {
     program: Program,
     site: Site,
     placed_at: Duration,
-    /// The load charged for the program, in thousandths of a CPU.
+    /// The load that the program is assumed to put on its machine, in thousandths of a CPU.
     share: u32,
     memory: u64,
     /// Whether the program has spawned other programs.
     executes: bool,
     /// The CPU time and timestamp of the last sample.
     last_sample: (Duration, Duration),
-    /// The CPU time at which the program's profile was last updated.
+    /// The CPU time that this run had used when it last raised the estimate in the program's profile.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,
@@ -197,7 +202,8 @@ struct TrackedProgram {
     cooldown_until: Duration,
 }
 
-/// Decides where programs run. See the module.
+/// Decides whether each program runs at home or on a node, from the machines' load and the program's past
+/// runs.
 #[derive(Debug)]
 pub struct Planner {
     pins: Pins,
@@ -209,7 +215,8 @@ pub struct Planner {
     profiles: Profiles,
     random: Random,
     moves: moves::Moves,
-    /// Penalty factor on CPU time at home. 1 unless the user prefers nodes.
+    /// Factor by which a program's expected CPU time at home is inflated when choosing a machine. 1 unless
+    /// the user prefers nodes.
     home_penalty: f64,
 }
 
@@ -268,7 +275,7 @@ impl Planner {
         }
     }
 
-    /// Starts later runs of a program at home, because it shares memory or IPC objects.
+    /// Records that a program shares memory or IPC objects, so that its later runs start at home.
     pub fn shares(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.get(&ticket.0) {
             self.profiles.learn_shares(&followed.program);
@@ -285,7 +292,7 @@ impl Planner {
     }
 
     /// Returns the peak number of CPUs that this planner's programs occupied on `node` since the last call.
-    /// Any further usage by this home belongs to other jobs.
+    /// If this home uses more CPUs there, the rest belong to its other jobs.
     pub fn take_peak_usage(&mut self, node: NodeId) -> f64 {
         let machine = self.machine(Site::Node(node));
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
@@ -477,8 +484,8 @@ impl Planner {
         self.profiles.learn(&followed.program, &run);
     }
 
-    /// Removes the load of a program whose exit was not observed from its machine, without updating its usage
-    /// history.
+    /// Stops tracking a program whose exit was not observed. Its load no longer counts against its machine,
+    /// and its usage history is not updated.
     pub fn forget(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.remove(&ticket.0) {
             self.machine(followed.site)
@@ -594,7 +601,8 @@ impl Machine {
         self.report.map_or(1.0, |(load, _)| load.cpu_fraction)
     }
 
-    /// Returns the estimated number of idle CPUs on the machine.
+    /// Estimates the number of idle CPUs on the machine from its last load report and the programs placed on
+    /// it.
     fn idle_cpus(&self, now: Duration, usual: f64) -> f64 {
         let Some((load, at)) = &self.report else {
             return 0.0;

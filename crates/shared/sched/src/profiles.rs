@@ -12,8 +12,8 @@ use crate::{CpuMatch, Program};
 /// empty profile under its own key, which leaves the file format unchanged.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
-/// Name of the flag for programs that share memory or IPC objects. It is keyed by name, options and first
-/// operand, so one Python script does not set it for all.
+/// Name of the profile flag for programs that share memory or IPC objects. The flag is stored per program
+/// name, options and first operand, so one Python script does not set it for all others.
 const SHARES: &str = "shares";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
@@ -22,7 +22,7 @@ const FORMAT: &[u8] = b"afield programs 2\n";
 /// Maximum number of profiles. The least recently used are evicted.
 const PROFILES_MAX: usize = 8192;
 
-/// Approximate window of the moving averages, in runs.
+/// Approximate number of recent runs that the moving averages in a program's profile cover.
 const AVERAGE_WINDOW: u32 = 5;
 
 /// Assumed CPU time of an unknown program. Most programs are short.
@@ -31,8 +31,8 @@ const UNKNOWN_CPU: Duration = Duration::from_millis(20);
 /// Assumed memory use of an unknown program.
 const UNKNOWN_MEMORY: u64 = 64 << 20;
 
-/// Assumed round trips of a program that has never run on a node. Its loader, libraries and input are partly
-/// cached there.
+/// Number of round trips to home assumed for a program that has never run on a node. The value assumes that
+/// the node already caches part of its loader, libraries and input.
 const UNKNOWN_WAITS: f32 = 30.0;
 
 /// Assumed bytes exchanged with home by a program that has never run on a node.
@@ -102,7 +102,7 @@ struct Profile {
     remote_runs: u32,
     waits: f32,
     bytes: f32,
-    /// The change counter at the last update, for LRU eviction.
+    /// The profile table's update count when this profile was last updated. Used for LRU eviction.
     used: u64,
 }
 
@@ -172,7 +172,7 @@ impl Profiles {
         self.shrink();
     }
 
-    /// Returns a counter that increases with every update.
+    /// Returns a counter that increases whenever a program's profile is updated.
     pub fn changes(&self) -> u64 {
         self.changes
     }

@@ -1,6 +1,6 @@
 //! Derives the keys that match a program invocation to comparable past runs.
 
-/// Maximum number of arguments that contribute to a program's keys.
+/// Maximum number of command-line arguments considered when matching a program to its past runs.
 const ARGUMENTS_MAX: usize = 64;
 
 /// Length to which program names are truncated.
@@ -31,14 +31,15 @@ pub struct Program {
     pub(crate) cpu: CpuMatch,
 }
 
-/// How a machine's CPU compares with home's. Each variant also satisfies a requirement for the ones before it.
+/// How a machine's CPU compares with home's, ordered from the worst match to the best. A program that
+/// requires one level can run on any better one.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 pub enum CpuMatch {
-    /// The CPU may lack features of home's.
+    /// The machine's CPU may lack features that home's CPU has.
     Other,
-    /// The CPU has all features of home's.
+    /// The machine's CPU has every feature that home's CPU has.
     Superset,
     /// The CPU has the same model and features as home's.
     #[default]
@@ -46,7 +47,8 @@ pub enum CpuMatch {
 }
 
 impl Program {
-    /// Computes the identity of the program at `path`. `arguments` includes `argv[0]`.
+    /// Computes the keys that match a run of the program at `path` to its past runs. `arguments` includes
+    /// `argv[0]`.
     pub fn new<Word: AsRef<[u8]>>(path: &[u8], arguments: &[Word]) -> Self {
         let name = base_name(path);
         let name = &name[..name.len().min(NAME_BYTES_MAX)];
@@ -86,13 +88,14 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// Returns the storage key of the flag named `fact`, for all programs with this name.
+    /// Returns the key under which the profile table stores the flag `fact`, such as "missed instruction".
+    /// All programs with the same name share this key.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
-    /// Returns the storage key of the flag named `fact`, for invocations with this name, options and first
-    /// operand (ignoring its digits).
+    /// Returns the key under which the profile table stores the flag `fact`, such as "shares". Invocations
+    /// share this key if they have the same name, options and first operand (ignoring its digits).
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
         Key(self.pattern).word(fact.as_bytes()).0
     }

@@ -69,7 +69,8 @@ fn take_out<Job>(jobs: &mut BTreeMap<Rank, Job>, is_it: impl Fn(&Job) -> bool) -
         .collect()
 }
 
-/// Queues of programs that are waiting for capacity. See the module.
+/// Two queues of programs that are waiting for capacity: one for those that must run at home, and one for
+/// those that can run anywhere.
 #[derive(Debug)]
 pub struct RunQueues<Job> {
     home: Queue<Job>,

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{FormatError, Program};
 
-/// Magic prefix of the `starts` file. The version number changes with the format.
+/// Magic prefix of the `starts` file, which lists the jobs that should start at home rather than on a node.
+/// The version number changes with the format.
 const FORMAT: &[u8] = b"afield starts 1\n";
 
-/// Maximum number of recorded jobs. The oldest are evicted.
+/// Maximum number of jobs recorded as running better at home than on a node. The oldest are evicted.
 const STARTS_MAX: usize = 1024;
 
 /// Records how long a command waited for home when it last ran on a given node.
@@ -25,12 +26,12 @@ struct Start {
 /// for home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HomeStarts {
-    /// The recorded jobs, oldest first.
+    /// The jobs that should start at home rather than on the requested node, oldest first.
     all: Vec<Start>,
 }
 
 impl HomeStarts {
-    /// Deserializes the stored list of jobs.
+    /// Deserializes the list of jobs that should start at home rather than on the requested node.
     ///
     /// # Errors
     /// Fails if the data has another version or is corrupt. Callers should then start from the empty
@@ -42,7 +43,7 @@ impl HomeStarts {
         Ok(Self { all })
     }
 
-    /// Serializes the list of jobs for storage.
+    /// Serializes the list of jobs that should start at home rather than on the requested node.
     pub fn encode(&self) -> Vec<u8> {
         let mut stored = FORMAT.to_vec();
         // Serializing numbers and strings to memory cannot fail.
@@ -69,7 +70,7 @@ impl HomeStarts {
         });
     }
 
-    /// Removes the record for `program`, so that it starts on `node` again.
+    /// Forgets that `program` runs better at home than on `node`, so that it starts on `node` again.
     pub fn forget(&mut self, program: &Program, node: &str) {
         self.all.retain(|start| !start.is_of(program, node));
     }

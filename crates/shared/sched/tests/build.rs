@@ -19,7 +19,7 @@ const LOOKS: f64 = 0.25;
 /// Duration of a migration in seconds. The program keeps running for most of it.
 const MOVE: f64 = 0.4;
 
-/// Seconds between changes in home's CPU share when its machine is shared.
+/// Seconds between random changes in the CPU capacity that simulated external load leaves to home.
 const CROWDS: f64 = 2.0;
 
 /// CPU seconds of one assembler run.
@@ -44,7 +44,8 @@ struct Running {
     /// The index of the program's machine, where 0 is home.
     at: usize,
     began: f64,
-    /// Remaining CPU time. `used` is the CPU time on the current machine.
+    /// The CPU time that the program still needs. The next field, `used`, is the time already used on its
+    /// current machine.
     left: f64,
     used: f64,
     next_look: f64,
@@ -125,7 +126,8 @@ impl Build {
         }
     }
 
-    /// Retires finished programs and returns the number of files just completed.
+    /// Removes finished programs and starts an assembler for each finished compiler. Returns the number of
+    /// assemblers that finished, that is, of files built.
     fn end(&mut self) -> usize {
         let (ended, running) = std::mem::take(&mut self.running)
             .into_iter()
@@ -215,8 +217,8 @@ fn slow_machines_are_used_to_the_end_of_a_build() {
     assert!(ratio < 1.1, "{ratio}");
 }
 
-/// External load takes most of home's CPU half of the time. Programs starved there must not appear to need no
-/// CPU.
+/// The planner still offloads work when external load takes most of home's CPU half of the time. It must not
+/// mistake programs starved at home for programs that need no CPU.
 #[test]
 fn throttled_home_offloads_work() {
     let ratio = mean(true);

@@ -215,7 +215,8 @@ fn one_program_moves_at_a_time_and_none_that_waits() {
     assert_eq!(planner.relocate(seconds(60)), None);
 }
 
-/// Home is idle while a program with much work left runs on a node with a quarter of a CPU.
+/// A program with much work left migrates from a node with a quarter of a CPU to an idle home, unless the
+/// user prefers nodes.
 #[test]
 fn a_program_comes_home_from_a_slow_node_unless_the_user_wants_it_there() {
     let machine = |site, cpus| Machine {

@@ -251,8 +251,8 @@ impl Simulation {
     }
 }
 
-/// Returns the planner's relative excess over the omniscient scheduler, in mean turnaround time and in
-/// makespan.
+/// Returns how much worse the planner does than an omniscient scheduler (0.1 means 10% longer), in mean
+/// turnaround time and in time until the last job ends.
 fn loss(seed: u64, nodes: usize, bursts: usize) -> (f64, f64) {
     let (mean, last) = Simulation::new(seed, nodes, bursts).run(true);
     let (best_mean, best_last) = Simulation::new(seed, nodes, bursts).run(false);
@@ -283,7 +283,8 @@ fn planner_is_close_to_an_oracle() {
     check(100, 4, 3);
 }
 
-/// Uses ten bursts, because in a shorter run one long job on a slow node would dominate the makespan.
+/// Simulates the planner with 1,000 nodes. Uses ten bursts of jobs, because in a shorter run one long job on
+/// a slow node would dominate the total time.
 #[test]
 #[ignore = "long run"]
 fn a_thousand_unequal_nodes() {

@@ -22,8 +22,9 @@ fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
 impl Survey {
     /// Returns the descriptors of shared memory and mapped files that migrate with process `pid`.
     ///
-    /// The target reopens each file, which would lose its locks and unshare its offset from processes that
-    /// stay behind. The deputy keeps such descriptors instead.
+    /// The target reopens each file, which would drop its locks and give it a separate offset. A descriptor
+    /// therefore stays with the deputy if its file is locked, or if it shares its offset with a process that
+    /// stays behind.
     pub fn carried(&self, pid: u32) -> Vec<&OpenFile> {
         let is_carried = |file: &&OpenFile| {
             let is_bound = |user: &User| {

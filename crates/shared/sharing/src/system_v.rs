@@ -14,7 +14,8 @@ use afield_abi::state::shared::SYSTEM_V;
 use afield_image::{Content, Image, IpcKind, IpcObject};
 use rustix::time::{ClockId, clock_gettime};
 
-/// How much of a file is searched for a symbol's name. Linkers put `.dynstr` near the start.
+/// How many leading bytes of a program or library are searched for the names of System V IPC functions.
+/// Linkers put `.dynstr` near the start.
 const SEARCHED_BYTES: u64 = 4 << 20;
 
 /// The fields of `/proc/PID/stat` used to guess whether a process uses a System V IPC object. A deputy has

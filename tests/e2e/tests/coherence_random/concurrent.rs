@@ -1,11 +1,13 @@
-//! Generates concurrent programs that exchange messages, and interprets their results as register accesses.
-//! The registers are ranges of a file, a file's size and mode, rename targets, and the existence of names.
+//! Generates concurrent programs that access files and exchange messages. For the consistency check, each
+//! access counts as a read or write of a register, which is one tracked piece of file state: a byte range, a
+//! size, a mode, a rename target, or the existence of a name.
 
 use afield_e2e::Random;
 
 use super::order::{Event, INITIAL};
 
-/// How the result of an operation is interpreted.
+/// The role of a worker's operation in the consistency check: a message sent or received, or a read or write
+/// of some file state.
 #[derive(Clone, Debug)]
 enum Meaning {
     Send(u64),
@@ -22,17 +24,18 @@ enum Meaning {
     Mode,
     /// Unlinks a name, which the checker treats as writing "absent" to it.
     Remove(String),
-    /// Reads whether a name exists.
+    /// Checks with `lstat` whether a file name exists.
     Exists(String),
-    /// Lists the directory, which reads the existence of every name.
+    /// Lists the directory. The result shows, for every tracked file name, whether it exists.
     List,
     Nothing,
 }
 
-/// Operations of one worker.
+/// The commands that one worker process runs, each with the rule for interpreting its reply.
 pub type Program = Vec<(String, Step)>;
 
-/// The interpretation of one operation's result.
+/// Says which file state an operation reads or writes, so that the worker's reply can be turned into an event
+/// for the consistency check.
 #[derive(Clone, Debug)]
 pub struct Step(Meaning);
 
@@ -167,7 +170,7 @@ fn operation(random: &mut Random, value: &mut u64, made: &mut Vec<String>) -> (S
     }
 }
 
-/// Returns the unique names that the programs create.
+/// Returns the names of the new files that the workers' programs create.
 pub fn names(programs: &[Program]) -> Vec<String> {
     let lines = programs.iter().flatten();
     lines
@@ -175,7 +178,8 @@ pub fn names(programs: &[Program]) -> Vec<String> {
         .collect()
 }
 
-/// Converts an operation's result into a history event.
+/// Converts a worker's reply to an operation into an event (such as a read or write) for the consistency
+/// check.
 pub fn event(step: &Step, result: &str, names: &[String]) -> Result<Event, String> {
     let strange = || format!("{result:?} is no result of {step:?}");
     let words: Vec<&str> = result.split(' ').collect();

@@ -26,7 +26,7 @@ use workers::{Channel, Fleet, Site};
 /// Number of operations per run.
 const STEPS: usize = 60;
 
-/// Number of directories that runs cycle through, so that names are reused.
+/// Number of working directory names that successive test runs use in rotation, so that paths are reused.
 const DIRECTORIES: u64 = 3;
 
 /// Workers at home and on both nodes that cover every way of receiving commands: FIFO, poll, socket and
@@ -40,7 +40,8 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
-/// The workers that can receive several command lines at once.
+/// The workers for concurrent runs. Each receives its whole program at once, so its channel must be able to
+/// carry several command lines.
 const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),
@@ -109,7 +110,7 @@ impl Runs {
         Self { test, seeds }
     }
 
-    /// Each run's directory, seed and generator.
+    /// Yields each run's working directory name, its seed, and a random number generator with that seed.
     fn each(&self) -> impl Iterator<Item = (String, u64, Random)> {
         let seeds = self.seeds.iter().enumerate();
         seeds.map(|(index, seed)| {
@@ -152,8 +153,8 @@ fn take_turns(arena: &Arena, runs: Runs) {
     native.end();
 }
 
-/// Tolerates a known difference in `rename`: natively an unsearchable directory is reported first, but FUSE
-/// looks up the old name first (docs/compatibility.md).
+/// Returns whether a mismatch is a known difference in `rename`. Natively, an unsearchable directory gives
+/// `EACCES` first; FUSE looks up the old name first and can give `ENOENT` (docs/compatibility.md).
 fn order_of_errors(line: &str, found: &str, expected: &str) -> bool {
     let operation = line.trim_start_matches('@');
     operation.starts_with("rename ") && (found, expected) == ("ENOENT", "EACCES")

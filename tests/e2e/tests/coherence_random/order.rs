@@ -189,7 +189,8 @@ impl<'a> History<'a> {
     }
 }
 
-/// Checks a history and describes the first impossible read.
+/// Checks each process's recorded events against the happens-before order. The error describes the first read
+/// whose value that order rules out.
 pub fn check(processes: &[Vec<Event>]) -> Result<(), String> {
     let mut history = History::new(processes);
     history.order()?;

@@ -25,13 +25,13 @@ pub enum Site {
 /// How a worker receives commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
-    /// The worker reads a FIFO.
+    /// The worker reads its commands from a FIFO.
     Fifo,
     /// The worker polls a FIFO before reading it.
     Poll,
-    /// The worker reads a Unix socket.
+    /// The worker reads its commands from a Unix socket.
     Socket,
-    /// The worker waits for a signal, then reads a file.
+    /// The worker waits for a signal, then reads its command from a file.
     Signal,
 }
 

@@ -122,7 +122,7 @@ fn come_for_a_session() {
     scene.end();
 }
 
-/// Opens a session as a regular home does.
+/// Opens a session with the test's node, using the same handshake as a real home.
 fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer, Welcome) {
     let raw = Raw::dial(&scene.address, SessionId::default(), identity).unwrap();
     let dial: Dial = Box::new(|_, _| Err(RedialError::Permanent("one connection is enough".to_owned())));
@@ -138,7 +138,8 @@ fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer
     (reader, writer, welcome)
 }
 
-/// Returns whether a session survives receiving this prefetch payload.
+/// Opens a session with the node, sends `payload` as a prefetch frame, and returns whether the session still
+/// answers afterwards.
 fn survives_prefetch(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
     let (mut reader, writer, welcome) = session(scene, identity, &hello(11, epoch));
     assert_eq!(welcome.refusal, None);
@@ -178,7 +179,8 @@ fn name(name: &[u8]) -> PrefetchedRequest<'_> {
     PrefetchedRequest::Name { directory: 77, name }
 }
 
-/// Malformed prefetch data ends the session, while well-formed but false data is harmless.
+/// A node ends the session of a home that sends malformed prefetch data. Well-formed data with false contents
+/// does not harm the node.
 #[test]
 fn answer_before_they_are_asked() {
     let mut scene = Scene::new();
@@ -253,7 +255,7 @@ fn answer_before_they_are_asked() {
     scene.end();
 }
 
-/// A home cannot affect another by using its home ID or its guests' pids.
+/// A malicious home cannot affect another home on the same node by using the victim's ID or its guests' pids.
 #[test]
 fn meddle_with_others() {
     let mut scene = Scene::new();

@@ -23,7 +23,8 @@ fn soon() -> Instant {
     Instant::now() + BOUND
 }
 
-/// A node with a well-behaved home's job, which must be unaffected.
+/// A test fixture: a node that runs a job for a well-behaved home. Misbehaving peers must not affect that
+/// job.
 struct Scene {
     arena: Arena,
     address: String,
@@ -48,7 +49,8 @@ impl Scene {
         }
     }
 
-    /// Asserts that the well-behaved job still makes progress.
+    /// Asserts that the well-behaved home's job on the node still makes progress, despite the test's
+    /// misbehaving peers.
     fn step(&mut self) {
         let step = self.steps;
         self.steps += 1;
@@ -66,7 +68,7 @@ impl Scene {
         self.arena.expect_clean();
     }
 
-    /// Creates a key that the node admits in addition to the home's.
+    /// Creates a key pair and authorizes it on the node, alongside the real home's key.
     fn admitted(&self) -> Identity {
         let identity = Identity::ephemeral().unwrap();
         let home = self.arena.fingerprint(self.arena.afield(&[]));

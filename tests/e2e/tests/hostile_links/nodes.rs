@@ -43,8 +43,8 @@ impl MockNode {
         }
     }
 
-    /// Accepts the next connection, or returns `None` once the job has exited. A job whose session ends
-    /// before it starts is retried a few times.
+    /// Accepts home's next connection, or returns `None` once the job has exited. Home may connect several
+    /// times, because it retries if a session ends before the job has started.
     fn accept(&self, job: &Running) -> Option<Raw> {
         let until = soon();
         let mut socket = loop {

@@ -23,7 +23,7 @@ impl Raw {
         Self { stream }
     }
 
-    /// Connects to a node as a home.
+    /// Connects to a node, acting as a home with the key `identity`.
     pub fn dial(address: &str, session: SessionId, identity: &Identity) -> std::io::Result<Self> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(BOUND))?;

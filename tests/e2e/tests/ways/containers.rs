@@ -53,7 +53,7 @@ impl Drop for Podman {
 
 const DOCTOR: &str = "podman exec box sh -c 'set -- ~/.cache/afield/node-*; $1 doctor'";
 
-/// Starts the documented container without the option `omitted`.
+/// Starts a container with the `podman run` command from the documentation, minus the option `omitted`.
 fn start_without(omitted: &str) -> Option<Podman> {
     if !["podman", "runc", "busybox"]
         .iter()

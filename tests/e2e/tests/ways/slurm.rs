@@ -30,7 +30,7 @@ fn start(arena: &Arena, text: &str) -> Running {
     ))
 }
 
-/// Starts a job and waits until it shows srun's message.
+/// Starts a job and waits until it prints `srun`'s message that the allocation is queued.
 fn enqueue(arena: &Arena, text: &str) -> Running {
     let mut job = start(arena, text);
     job.until_output(QUEUED);

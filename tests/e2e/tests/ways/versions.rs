@@ -1,4 +1,4 @@
-//! A home and a node of different versions name the side to upgrade.
+//! When home and a node have different protocol versions, the error says which side to upgrade.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

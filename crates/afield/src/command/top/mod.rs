@@ -25,7 +25,7 @@ use model::{InputMode, Model, Sample};
 /// Interval between samples of nodes and processes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Timeout for the nodes' replies in one sample.
+/// Maximum time that one refresh of `afield top` waits for the nodes to report their state.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a key before checking for a new sample.

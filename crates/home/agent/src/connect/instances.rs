@@ -43,8 +43,8 @@ impl Drop for Reservation<'_> {
 }
 
 impl Instances {
-    /// Assigns a job to the node with the fewest processes among those that its launch command provides, and
-    /// reserves that node.
+    /// If a job's target is a launch command that provides several nodes, picks the node with the fewest
+    /// processes. The returned reservation keeps the node from being released as idle.
     pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
@@ -78,8 +78,8 @@ impl Instances {
         })
     }
 
-    /// Ends the sessions of nodes that have reached their idle timeout. Returns the time until the next
-    /// check, if any such nodes remain.
+    /// Ends the sessions with nodes that were started by a launch command and have reached their idle
+    /// timeout. Returns the time until the next check, or `None` if no launched nodes remain.
     pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
         let (starting, mut idle) = (lock(&self.reservations), lock(&self.idle));
         let now = Instant::now();

@@ -93,12 +93,14 @@ struct Running {
     events: Sender<Event>,
     pid: Mutex<Option<u32>>,
     node: String,
-    /// The configured command, which may wait in a batch queue. `None` for ssh.
+    /// The configured command that provides a shell on the node, abbreviated for display. It may wait in a
+    /// batch queue. `None` for ssh.
     command: Option<String>,
 }
 
 impl Running {
-    /// Runs ssh or the configured command to reach the node, terminating the previous run.
+    /// Runs ssh or the configured command to reach the node. First terminates the process started for the
+    /// previous connection.
     fn connect(
         &self,
         login: io::Result<Login>,

@@ -27,7 +27,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// user manages them individually, and other nodes can do their work.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum number of recent signals remembered in case the node turns out to be unreachable.
+/// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
+/// node turns out to be unreachable.
 const SIGNALS_MAX: usize = 64;
 
 /// Tracks whether a node is reachable.

@@ -46,8 +46,8 @@ pub(super) const MESSAGES_MIN: u64 = 4;
 /// message is in flight, and waiting for the node's confirmation.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum number of marks queued for one node. A mark is a sequence number that home relays to order direct
-/// node-to-node messages after earlier traffic through home.
+/// Maximum number of sequence numbers queued for relaying to one node. Home relays them so that direct
+/// node-to-node messages cannot overtake earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
 /// A node's message about a mailbox connection that it serves in place of home, or about its direct
@@ -56,8 +56,9 @@ const MARKS_MAX: usize = 4096;
 pub(crate) struct CircuitMessage {
     /// Number of the sending node's session.
     pub session: u64,
-    /// The connection that the message is about: either a node-to-node connection's number, or one end of a
-    /// mailbox that bypasses home (twice the number of that bypass, plus one for the reader).
+    /// The connection that the message is about. For a node-to-node connection, this is its number. For a
+    /// mailbox route `n` that bypasses home, it is `2 * n` for the writer's end and `2 * n + 1` for the
+    /// reader's.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -89,8 +90,8 @@ type NodeCall = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<Session>,
     queue: Sender<NodeCall>,
-    /// Number of queued marks, the sequence numbers that home relays to order node-to-node messages. Other
-    /// messages need no limit, as there are only a few per mailbox.
+    /// Number of sequence numbers queued for relaying to the node, which uses them to order node-to-node
+    /// messages. Only these are limited; there are just a few other messages per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -125,13 +126,15 @@ fn send(session: &Weak<Session>, order: NodeCall) {
 enum Stage {
     /// Home has asked the node of the mailbox's writer to take over the writer's connection.
     Beginning,
-    /// The writer's node has taken over its connection. The reader's follows once no message is in flight.
+    /// The node of the mailbox's writer now serves the writer's connection in place of home. The reader's
+    /// connection is handed over next, once no message is in flight.
     Front(Instant),
     /// Home has asked the node of the mailbox's reader to take over the reader's connection.
     Back(Instant),
     /// Both nodes have taken over their mailbox connections.
     Both,
-    /// Home has asked the nodes to hand both mailbox connections back.
+    /// Direct delivery is ending: home has asked the nodes to hand back the mailbox connections of the writer
+    /// and the reader.
     Ending(Instant),
 }
 
@@ -154,7 +157,7 @@ struct Circuit {
     ends: [LentEndpoint; 2],
 }
 
-/// All circuits: mailboxes whose messages the nodes currently deliver directly, bypassing home.
+/// The mailboxes whose messages the nodes currently deliver directly, bypassing home.
 #[derive(Default)]
 pub(super) struct Circuits {
     routes: PeerRoutes,
@@ -186,8 +189,9 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Relays a mark, the sequence number that a node waits for before it delivers its peer's direct
-    /// messages. A peer that sends marks faster than they drain loses some, and with them its own messages.
+    /// Relays the sequence number `mark` to a node, which holds back its peer node's direct messages until
+    /// that number arrives. If the peer sends numbers faster than they can be relayed, some are dropped, and
+    /// the peer's messages are lost with them.
     fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -207,8 +211,8 @@ impl Circuits {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Asks the nodes to hand back the mailboxes that bypass home and match `is_it`. Returns `false` if none
-    /// matches.
+    /// Asks the nodes to stop the direct mailbox deliveries that match `is_it`, so that the messages pass
+    /// through home again. Returns `false` if none matches.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -463,7 +467,8 @@ impl Service {
         }
     }
 
-    /// Returns the time until [`advance_circuits`](Self::advance_circuits) must run to handle a timeout.
+    /// Returns the time until the next timeout in setting up or ending direct mailbox delivery between nodes.
+    /// [`advance_circuits`](Self::advance_circuits) must run then.
     pub(super) fn circuits_due(&self) -> Option<Duration> {
         let due = |circuit: &Circuit| match circuit.stage {
             Stage::Front(since) | Stage::Back(since) => Some(since + SETUP_TIMEOUT),

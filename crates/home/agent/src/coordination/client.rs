@@ -20,7 +20,8 @@ const PENDING_BYTES_MAX: usize = 16 << 20;
 /// Requested socket send buffer size. The kernel may be configured to grant less.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 
-/// Determines how a client's packets are interpreted.
+/// The kind of socket that a lock or mailbox client connected to, which determines how its packets are
+/// interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     /// The client speaks the full coordination protocol.
@@ -61,13 +62,13 @@ pub(super) struct Client {
     pub mailbox: Option<Arc<str>>,
     /// Number of messages that the client has written or read through home.
     pub messages: u64,
-    /// Value of `messages` at which home lets the nodes deliver the messages of this client's mailbox
-    /// directly.
+    /// Number of messages after which home lets the nodes deliver this client's mailbox messages directly,
+    /// bypassing home.
     pub messages_min: u64,
     /// The session with the node that last served this mailbox connection in place of home.
     pub lent_to: Weak<Session>,
-    /// The next message must not be sent, because the client already read it while its node served this
-    /// connection in place of home.
+    /// Whether to skip sending the next mailbox message, because the client has already received it directly
+    /// from its node.
     pub skip_next: bool,
     /// A request deferred until the nodes that serve its mailbox have handed the mailbox back to home.
     postponed: Option<(String, Vec<u8>)>,
@@ -81,7 +82,8 @@ pub(super) struct Client {
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// The client's last message is still outstanding, so its next one is not read yet.
+    /// Whether the client's last mailbox message still awaits a reply. Its next message is not read until
+    /// then.
     is_sending: bool,
     /// Number of the message delivered to the client and not yet acknowledged.
     unacknowledged: Option<u64>,
@@ -121,8 +123,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns whether the client has migrated to the node of `session` since a node last served its
-    /// connection in place of home.
+    /// Returns whether the client has changed nodes: its mailbox connection was last handed over to a node
+    /// other than that of `session`.
     pub fn has_moved_to(&self, session: &Arc<Session>) -> bool {
         self.lent_to.strong_count() > 0 && !self.lent_to.ptr_eq(&Arc::downgrade(session))
     }
@@ -187,7 +189,8 @@ impl Client {
         Ok(None)
     }
 
-    /// Converts a packet from a sender or caller into a `send` or `call` request.
+    /// Converts a packet that a client wrote to a mailbox socket into a `send` request, or a `call` request
+    /// if the client expects a reply.
     fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
         self.is_sending = true;
         self.messages += 1;
@@ -205,8 +208,8 @@ impl Client {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Resumes serving a mailbox connection that a node had taken over, with the messages that the client
-    /// wrote meanwhile and the replies it has not read.
+    /// Resumes serving a mailbox connection at home after a node has served it. Queues the client's
+    /// undelivered messages (`written`), and sends it the replies that it has not read (`answers`).
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
         self.packets.extend(written);
         for answer in answers {
@@ -215,7 +218,8 @@ impl Client {
         }
     }
 
-    /// Returns the acknowledgement to submit for a receiver that disconnected after reading its message.
+    /// If a mailbox receiver disconnected after reading a message, returns the `done` request that
+    /// acknowledges the message on its behalf.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .unacknowledged

@@ -15,8 +15,9 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Limits on queued messages per node, so that one node cannot crowd out others. The lower applies to
-/// messages that are only logged, the higher to those that control direct mailbox delivery between nodes.
+/// Limits on each node's messages that wait to be handled at home, so that one node cannot crowd out others.
+/// The lower limit applies to reports that are only logged. The higher applies to messages that control
+/// direct mailbox delivery between nodes.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
@@ -29,16 +30,17 @@ pub(super) enum JournalEntry {
     Circuit(CircuitMessage),
 }
 
-/// The queued entries, with counts per source.
+/// The log events and node messages that wait to be handled, with the counts used to limit them.
 #[derive(Debug, Default)]
 struct Queue {
     entries: Vec<JournalEntry>,
     events: usize,
-    /// Number of queued node messages, by session number.
+    /// Number of messages from each node that are in the queue, by session number.
     messages: HashMap<u64, usize>,
 }
 
-/// The coordination thread's input queue, with an eventfd that is readable while the queue is not empty.
+/// The input queue of the thread that serves locks and mailboxes, with an eventfd that is readable while the
+/// queue is not empty.
 #[derive(Debug)]
 pub(crate) struct Journal {
     queue: Mutex<Queue>,
@@ -63,7 +65,8 @@ impl Journal {
         }
     }
 
-    /// Queues a node's message, or drops it if that node is over its limit.
+    /// Queues a node's message for the thread that serves locks and mailboxes. Drops it if too many from that
+    /// node are already queued.
     pub fn push_message(&self, message: CircuitMessage) {
         let most = match message.event {
             CircuitEvent::MessageRead(_) => PASSED_MAX,

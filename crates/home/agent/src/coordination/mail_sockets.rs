@@ -48,7 +48,7 @@ pub(super) struct MailSockets {
 }
 
 impl MailSockets {
-    /// Creates an empty set and removes sockets left by a previous agent.
+    /// Starts with no mailbox sockets, and removes those that a previous agent left under `runtime`.
     pub fn new(runtime: &Path) -> Self {
         let directory = runtime.join(DIRECTORY);
         let _ = fs::remove_dir_all(&directory);

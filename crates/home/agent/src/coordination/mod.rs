@@ -104,7 +104,8 @@ pub(crate) struct Service {
     /// Receive buffer for one packet.
     buffer: Vec<u8>,
     next_number: u64,
-    /// No locks are granted before this time.
+    /// No locks are granted before this time, so that the lock holders of a previous agent can notice that it
+    /// is gone.
     closed_until: Option<Instant>,
     started: Instant,
     last_checked: Instant,
@@ -118,8 +119,9 @@ pub(crate) fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(MARKER_FILE));
 }
 
-/// Creates the marker file. If it already exists, the previous agent was killed and its lock holders need
-/// time to notice and exit; the result is then the end of that grace period.
+/// Creates the file that shows that an agent may have granted locks. If it already exists, the previous agent
+/// was killed. In that case returns the time before which no lock may be granted, so that earlier holders can
+/// notice and exit.
 fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
     let made = std::fs::File::create_new(runtime.join(MARKER_FILE));
     match made {
@@ -390,7 +392,7 @@ impl Service {
         }
     }
 
-    /// Starts granting locks once the grace period after an agent crash has ended.
+    /// Starts granting locks once the lock holders of a previous, crashed agent have had time to exit.
     fn open_locks(&mut self, now: Now) {
         if self.closed_until.is_some_and(|until| until <= Instant::now()) {
             self.closed_until = None;

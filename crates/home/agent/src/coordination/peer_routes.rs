@@ -33,7 +33,7 @@ struct PeerRoute {
     state: State,
 }
 
-/// The node-to-node connections between all sessions.
+/// The direct connections that home has arranged between its nodes.
 #[derive(Debug, Default)]
 pub(super) struct PeerRoutes {
     all: Vec<PeerRoute>,

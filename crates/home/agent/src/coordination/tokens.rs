@@ -12,11 +12,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 use rustix::io::retry_on_intr;
 
-/// Initial and maximum number of tokens per reservation. The batch size doubles each time.
+/// Initial and maximum number of fencing tokens reserved by one update of the counter file. The number
+/// doubles with each update.
 const BATCH_FIRST: u64 = 1024;
 const BATCH_MAX: u64 = 1 << 20;
 
-/// Maximum distance by which a request may advance the token counter, so that clients cannot exhaust it.
+/// Maximum amount by which one request may advance the counter of fencing tokens, so that clients cannot
+/// exhaust it.
 const AHEAD_MAX: u64 = 1 << 48;
 
 /// Fixed width of the counter in the file, so that a single write replaces it.

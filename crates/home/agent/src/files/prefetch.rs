@@ -37,12 +37,14 @@ impl ProgramTracker {
         self.opened.get_or_insert_with(|| Program::clone(program));
     }
 
-    /// Records a completed `execve`. The program is unknown if the node had all its files cached.
+    /// Records that the guest has completed an `execve`. Home does not learn the new program if the node had
+    /// all of that program's files cached.
     pub fn executed(&mut self) {
         (self.now, self.count) = (self.opened.take(), 0);
     }
 
-    /// Returns the program to which file requests are attributed.
+    /// Returns the program on whose behalf the guest now requests files: the one that an `execve` is loading,
+    /// or else the running one.
     fn current(&self) -> Option<&Program> {
         self.opened.as_ref().or(self.now.as_ref())
     }

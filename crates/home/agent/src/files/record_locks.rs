@@ -23,7 +23,8 @@ use crate::session::{Outstanding, Session, SessionError};
 /// The state of a file request that is waiting for a lock operation.
 #[derive(Debug)]
 pub enum PendingLock {
-    /// The file service is still processing the request. The flag is set if it was cancelled meanwhile.
+    /// Home's file server is still processing the lock request. The flag is set if the request was cancelled
+    /// meanwhile.
     Beginning(bool),
     /// A deputy is acquiring or testing a record lock.
     Record {
@@ -33,7 +34,8 @@ pub enum PendingLock {
     },
     /// A deputy is releasing a record lock. The node expects no reply.
     Unlock(Arc<DeputyEntry>),
-    /// A deputy is releasing all its locks on a file, after which the prepared reply is sent.
+    /// A deputy is releasing all its record locks on a file that the guest closed. The stored reply to the
+    /// FUSE flush request is sent afterwards.
     Flush {
         deputy: Arc<DeputyEntry>,
         reply: Vec<u8>,
@@ -64,7 +66,8 @@ impl PendingLock {
 #[derive(Debug, Default)]
 pub struct WaitingThread {
     flag: Flag,
-    /// The thread's id while it is waiting.
+    /// The id of the agent thread that waits for the file lock, used to interrupt it. `None` outside the
+    /// wait.
     tid: Mutex<Option<i32>>,
 }
 
@@ -250,8 +253,8 @@ impl Session {
         self.send_message(deputy, id, &message, is_new.then_some(descriptor))
     }
 
-    /// Records what a file lock request, so far in the state `Beginning`, is now waiting for. If the request
-    /// was cancelled meanwhile, removes it and returns `true`.
+    /// Records which deputy or thread the file lock request `id` now waits for, replacing its initial state
+    /// `Beginning`. If the request was cancelled meanwhile, removes it and returns `true`.
     fn replace_beginning(&self, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
         if let Some(Outstanding::File(PendingLock::Beginning(true))) = self.pending.remove(id) {
             return Ok(true);
@@ -310,7 +313,8 @@ impl Session {
         }
     }
 
-    /// Sends the deferred flush reply once the deputy has released its locks on the file.
+    /// Sends the reply to FUSE flush request `id`, which was held back until the deputy had released its
+    /// record locks on the closed file.
     pub(crate) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
         match self.pending.remove(id) {
             Some(Outstanding::File(PendingLock::Flush { reply, .. })) => self.reply_file(id, &reply),

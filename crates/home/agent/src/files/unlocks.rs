@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use afield_home_sys::thread::lock;
 
-/// Maximum time to wait for pending unlocks. A stopped deputy releases its lock only when it continues.
+/// Maximum time that a node's request waits for deputies to release record locks that their guests have
+/// unlocked. A limit is needed because a stopped deputy releases its lock only when it continues.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Unlock requests that deputies have not handled yet.
@@ -24,14 +25,15 @@ pub(crate) struct Unlocks {
 }
 
 impl Unlocks {
-    /// Records that a deputy is about to be asked to release a lock.
+    /// Records that request `id`, which asks `deputy` to release a file lock, is about to be sent and counts
+    /// as outstanding.
     pub fn expect(&self, id: u64, deputy: u32) {
         let mut pending = lock(&self.pending);
         pending.insert(id, deputy);
         self.count.store(pending.len(), Ordering::Release);
     }
 
-    /// Records that the deputy has released the lock or exited.
+    /// Marks the unlock request `id` as complete, because its deputy has released the record lock or exited.
     pub fn done(&self, id: u64) {
         let mut pending = lock(&self.pending);
         pending.remove(&id);
@@ -40,8 +42,9 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
-    /// Waits until deputies have released the record locks that their guests have unlocked. Skips the deputy
-    /// that `asked` returns, which handles the next request by itself and so keeps the order anyway.
+    /// Waits until deputies have released the record locks that their guests have unlocked. `asked` returns
+    /// the deputy that will handle the next request. That deputy is not waited for, since it handles its
+    /// requests in order.
     pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;

@@ -27,7 +27,7 @@ use crate::session::{Session, SessionError};
 /// starts on nodes inherit it.
 pub const PORTABLE: (&str, &str) = ("AFIELD_PORTABLE", "1");
 
-/// Maximum number of faulting instructions that are remembered.
+/// Maximum number of instructions for which home remembers the CPUs on which they raised `SIGILL`.
 const FAULTS_MAX: usize = 1024;
 
 /// Compares a node's CPU with home's.
@@ -42,7 +42,7 @@ pub(crate) fn compare(node: &Cpu) -> CpuMatch {
     }
 }
 
-/// Hides the node's CPU features that home lacks from a job that runs with `--portable`.
+/// For a job run with `--portable`, hides those CPU features of the node that home lacks.
 pub(crate) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
     let environment = &mut spawn.environment;
     if environment.contains(&format!("{}={}", PORTABLE.0, PORTABLE.1).into_bytes()) {

@@ -28,7 +28,7 @@ use crate::process::deputies::DeputyEntry;
 /// The state of a migrating process, as captured on the machine that it leaves.
 pub(super) struct Snapshot {
     pub(super) guest: MovedGuest,
-    /// The decoded form of `guest.image`.
+    /// The process's checkpoint image (threads, mappings and so on), decoded from `guest.image`.
     pub(super) image: Image,
 }
 
@@ -71,7 +71,7 @@ pub(super) trait Target {
     fn prepare(&mut self, snapshot: Snapshot) -> Result<(), String>;
     /// Prepares to receive the remaining memory of a process that is now stopped at the source.
     fn create(&mut self, deputy: &Arc<DeputyEntry>, snapshot: Snapshot) -> Result<(), Failure>;
-    /// Stores the pieces of memory that `read` supplies.
+    /// Stores memory of the migrating process `pid` on the target machine. `read` supplies it in chunks.
     fn write(
         &mut self,
         pid: u32,
@@ -103,7 +103,8 @@ pub(super) trait Target {
 pub(super) enum Failure {
     /// The guest no longer matches its pre-copy, but can still migrate by stop-and-copy.
     Changed(String),
-    /// The source cannot release the guest yet, and it keeps running. The pre-copy remains valid.
+    /// The guest cannot be stopped for migration yet, and keeps running at the source. The memory pre-copied
+    /// so far remains valid.
     Busy(Refusal),
     /// The migration is impossible or was cancelled.
     Refused(Refusal),
@@ -136,7 +137,8 @@ impl From<Failure> for Refusal {
     }
 }
 
-/// The cost of a pre-copy.
+/// The bytes of memory copied while a migrating process kept running, and how long it was paused to set that
+/// up.
 #[derive(Debug, Clone, Copy, Default)]
 struct Precopy {
     bytes: u64,
@@ -146,7 +148,7 @@ struct Precopy {
 /// The deputies of the processes that migrate together, each with the number of memory bytes copied.
 type Members = Vec<(Arc<DeputyEntry>, u64)>;
 
-/// A request to move the process `pid`.
+/// Carries out the migration of process `pid` between any two machines.
 pub(super) struct Driver<'a, 'b> {
     pub(super) pid: u32,
     /// Whether to migrate even if the target's CPU lacks features that the process may use.
@@ -228,8 +230,8 @@ impl<'a> Driver<'a, '_> {
         named.ok_or_else(|| "it has ended".into())
     }
 
-    /// Copies the process's memory to the target while it still runs. Returns `None` if that is impossible;
-    /// if the whole migration is, a later step reports why.
+    /// Copies the process's memory to the target while the process still runs. Returns `None` if pre-copying
+    /// is impossible. If the cause also prevents the migration, a later step reports it.
     fn precopy(
         &mut self,
         source: &mut impl Source,
@@ -368,8 +370,8 @@ impl<'a> Driver<'a, '_> {
     }
 }
 
-/// Rolls back a failed migration. The source takes the deputies back first, so that they do not see the
-/// discarded processes at the target close their files.
+/// Rolls back a failed migration. The deputies are reattached to the source before the target's copies of the
+/// processes are discarded. Otherwise the deputies would see those copies close their files.
 fn undo(source: &mut impl Source, target: &mut impl Target) {
     source.resume();
     target.discard();

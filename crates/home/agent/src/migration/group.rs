@@ -1,4 +1,5 @@
-//! Stops a group of processes that share memory, at home or on a node.
+//! Finds the processes that must migrate together because they share memory, and stops them, at home or on a
+//! node.
 
 use std::collections::HashMap;
 
@@ -82,7 +83,8 @@ pub(super) fn stop<'a>(
     }
 }
 
-/// Turns the reason why `member` cannot migrate into the reason for `pid`, which shares memory with it.
+/// Rewords the refusal to migrate process `member` so that it explains why `pid`, which shares memory with
+/// `member`, cannot migrate.
 pub(super) fn blame(pid: u32, member: u32, refusal: impl Into<Refusal>) -> Refusal {
     let mut refusal = refusal.into();
     if member != pid {

@@ -56,7 +56,8 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
 /// The other process involved in a `ptrace` call.
 #[derive(Debug, Clone, Copy)]
 enum PtracePeer {
-    /// The process that will trace the caller, and the tracing thread unless it is the main thread.
+    /// The pid of the process that will trace the caller of `PTRACE_TRACEME`, and the id of the tracing
+    /// thread (`None` for the main thread).
     Tracer(u32, Option<u32>),
     /// The process that the caller wants to trace.
     Traced(u32),
@@ -234,8 +235,8 @@ impl Session {
         }
     }
 
-    /// Fails a home-only system call of a guest that is not migrating. Notifies the user, except for memory
-    /// locking, which the node may still perform.
+    /// Fails a guest's system call that only works at home, when the guest is not migrating there. Notifies
+    /// the user, except for memory locking, which the node may still perform.
     fn refuse(&self, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
         if !LOCKING.contains(&number) {
             self.unsupported(pid, number, errno)?;

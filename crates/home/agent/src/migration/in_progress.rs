@@ -33,8 +33,9 @@ impl ActiveMigrations {
         Ok(MigrationGuard { movers: self, pid })
     }
 
-    /// Marks an additional process as migrating, because it shares memory with the one being moved. The wait
-    /// is bounded, because a competing migration may need a process that the caller has marked.
+    /// Marks `pid` as migrating too, because it shares memory with the process being moved. If it is already
+    /// migrating and `waits` is set, waits for a limited time only: the other migration may need a process
+    /// that the caller has marked.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self

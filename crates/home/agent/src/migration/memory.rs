@@ -40,14 +40,14 @@ impl ReceivedChunks {
     }
 }
 
-/// A node's pending reply to a flow-control RPC.
+/// A node's pending reply to an RPC that paces the transfer of a migrating process's memory.
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.
 pub(super) struct MemoryReader<'a> {
     session: &'a Session,
     pid: u32,
-    /// Outstanding chunk requests. Each reply arrives after the chunk that it describes.
+    /// Outstanding requests to the node for chunks of the guest's memory. Each reply arrives after its chunk.
     pending: VecDeque<Answer<u32>>,
 }
 

@@ -80,7 +80,7 @@ impl<'a> ReturnReason<'a> {
         }
     }
 
-    /// Formats the reason as a suffix for the log message.
+    /// Formats the reason why a guest migrated home, as a suffix for the log message.
     fn text(self) -> String {
         match self {
             Self::Asked | Self::Drained => String::new(),
@@ -233,7 +233,8 @@ pub(crate) fn flatten_reply<T>(
     }
 }
 
-/// Flattens a node's reply about a departing guest into a value or a printable `Refusal`.
+/// Unwraps a node's reply about a guest that is migrating off it. An RPC error or a refusal by the node
+/// becomes a `Refusal` that is safe to print.
 fn flatten_refusal<T>(node: &str, result: Result<Result<T, Refusal>, CallError>) -> Result<T, Refusal> {
     match result {
         Ok(result) => result.map_err(|refusal| Refusal {

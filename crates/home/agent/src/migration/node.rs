@@ -136,8 +136,9 @@ impl Target for Node<'_> {
 }
 
 impl Session {
-    /// Makes home check a newly migrated guest's file accesses with its own credentials if they differ from
-    /// this root daemon's, as if the guest had changed them on the node.
+    /// If the agent runs as root and a newly migrated guest has different credentials, makes home check the
+    /// guest's file accesses against the guest's credentials. The effect is as if the guest had changed them
+    /// on the node.
     fn adopt_privileges(&self, pid: u32) {
         let of = |pid: u32| Privileges::of(pid as i32).ok();
         if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {

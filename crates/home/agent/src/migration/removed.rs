@@ -1,4 +1,5 @@
-//! Files that a moving process uses although their path no longer leads to them.
+//! Handles files that a migrating process has open or mapped, but that were unlinked or are otherwise no
+//! longer reachable by their path.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -87,8 +88,8 @@ impl Aliases {
         }
     }
 
-    /// Makes the executable and libraries of a stopped process at home available to the target node if they
-    /// have been unlinked.
+    /// Makes a migrating process's unlinked executable and libraries available to the target node. The
+    /// process must be stopped at home.
     pub(super) fn carry_removed_code(&self, pid: u32, image: &mut Image) -> Result<(), String> {
         if let Some(file) = image
             .files

@@ -11,13 +11,13 @@ use super::Watcher;
 /// Retry time limit for a migration that the user requested.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Retry time limit per process when migrating several.
+/// Time limit for retrying each process's migration when several processes are migrated.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
-/// Delay before the first retry. It doubles with each attempt.
+/// Delay before a refused migration is first retried. It doubles with each attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 
-/// Maximum delay between attempts.
+/// Maximum delay between attempts to migrate a process.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Deadline and exponential backoff for retrying a migration.
@@ -52,7 +52,8 @@ impl RetryPolicy {
         Self::new(Duration::ZERO)
     }
 
-    /// Whether this try is the last one.
+    /// Returns whether the time for retrying a migration has run out, so that the current attempt is the
+    /// last.
     pub(crate) fn is_over(&self) -> bool {
         self.time.is_zero() || Instant::now() >= self.until
     }

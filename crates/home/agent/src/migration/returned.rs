@@ -31,8 +31,8 @@ impl Process {
 }
 
 impl Returned {
-    /// Registers processes that are about to migrate home, before their session forgets them. Dropping the
-    /// result removes those that have not arrived.
+    /// Saves the `afield explain` statistics of processes that are about to migrate home, before their
+    /// session discards them. Dropping the result removes the entries of processes that have not arrived.
     pub fn expect(&self, coming: &[Option<Explained>]) -> Expected<'_> {
         let coming = coming.iter().flatten();
         let pids = coming.clone().map(|explained| explained.pid).collect();
@@ -40,7 +40,7 @@ impl Returned {
         Expected { returned: self, pids }
     }
 
-    /// Records a process that now runs at home.
+    /// Stores the `afield explain` statistics of a process that now runs at home.
     pub fn add(&self, explained: Explained) {
         self.insert(explained, false);
     }
@@ -68,15 +68,15 @@ impl Returned {
         Some(process.explained.clone())
     }
 
-    /// Returns the pids of all recorded processes that still exist.
+    /// Returns the pids of the processes that have migrated home and still exist.
     pub fn pids(&self) -> Vec<u32> {
         let all = lock(&self.0);
         let there = all.iter().filter(|(pid, process)| process.is_there(**pid));
         there.map(|(pid, _)| *pid).collect()
     }
 
-    /// Removes a process that migrates to a node again. Returns its recent migrations, oldest first, and
-    /// their total number.
+    /// Removes the statistics of a process that had migrated home and now leaves for a node again. Returns
+    /// its recent migrations, oldest first, and the total number of its migrations.
     pub fn take(&self, pid: u32) -> (VecDeque<Moved>, u32) {
         let known = self.explain(pid);
         lock(&self.0).remove(&pid);

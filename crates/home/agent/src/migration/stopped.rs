@@ -22,7 +22,8 @@ use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The longest wait for a deputy to change its state.
+/// Maximum time to wait for a job-control-stopped deputy to run or to stop again, when ptrace runs it for a
+/// migration.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The thread that uses ptrace to run a deputy despite a job-control stop. It detaches when the channel's
@@ -100,7 +101,8 @@ pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &
     }
 }
 
-/// Waits until a process that was just detached has stopped again, or sleeps because it was continued.
+/// After a ptrace detach, waits until the process is back in its job-control stop, or is asleep because it
+/// was continued.
 fn await_settled(pid: u32) {
     wait_until(|| !matches!(proc::stat_field(pid, 3).as_deref(), Some("R" | "D" | "t")));
 }
@@ -112,7 +114,8 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Resumes the deputy's threads from every stop until `kept` is disconnected, and then detaches from them.
+/// Keeps a job-control-stopped deputy running by resuming its threads from every ptrace stop. Detaches once
+/// the sender of the channel `kept` is dropped.
 fn run(pid: u32, held: &StoppedProcess, kept: &Receiver<()>) {
     let mut traced: HashSet<i32> = held.threads.iter().map(|thread| thread.outer).collect();
     // A ptrace request fails only for a thread that was killed, whose exit is reported next.

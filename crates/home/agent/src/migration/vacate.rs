@@ -22,11 +22,12 @@ use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Maximum time to wait for other nodes' load reports.
+/// Maximum time to wait for other nodes' load reports when choosing where to move the guests of a node that
+/// shuts down.
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of passes over the remaining guests. The first pass never waits, so guests that can leave
-/// do so at once.
+/// Maximum number of passes over the guests that remain on a node being evacuated. The first pass never
+/// waits, so guests that can leave do so at once.
 const ROUNDS_MAX: usize = 3;
 
 /// A callback that reads the configured nodes on demand.
@@ -56,7 +57,8 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Formats the result for the job's user.
+    /// Formats a message for the job's user: `node` is shutting down, where the job's processes moved, and
+    /// why any stayed.
     fn text(&self, node: &str) -> String {
         let mut text = format!("node {node} is shutting down:");
         for (to, count) in &self.moved {
@@ -172,8 +174,8 @@ impl Agent {
         }
     }
 
-    /// Migrates a guest home. Does not wait while it is [paused](super) for home's clocks to catch up,
-    /// because other guests have to leave the node too.
+    /// Migrates a guest home from a node that is shutting down. If the process is then [paused](super) until
+    /// home's clocks catch up, returns without waiting, because other guests have to leave too.
     fn rescue_home(self: &Arc<Self>, pid: u32, retry_policy: RetryPolicy) -> Result<String, String> {
         let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
         let work = move || {
@@ -202,8 +204,8 @@ impl Agent {
         }
     }
 
-    /// Returns the possible destinations for a session's guests: nodes in use, and reachable configured
-    /// nodes.
+    /// Returns the nodes to which guests can be evacuated from the node of `session`: other nodes in use, and
+    /// reachable configured ones.
     fn destinations(self: &Arc<Self>, session: &Arc<Session>) -> Vec<Destination> {
         let mut left = None;
         let mut nodes: Vec<(Place, String)> = Vec::new();

@@ -13,14 +13,15 @@ use afield_supervisor::local_starts;
 use crate::Agent;
 use crate::migration::HOME;
 
-/// Returns the key that identifies later runs of the same job.
+/// Returns the key, derived from a job's program and arguments, by which later runs of the same job are
+/// recognized.
 pub(crate) fn program_of(spawn: &Spawn) -> Program {
     Program::new(&spawn.program, &spawn.arguments)
 }
 
 impl Agent {
-    /// Decides whether a job starts at home. If so, returns the time that its previous run lost on the node
-    /// waiting for home.
+    /// Decides whether a job starts at home instead of on the requested node. If so, returns how long its
+    /// previous run on that node waited for round trips to home.
     pub(crate) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
         // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
         if !request.may_start_at_home || request.stay || self.supervisor_above(pid).is_some() {

@@ -28,10 +28,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time to wait for the nodes' replies in one load poll.
 const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum age of the previous CPU time sample from which home's load is computed.
+/// Home's load is computed from two samples of CPU time. The earlier one is ignored if it is older than this.
 const HOME_SAMPLE_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// Queueing time after which home runs one job at a time even if other work keeps it busy.
+/// Once a job has been queued this long, home runs queued jobs one at a time even if it has no idle CPU.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum idle fraction at which a CPU counts as free.
@@ -48,7 +48,7 @@ struct Job {
     turn: Mutex<Option<QueueStatus>>,
 }
 
-/// A dispatched job, tracked until its first process exits.
+/// A job that the queue has allowed to start, tracked until its first process exits.
 #[derive(Debug)]
 struct DispatchedJob {
     process: OwnedFd,
@@ -303,8 +303,8 @@ impl Dispatcher {
         *lock(&job.turn) = Some(QueueStatus::Begin(node));
     }
 
-    /// Estimates the number of free CPUs at home from the normal-priority CPU time since the last sample and
-    /// the jobs dispatched here.
+    /// Estimates the number of free CPUs at home. The busy count is the larger of the recent CPU use at
+    /// normal priority and the number of jobs that the queue runs at home.
     fn free_cpus_at_home(&mut self) -> f64 {
         let cpus = std::thread::available_parallelism().map_or(1, |count| count.get()) as f64;
         let now = CpuTimes::now();

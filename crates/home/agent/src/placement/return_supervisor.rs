@@ -40,14 +40,15 @@ pub(crate) struct ReturnSupervisor {
     /// The supervisor's pid.
     pid: u32,
     channel: UnixStream,
-    /// The magic argument that exempts a system call from the seccomp filters.
+    /// A random value that, passed as an argument, exempts a system call from afield's seccomp filters that
+    /// intercept `execve`.
     pass: u64,
 }
 
 impl Agent {
-    /// Returns whether a job must start as the child of its supervisor, the process that places its programs
-    /// once it has migrated home. That is so if it may need to leave this node and only ancestors may ptrace
-    /// it.
+    /// Returns whether a job must start as the child of a supervisor process, which decides where the job's
+    /// programs run if the job migrates home. This is needed if the node has high latency and home lets only
+    /// a process's ancestors ptrace it.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay
@@ -114,8 +115,8 @@ impl Agent {
     }
 }
 
-/// Returns whether a node's latency is high enough for jobs to migrate home automatically. For a new session,
-/// waits as long as a nearby node would take to yield a measurement.
+/// Returns whether a node's latency is high enough for jobs to migrate home automatically. If no round trip
+/// has been measured yet, waits up to the latency threshold for one, and returns `true` if none completes.
 fn is_far(session: &Session) -> bool {
     let deadline = Instant::now() + ReturnPolicy::ROUND_TRIP_MIN;
     loop {

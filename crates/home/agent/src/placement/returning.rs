@@ -29,13 +29,16 @@ use crate::session::Session;
 use crate::stats::explain::Job;
 use crate::{Agent, listener};
 
-/// Sampling interval for a job that mostly waits for home.
+/// Shortest interval between checks of whether a job should migrate home. It applies while the job seems to
+/// spend most of its time on round trips.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum sampling interval, reached while a job is CPU-bound.
+/// Maximum interval between checks of whether a job should migrate home. It is reached while the job is
+/// CPU-bound.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Number of thread wakeups in a ping's round trip. On a busy machine, each waits for a CPU.
+/// Number of thread wakeups in a ping's round trip. Each waits for a CPU on a busy machine, so that delay is
+/// subtracted this many times to estimate the network's latency.
 const WAKES: u32 = 4;
 
 /// Assumed link throughput in bytes per second, until a higher rate is observed.
@@ -44,34 +47,38 @@ const RATE_MIN: f64 = 12.5e6;
 /// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Time, in network round trips, within which most short-lived programs exit after their parent has migrated
-/// home.
+/// Delay, in network round trips, between migrating the first of a job's guests home and migrating the rest.
+/// Most short-lived children exit within it.
 const SHORT_TRIPS: u32 = 16;
 
-/// Time after which the minimum round-trip time reflects the network, however busy the machines are.
+/// How long a job is monitored before the lowest round-trip time measured is trusted as the network's
+/// latency. Earlier samples may be inflated by busy machines.
 const SURE_AFTER: Duration = Duration::from_secs(1);
 
-/// Number of forks after which a program is expected to keep forking, like a shell. Other programs may start
-/// a single helper, for example to compress their output.
+/// Number of forks after which a guest is expected to keep forking, like a shell, and so migrates home if its
+/// job mostly waits for home. One fork is not enough: many programs start a single helper, for example to
+/// compress their output.
 const FORKS_MIN: u32 = 2;
 
-/// A job to monitor, and the node that its user chose.
+/// A job that is watched in case it would finish sooner at home, with the node that its user chose for it.
 pub(crate) struct MonitoredJob {
     pub(crate) job: Arc<Job>,
     pub(crate) place: Place,
     pub(crate) name: String,
-    /// The key that identifies later runs of the job, if those may start at home.
+    /// The key by which later runs of the same job are recognized, so that they can start at home. `None` if
+    /// they must not.
     pub(crate) program: Option<Program>,
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
     pub(crate) returns: u32,
-    /// The process that sends CPU-bound programs back to the node once the job has migrated home. It is set
-    /// from the start if it is the parent of the job's first process.
+    /// The process that sends CPU-bound programs back to the node once the job has migrated home. This field
+    /// is set from the start if that process is the parent of the job's first process.
     pub(crate) return_supervisor: Option<ReturnSupervisor>,
 }
 
 impl Agent {
-    /// Spawns a thread that monitors a job until none of its processes remains on the node.
+    /// Spawns a thread that migrates a job home if the job mostly waits for round trips. The thread exits
+    /// once none of the job's processes remains on the node.
     pub(crate) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: MonitoredJob) {
         let may_come = match Scope::current() {
             Scope::All => true,
@@ -92,13 +99,14 @@ impl Agent {
         }
     }
 
-    /// Returns the supervisor registered with the agent that places a job's programs, if any.
+    /// Returns the supervisor process that decides where a job's programs run, if one is connected to the
+    /// agent.
     fn supervisor_of(&self, job: &Job) -> Option<Arc<Supervisor>> {
         job.supervisor.clone().or_else(|| self.supervisor_above(job.pid))
     }
 }
 
-/// Monotonic round-trip counters of a job since its start.
+/// Running totals of a job's round trips to home since its start. They never decrease.
 #[derive(Debug, Default)]
 struct Trips {
     /// The job's round-trip counters as read in the previous sample.
@@ -108,8 +116,9 @@ struct Trips {
 }
 
 impl Trips {
-    /// Adds the increase since the previous sample. A sample may be lower: a guest that migrates takes its
-    /// counts along, and one that exits during sampling is counted twice.
+    /// Adds the job's round trips since the previous sample to the running totals, and returns the totals. A
+    /// decrease is ignored: a guest that migrates takes its counts along, and one that exits during sampling
+    /// is counted twice in that sample.
     fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);
@@ -137,8 +146,8 @@ struct JobMonitor<'a> {
     carried: (Duration, u64),
     /// Smoothed scheduling delay of this thread after a sleep.
     wakeup_delay: Duration,
-    /// Highest round-trip time observed. The final value alone, which depends on the load at that moment,
-    /// would not reflect the time lost.
+    /// Highest round-trip time to the node observed, used to estimate how long the job waited for home. The
+    /// last sample would be unreliable, since it depends on the load at that moment.
     round_trip_max: Duration,
     /// The job's first process has exited or left the node.
     has_left: bool,
@@ -370,7 +379,8 @@ fn spawners(guests: &[Arc<DeputyEntry>]) -> Vec<Arc<DeputyEntry>> {
 }
 
 impl Job {
-    /// Sums the round trips of all the job's processes. The CPU time covers only those that have exited.
+    /// Returns the job's counters: the round trips to home of all its processes, and the CPU time of those
+    /// that have exited.
     fn done(&self, guests: &[Arc<DeputyEntry>]) -> JobCounters {
         let (mut by_cause, cpu) = self.exited_totals();
         for guest in guests {

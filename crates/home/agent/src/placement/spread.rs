@@ -87,13 +87,14 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Used(used));
     }
 
-    /// Reports that a program has hit an instruction that its node lacks.
+    /// Notifies the supervisor of a `--spread` job that program `pid` executed an instruction that its node's
+    /// CPU does not support.
     pub fn tell_missing_instruction(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
-    /// Sends the job's supervisor the resource usage of an exiting guest and its children, to be added to the
-    /// child usage that its ancestors see.
+    /// Reports the resource usage of an exiting guest and its children to the supervisor of its `--spread`
+    /// job. The supervisor adds it to the child usage that the guest's ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
@@ -103,7 +104,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Charge { lineage, usage });
     }
 
-    /// Reports that a program shares memory or IPC objects.
+    /// Notifies the supervisor of a `--spread` job that program `pid` must run at home, because it shares
+    /// memory or IPC objects.
     pub fn tell_shares(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
@@ -172,7 +174,8 @@ impl Requester for NodeRequest {
 }
 
 impl Agent {
-    /// Maintains sessions with `nodes` and reports their status until the supervisor disconnects.
+    /// Keeps sessions with `nodes` open for a `--spread` job. Reports the nodes' status to the job's
+    /// supervisor process until that disconnects.
     pub(crate) fn spread(
         self: &Arc<Self>,
         pid: u32,
@@ -244,8 +247,8 @@ impl Agent {
         None
     }
 
-    /// Resolves a pid given by the user. A shell knows a supervised job by its supervisor's pid, which is
-    /// mapped to the job's first process.
+    /// Translates a pid given by the user. If a job runs under a supervisor process, the shell shows the
+    /// supervisor's pid; that is translated to the pid of the job's first process.
     pub(crate) fn resolve_pid(&self, pid: u32) -> u32 {
         let program = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
         if program(&pid.to_string()) != program("self") {

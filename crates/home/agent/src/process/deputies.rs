@@ -80,7 +80,8 @@ pub struct DeputyEntry {
 pub struct EntryStatus {
     /// Command-line arguments, joined by spaces.
     pub command: String,
-    /// The guest's program and its startup as observed by home, for prefetching.
+    /// Tracks which program the guest runs and how it started, so that home can send the node that program's
+    /// files in advance.
     pub program: prefetch::ProgramTracker,
     /// Deputies pre-forked for the guest's next children.
     pub spares: Owner,
@@ -90,7 +91,8 @@ pub struct EntryStatus {
     pub started: bool,
     /// The guest has dumped core, and the deputy is doing the same.
     pub dumps: bool,
-    /// The deputy has been notified that its node has been silent for too long.
+    /// The deputy of this `--spread` program has been asked to end it, because its node has been unreachable
+    /// for too long.
     pub given_up: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
@@ -112,16 +114,18 @@ pub struct EntryStatus {
     pub nice: i8,
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// During a migration, the deputy's record-locked files under the FUSE inode numbers of the node that the
-    /// guest leaves.
+    /// During a migration, the files on which the deputy holds record locks, identified by the source node's
+    /// FUSE inode number and the access mode.
     pub source_lock_files: HashSet<(u64, u32)>,
-    /// References that pin the guest's working directory and, at startup, the directories above it.
+    /// Guards that keep the guest's working directory reachable in home's file server. At startup they also
+    /// cover the directories above it.
     pub directory: Vec<WorkingDirectoryPin>,
     /// Signals forwarded to the node before the deputy dequeued them.
     pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
-    /// Ids of the descriptors passed between guests of which this deputy has been sent a duplicate.
+    /// Ids of the descriptors that were passed between guests and that this deputy already holds, so it need
+    /// not be sent a duplicate.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -131,12 +135,13 @@ pub struct EntryStatus {
     pub reported_calls: HashSet<u32>,
     /// Notices from the node already shown to the job's user.
     pub shown_notices: HashSet<String>,
-    /// The guest does not migrate home for system calls that only work there.
+    /// Whether the guest stays on its node instead of migrating home automatically, even for a system call
+    /// that only works at home.
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// While home handles a node's report that the guest needs different CPU features, the number of that
-    /// node's session.
+    /// The session number of a node that reported that its CPU lacks features that the guest needs. Set while
+    /// home handles the report.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
@@ -253,8 +258,8 @@ impl DeputyEntry {
         }
     }
 
-    /// Returns the sequence number of the last command sent without expecting a reply, unless the deputy is
-    /// known to have executed it.
+    /// Returns the sequence number of the last one-way command sent to the deputy, or `None` if the deputy
+    /// has confirmed executing it.
     pub fn last_unconfirmed(&self) -> Option<u64> {
         let last = self.commands_sent.load(Ordering::Acquire);
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
@@ -271,21 +276,22 @@ impl DeputyEntry {
         is_new
     }
 
-    /// Records the deputy's reply to the oldest confirmation request. Returns that command's number; all
-    /// earlier commands are confirmed too.
+    /// Records that the deputy has confirmed executing the oldest command that awaited confirmation. Returns
+    /// that command's sequence number; all earlier commands are confirmed too.
     pub fn confirm(&self) -> Option<u64> {
         let order = lock(&self.pending_confirmations).pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);
         Some(order)
     }
 
-    /// Holds back outgoing frames until the [first message](Self::send_first_message) is sent, because the process
-    /// has not executed afield yet.
+    /// Holds back frames for the deputy until its [first message](Self::send_first_message) is sent. Used
+    /// while a migrating process has yet to execute afield and become the deputy.
     pub fn hold(&self) {
         lock(&self.outgoing).hold();
     }
 
-    /// Sends the deputy's initial message, before any held frames.
+    /// Sends the first message that a new deputy reads, ahead of any frames that were queued while it was
+    /// starting.
     pub fn send_first_message<T: Serialize>(&self, message: &T) -> Result<(), ChannelError> {
         let payload = afield_link::wire::encode(message)?;
         lock(&self.outgoing).send_first(self.channel.as_fd(), Kind::Control, 0, &payload)

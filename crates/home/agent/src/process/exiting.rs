@@ -22,13 +22,16 @@ const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Log text for a timeout while waiting for deputies. Tests search for it.
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
-/// Interval between checks for stopped deputies, which are not waited for.
+/// While home waits for deputies to exit or start, the interval at which it checks whether they are stopped.
+/// It does not wait for a stopped deputy.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The deputy exits and startups that a session's next request must wait for.
+/// Tracks deputies that have yet to exit or start although their guests already have. The node's next request
+/// is delayed until they catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Fast-path flag, set if any exit or startup may be pending.
+    /// Set if the node's requests may have to wait for a deputy to exit or start. If it is clear, they skip
+    /// that check.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -40,8 +43,8 @@ struct PendingChanges {
     ending: HashMap<u32, OwnedFd>,
     /// The children that deputies have been asked to reap: maps each child's pid to its parent's.
     awaited: HashMap<u32, u32>,
-    /// The new children whose pre-forked deputy has not yet received the state that it inherits: maps each
-    /// child's pid to its parent's.
+    /// Maps the pid of each newly forked guest to its parent's, until the child's deputy has received the
+    /// inherited state. Only used for deputies that were forked in advance.
     settling: HashMap<u32, u32>,
 }
 
@@ -93,7 +96,7 @@ impl Exiting {
         }
     }
 
-    /// Drops the pending operations on the children of a deputy that is gone.
+    /// Stops waiting for the children of deputy `pid` to be reaped or set up, because that deputy is gone.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);

@@ -20,8 +20,9 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Maximum number of parent processes, and of resource limits, that home watches for changes because a node
-/// has cached them. Checking one takes a fraction of a microsecond.
+/// Home watches guests' parent processes and resource limits, to invalidate a node's cached `getppid` and
+/// `prlimit` results. This is the maximum number watched of each. Checking one takes a fraction of a
+/// microsecond.
 const WATCHED_MAX: usize = 64;
 
 /// Files that report `POLLPRI` after the host or domain name is set in any namespace.
@@ -39,7 +40,8 @@ struct Watched {
     /// A guest has queried a parent pid, resource limit or host name whose changes home cannot detect, so the
     /// node must not cache it.
     unwatchable: bool,
-    /// The host and domain name files with their contents, for processes in the agent's UTS namespace.
+    /// The open `/proc` files for the host and domain name, each with the contents last read, to detect
+    /// changes. Used only for guests in the agent's UTS namespace.
     names: Vec<(File, String)>,
     /// Pidfds of the guests' parent processes, by pid. A parent's exit invalidates the node's cached
     /// `getppid` results.
@@ -80,8 +82,8 @@ impl Facts {
         watched.unwatchable |= watched.limits.len() > WATCHED_MAX;
     }
 
-    /// Appends a cache invalidation to `changes` if a parent pid, resource limit or host name that the node
-    /// has cached has changed.
+    /// Checks the parent pids, resource limits and host name that the node caches. If any has changed,
+    /// appends an invalidation to `changes`.
     pub fn piggyback(&self, changes: &mut Vec<u8>) {
         if !self.any.load(Ordering::Acquire) {
             return;

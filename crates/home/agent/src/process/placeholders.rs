@@ -1,7 +1,7 @@
 //! Blocks the migration of a guest while descriptors from another guest may be in flight to it.
 //!
-//! The node retains such a descriptor, and only a placeholder travels through home's socket. Received
-//! anywhere else, the placeholder is an empty memfd.
+//! Such a descriptor stays on the node, and an empty memfd travels through home's socket in its place. A
+//! guest that had left the node would receive only the memfd.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +18,8 @@ pub(crate) struct Placeholders {
 }
 
 impl Placeholders {
-    /// Records whether a guest's outgoing socket messages pass a node-local descriptor, for which only a
-    /// dummy travels through home's socket.
+    /// Records whether a guest's outgoing socket messages pass a descriptor that exists only on the node.
+    /// Such a descriptor stays there, and an empty memfd travels through home's socket in its place.
     pub(crate) fn note(&self, data: &[u8]) -> Result<(), WireError> {
         let (_, objects) = message::decode_outgoing(data)?;
         if objects
@@ -31,8 +31,8 @@ impl Placeholders {
         Ok(())
     }
 
-    /// Refuses to migrate a stopped guest if a descriptor that is valid only on its node may be in flight to
-    /// it. The kernel shows how many descriptors are queued in a socket, but not which.
+    /// Refuses to migrate a stopped guest whose sockets may have a queued descriptor that is valid only on
+    /// the current node. The kernel shows how many descriptors are queued in a socket, but not which.
     pub(crate) fn check(&self, pid: u32) -> Result<(), Refusal> {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());

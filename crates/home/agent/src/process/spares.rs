@@ -69,7 +69,7 @@ struct Spare {
     since: Instant,
 }
 
-/// The pre-forking state of a parent deputy.
+/// Tracks whether, and how many, deputies to pre-fork for one process's future children.
 #[derive(Debug, Default)]
 pub struct Owner {
     /// Generation, incremented whenever the pre-forked deputies are terminated. Deputies from older
@@ -81,15 +81,17 @@ pub struct Owner {
     window: u32,
     /// Time of the last fork that needed a round trip to home.
     asked_last: Option<Instant>,
-    /// Whether all of this process's pre-forked deputies, not only the first, pre-fork a child in turn. Set
-    /// once a child or sibling process had to fork with none available.
+    /// Whether every deputy pre-forked for this process also pre-forks one for a grandchild. Otherwise only
+    /// the first does. Set once a child or sibling of this process has had to fork without a pre-forked
+    /// deputy.
     deep: bool,
     /// Pre-forking is disabled for this process.
     never: bool,
 }
 
 impl Owner {
-    /// Inherits the pre-forking flags of the parent process.
+    /// Inherits from the parent process whether pre-forking of deputies is disabled, and whether it always
+    /// extends to grandchildren.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;
@@ -110,7 +112,8 @@ fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
     taken
 }
 
-/// Returns how many generations a pre-forked deputy is below its guest; 0 for a guest.
+/// Returns the number of forks between pre-forked deputy `pid` and its nearest ancestor that serves a guest.
+/// Returns 0 if `pid` itself serves one.
 fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
     let parent = |pid: &u32| spares.get(pid).and_then(|spare| spare.deputy.parent);
     std::iter::successors(Some(pid), parent).count() - 1
@@ -147,7 +150,7 @@ impl Session {
         }
     }
 
-    /// Requests pre-forked deputies for a guest, regardless of latency.
+    /// Asks `owner` to pre-fork deputies for its guest's future children, even if the link's latency is low.
     pub(crate) fn prepare_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
         self.ask_for_spares(&lock(&self.spares.by_pid), owner)
     }
@@ -265,8 +268,8 @@ impl Session {
         self.want_spares(&child)
     }
 
-    /// Terminates a pre-forked deputy that the node returns unused. Returns `false` if there is no such
-    /// deputy.
+    /// Terminates pre-forked deputy `pid` after the node has reported that it will not use it. Returns
+    /// `false` if `parent` has no such child.
     pub(crate) fn give_back_spare(&self, parent: u32, pid: u32) -> Result<bool, SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         if spares
@@ -285,7 +288,8 @@ impl Session {
         Ok(true)
     }
 
-    /// Terminates the pre-forked deputies of a guest that is stopped or waiting for home.
+    /// Terminates the deputies pre-forked for a guest's future children. The guest must be stopped or blocked
+    /// in a call to home.
     pub(crate) fn end_spares(&self, owner: &DeputyEntry) -> Result<(), SessionError> {
         let mut spares = lock(&self.spares.by_pid);
         let own = take_all_of(&mut spares, owner.pid);
@@ -301,7 +305,8 @@ impl Session {
         self.send_message(owner, 0, &ToDeputy::EndSpares, None)
     }
 
-    /// Terminates a guest's pre-forked deputies if they would conflict with its system call.
+    /// Terminates the deputies pre-forked for a guest's future children if `call` would notice them (such as
+    /// `wait4`) or leave their inherited state stale (such as `setsid`).
     pub(crate) fn end_spares_for(&self, deputy: &DeputyEntry, call: &CallHeader) -> Result<(), SessionError> {
         let [first, second, third] = [0, 1, 2].map(|index: usize| call.arguments[index].get());
         let counted = u64::from(libc::RLIMIT_NPROC);
@@ -356,8 +361,8 @@ impl Session {
         spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
     }
 
-    /// Returns whether a deputy whose channel has closed was pre-forked and unassigned. If the node has used
-    /// it meanwhile, that guest is killed.
+    /// Returns whether a deputy whose channel has closed was pre-forked and had no guest yet. If the node has
+    /// meanwhile forked a guest for that deputy, the guest is killed.
     pub(crate) fn has_lost_spare(&self, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
         let is_one = self
             .spare(deputy.pid)

@@ -196,7 +196,7 @@ pub struct Session {
     pub(crate) facts: Arc<Facts>,
     /// Write protection for the executables of running guests.
     pub(crate) executed: ProtectedPrograms,
-    /// Deputies that have yet to exit after their guests.
+    /// Deputies that are still running although their guests have exited.
     pub(crate) exiting: Exiting,
     /// Deputies pre-forked for future guests.
     pub(crate) spares: Spares,
@@ -492,8 +492,8 @@ impl Session {
         Some(entry)
     }
 
-    /// Removes a deputy whose channel has closed, but not a newer entry with the same pid (the same process,
-    /// retrying).
+    /// Unregisters a deputy whose channel has closed. If the same process has since retried and registered
+    /// again, the newer entry stays.
     pub fn unregister_this(&self, entry: &Arc<DeputyEntry>) {
         {
             let mut deputies = self.deputies.lock();
@@ -653,8 +653,7 @@ impl Session {
             .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
     }
 
-    /// Reports success for a guest's operation on a descriptor held at home, which this daemon has executed
-    /// in place of the deputy.
+    /// Replies with success to a guest's descriptor operation that the agent executed in place of the deputy.
     pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
         self.fail_operation(id, 0)
     }
@@ -695,7 +694,7 @@ impl Session {
         self.poller.wake();
     }
 
-    /// Notifies a deputy of an ended session that its guest is gone or will never start.
+    /// Notifies a deputy that the session has ended, which means that its guest is gone or will never start.
     pub(crate) fn dismiss(&self, entry: &DeputyEntry) {
         let Some(EndReason { why, stopped }) = self.end_state.reason() else {
             return;

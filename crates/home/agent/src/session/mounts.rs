@@ -10,13 +10,13 @@ use afield_home_sys::thread::lock;
 pub struct AnnouncedMounts(Mutex<MountSnapshot>);
 
 impl AnnouncedMounts {
-    /// Starts with the table that was sent in the handshake.
+    /// Creates the record of the mounts that the node knows, from the mount table sent in the handshake.
     pub fn new(mounts: MountSnapshot) -> Self {
         Self(Mutex::new(mounts))
     }
 
-    /// Calls `announce` if home's mounts have changed. The lock is held during the call, so that
-    /// announcements keep their order and no job starts ahead of one.
+    /// Calls `announce` to send home's mounts to the node if they have changed. The lock is held during the
+    /// call, so that updates keep their order and no job start overtakes one.
     pub fn update<E>(&self, announce: impl FnOnce(&MountSnapshot) -> Result<(), E>) -> Result<(), E> {
         let mut mounts = lock(&self.0);
         if mounts.poll_changes() {

@@ -16,7 +16,7 @@ use crate::process::deputies::DeputyEntry;
 /// Maximum number of unanswered requests per session.
 const OUTSTANDING_MAX: usize = 1 << 16;
 
-/// Set in the request ids that home assigns, to keep them apart from the node's.
+/// The bit that is set in request ids assigned by home, so that they never collide with the node's.
 const OWN_ID: u64 = 1 << 62;
 
 /// A request from the node that has not been answered yet.
@@ -41,8 +41,8 @@ pub enum Outstanding {
     File(PendingLock),
     /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
     Share(Arc<DeputyEntry>, u64),
-    /// A request to a deputy for a duplicate of the descriptor with this handle, on which home's daemon will
-    /// read ahead and write behind.
+    /// A request to a deputy for a duplicate of the descriptor with this handle, so that the agent can do
+    /// read-ahead and write-behind on it.
     Stream(Arc<DeputyEntry>, u64),
     /// A system call that waits while a guest is migrated home.
     Homeward(Arc<DeputyEntry>),
@@ -52,7 +52,7 @@ pub enum Outstanding {
 #[derive(Debug, Default)]
 pub struct PendingRequests {
     outstanding: Mutex<HashMap<u64, Outstanding>>,
-    /// Counter for the ids that home assigns.
+    /// Counter that numbers the pending requests for which the node supplied no id.
     own_next: AtomicU64,
 }
 
@@ -104,8 +104,8 @@ impl PendingRequests {
             .collect()
     }
 
-    /// Interrupts a request that waits in the agent. For a cancellable request that waits in a deputy, returns
-    /// that deputy instead.
+    /// Interrupts request `id` if it is blocked in the agent. If a deputy is executing it and it is
+    /// cancellable, returns that deputy so that the caller can forward the cancellation.
     pub fn interrupt(&self, id: u64) -> Option<Arc<DeputyEntry>> {
         self.with(id, |what| match what {
             Some(

@@ -84,7 +84,8 @@ impl Poller {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Waits for events. A time-out, a signal or a wake-up ends the wait without one.
+    /// Waits for events on deputy channels and streams. Returns no events if a timeout, a signal or another
+    /// thread's wakeup ends the wait.
     pub fn wait(
         &self,
         buffer: &mut [MaybeUninit<Event>],

@@ -33,7 +33,7 @@ use crate::stats::file_trips::cause_of_file;
 /// Maximum number of distinct unsupported system calls reported per job.
 const REPORTED_CALLS_MAX: usize = 512;
 
-/// Maximum number of a node's notices shown per job.
+/// Maximum number of distinct diagnostic messages from a node that are shown to the user per job.
 const NOTICES_MAX: usize = 16;
 
 impl Session {
@@ -94,7 +94,8 @@ impl Session {
         })
     }
 
-    /// Handles a frame as the link's exclusive reader. Returns file requests that may be served concurrently.
+    /// Handles a frame while no other thread can read the link. A file request that need not run in order is
+    /// returned instead, to be served concurrently.
     fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
@@ -144,7 +145,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Logs mailbox messages that guests have received without passing through home.
+    /// Records in the journal the coordination service's mailbox messages that the node delivered directly to
+    /// guests, bypassing home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -170,8 +172,8 @@ impl Session {
         }
     }
 
-    /// Registers file lock requests in link order, since they may block and a later cancellation must find
-    /// them.
+    /// Registers a file lock request as pending before the next frame is read from the link. The request may
+    /// block, and a later cancellation must find it.
     fn note_file(&self, frame: &Frame) -> Result<(), SessionError> {
         if frame.id & FILE_ID == 0 {
             return Err(SessionError::Violation(format!(
@@ -215,7 +217,8 @@ impl Session {
         self.end_spares_for(&deputy, header)?;
         let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
         if changes_rights(header.number.get()) && !is_harmless(header.number.get(), first) {
-            /// `SECBIT_NOROOT`.
+            /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
+            /// `execve`.
             const NO_ROOT: u64 = 1;
             self.files.set_mixed_credentials();
             if matches!(header.number.get(), nr::CAPSET | nr::PRCTL) {
@@ -427,9 +430,10 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards a request to its deputy after it was deferred behind the guest's buffered writes. Does not
-    /// wait for pending deputy exits or unlocks: the thread that read the request already did, and the caller
-    /// may be the thread that has to complete newer ones.
+    /// Forwards a request to its deputy after it was deferred behind the guest's buffered writes.
+    ///
+    /// Does not wait for pending deputy exits or unlocks. Those that preceded the request were awaited when
+    /// it was read. Waiting for later ones could deadlock, since this thread may have to complete them.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -553,8 +557,8 @@ impl Session {
         self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 
-    /// Sends a child's resource usage to its parent's deputy, in any session. Returns `false` if the parent
-    /// is not a guest of this node.
+    /// Sends a child's resource usage to its parent's deputy, even if the parent runs on another node.
+    /// Returns `true` only if the parent is a guest of this node.
     fn send_usage(
         &self,
         parent: u32,
@@ -606,8 +610,8 @@ impl Session {
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// Like [`unsupported`](Self::unsupported), reports a failed system call, but with the node's reason.
-    /// Duplicates are suppressed.
+    /// Shows the user of a verbose job that the node refused a system call. Unlike
+    /// [`unsupported`](Self::unsupported), it includes the node's reason. Duplicates are suppressed.
     pub(crate) fn refused(&self, pid: u32, call: u32, number: i32, why: &str) -> Result<(), SessionError> {
         if self.verbose_root(pid).is_none() {
             return Ok(());
@@ -616,8 +620,8 @@ impl Session {
         self.notice_once(pid, format!("{text}: {}", wire::presentable(why)))
     }
 
-    /// With `-v`, tells the user why a guest cannot migrate home for the operation `what`, which only works
-    /// there.
+    /// With `-v`, tells the user why a guest cannot migrate home although its operation `what` works only at
+    /// home.
     pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
         if self.verbose_root(pid).is_some() {
             // The session detects a failure of the deputy's channel separately.

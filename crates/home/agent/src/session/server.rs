@@ -260,8 +260,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Queues a node's event on a mailbox connection, which home lets that node serve, for the thread that
-    /// runs home's coordination service.
+    /// Queues an event for the thread that runs home's coordination service. The event concerns `end`, an
+    /// endpoint of a mailbox connection that home has delegated to the node.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

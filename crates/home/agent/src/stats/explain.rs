@@ -103,8 +103,8 @@ struct Ended {
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
-    /// Adds a removed deputy's statistics to its job, and records the job as ended if it is not among `others`,
-    /// the jobs of the remaining deputies. The caller holds the deputy table's lock.
+    /// Adds a removed deputy's statistics to its job. `others` lists the jobs of the remaining deputies; a
+    /// job missing from it is recorded as ended. The caller must hold the deputy table's lock.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {

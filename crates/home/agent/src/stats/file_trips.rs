@@ -9,7 +9,8 @@ use afield_export::files::FileService;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
-/// Classifies a raw FUSE request, given its reply. Returns `None` if no guest waits for it.
+/// Returns the cause and operation under which a raw FUSE request is counted in the round-trip statistics.
+/// Returns `None` if no guest waits for the reply.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
     let opcode = Opcode::from_wire(header.opcode)?;

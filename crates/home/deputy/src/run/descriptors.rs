@@ -179,8 +179,8 @@ impl Inventory {
         (handles, stderr)
     }
 
-    /// Returns the duplicate descriptors of regular files if this process holds record locks, which closing a
-    /// duplicate could release.
+    /// Returns the descriptors that duplicate another descriptor of a regular file. They must stay open,
+    /// since closing one could release record locks. Empty if this process holds no such locks.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors

@@ -57,10 +57,11 @@ pub struct Job {
     pub stay: bool,
     /// Allows [`run`] to return `AlternativeStart::Here` if the job would run better at home.
     pub may_start_at_home: bool,
-    /// Allows `run` to return `AlternativeStart::Supervised` if only an ancestor may trace the job, so that
-    /// it needs an afield parent process in order to migrate home.
+    /// Allows `run` to return `AlternativeStart::Supervised`, which asks for an afield parent process. The
+    /// job needs one to migrate home on systems where only an ancestor may `ptrace` a process.
     pub may_have_parent: bool,
-    /// The afield parent process that may trace this one and so lets it migrate home, if any.
+    /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
+    /// migrating home requires.
     pub parent: Option<Parent>,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,

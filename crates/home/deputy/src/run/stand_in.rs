@@ -19,8 +19,8 @@ use super::descriptors::Inventory;
 use super::{RootDeputySetup, Title};
 use crate::{Terminal, move_to_high_fd};
 
-/// The command-line word that selects this entry point. It is followed by the descriptor number of the
-/// channel to the agent.
+/// The afield subcommand that a process migrating from home executes to become a deputy. Its argument is the
+/// descriptor number of the channel to the agent.
 pub const SUBCOMMAND: &str = "stand-in";
 
 /// The agent's first message to a migrated process that is becoming a deputy.

@@ -66,7 +66,8 @@ impl Messages {
         (lines.cloned().collect(), log.count)
     }
 
-    /// Returns the retained text of a command that has ended.
+    /// Returns the last lines of diagnostic output from a login command that has ended, waiting briefly for
+    /// any that are still unread.
     pub fn final_text(&self) -> String {
         let deadline = Instant::now() + DRAIN_TIME_MAX;
         // The reading thread holds a reference until the end of the stream.

@@ -113,7 +113,7 @@ fn explained(line: &str) -> String {
     }
 }
 
-/// The reason why a login did not produce a node.
+/// The reason why starting a node through ssh or another login command failed.
 #[derive(Debug)]
 pub struct Refusal {
     /// Description of the failure and a suggested remedy.
@@ -245,7 +245,7 @@ impl Login {
     }
 }
 
-/// Formats the command for messages, truncating a script after its first line.
+/// Formats the login command for messages to the user, showing only its first line.
 pub fn abbreviated(shell: &Shell) -> String {
     let command = shell.to_string();
     match command.split_once('\n') {

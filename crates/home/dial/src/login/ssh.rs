@@ -53,7 +53,8 @@ struct Destination {
 }
 
 impl Destination {
-    /// Passes a URL on unchanged, unless it has an IPv6 address: OpenSSH 9.2 rejects those in URLs.
+    /// Converts an `ssh://` URL to a destination for ssh. A URL with an IPv6 address is split into host and
+    /// port, since OpenSSH 9.2 rejects such URLs; others are unchanged.
     fn of(url: &str) -> Self {
         let rest = url.strip_prefix("ssh://").unwrap_or(url);
         let (user, host) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));

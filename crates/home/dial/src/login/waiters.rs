@@ -26,7 +26,7 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 /// Time after which the user is notified that a login command is still running, if it has printed nothing.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A client that needs a node.
+/// A client, such as `afield run`, that waits for the login to a node and shows its progress to the user.
 pub trait Requester: Send + Sync {
     /// Returns whether the client is still connected.
     fn is_waiting(&self) -> bool;
@@ -34,7 +34,7 @@ pub trait Requester: Send + Sync {
     /// Shows the user why the node is not ready. Must not block.
     fn show(&self, text: String);
 
-    /// Shows how much of this program has been copied to the node. Must not block.
+    /// Shows how much of the afield executable has been uploaded to the node. Must not block.
     fn show_copy(&self, _sent: u64, _total: u64) {}
 }
 
@@ -132,7 +132,7 @@ impl Logins {
         lock(&self.nodes).values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Whether any client waits for a node.
+    /// Whether any client is waiting for a login to a node.
     pub fn is_busy(&self) -> bool {
         !self.all().is_empty()
     }
@@ -154,7 +154,7 @@ impl Logins {
     }
 }
 
-/// The clients that wait for one node.
+/// The clients that wait for the login to one node to complete.
 pub struct Waiters {
     state: Mutex<State>,
     /// Signalled when a thread finishes its login attempt.
@@ -181,7 +181,7 @@ struct Waiter {
 }
 
 impl State {
-    /// Returns an error if this waiter no longer wants the node.
+    /// Returns an error if this client's wait for the login was interrupted or has timed out.
     fn check(&self, waiter: &Waiter) -> Result<(), String> {
         match &waiter.requester {
             Some(requester) if !requester.is_waiting() => Err("the wait was interrupted".to_owned()),
@@ -226,7 +226,7 @@ impl Waiters {
         lock(&self.state).is_pending = is_pending;
     }
 
-    /// Returns an error if the login is no longer wanted.
+    /// Returns an error if the agent is stopping or every waiting client has given up on the login.
     pub fn check(&self) -> Result<(), String> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err("the agent was stopped".to_owned());
@@ -269,7 +269,7 @@ pub struct LoginGuard {
 }
 
 impl LoginGuard {
-    /// All clients that wait for this node.
+    /// Returns the clients that wait for the login to this node.
     pub fn waiters(&self) -> Weak<Waiters> {
         Arc::downgrade(&self.waiters)
     }

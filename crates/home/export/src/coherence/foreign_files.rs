@@ -29,7 +29,8 @@ const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 /// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
 const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
-/// Time within which continuous mmap stores to a file would have updated its mtime.
+/// How old the mtime of another user's file must be to assume that it has no mmap writers. Continuous stores
+/// would have updated the mtime within this time.
 static AGE: LazyLock<Duration> = LazyLock::new(|| {
     let setting = |name| {
         let text = std::fs::read_to_string(format!("/proc/sys/vm/{name}")).ok()?;
@@ -90,7 +91,7 @@ fn is_static(file: BorrowedFd<'_>) -> bool {
     })
 }
 
-/// Whether a file is a program or a library.
+/// Whether a file starts with the ELF magic number, as programs and shared libraries do.
 fn is_program(file: BorrowedFd<'_>) -> bool {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut start = [0; 4];

@@ -56,12 +56,13 @@ pub struct Log {
     sent: u64,
 }
 
-/// The sequence number of a session's next change, sampled without locking when a request starts.
+/// The sequence number of the next entry in a session's log of file changes. It is read without locking when
+/// a request starts.
 #[derive(Debug, Default)]
 pub struct NextSequence(AtomicU64);
 
 impl NextSequence {
-    /// Returns the next sequence number.
+    /// Returns the sequence number that the next logged file change will get.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }

@@ -77,7 +77,8 @@ use remounts::Remounts;
 pub use session::{ChangeGuard, LogPosition, Session};
 pub use watch::{Mark, Search, Writers};
 
-/// Event mask for directories: changes to entries and to the directory itself.
+/// The fanotify events to subscribe to on a watched directory: changes to its entries and to the directory
+/// itself.
 const DIRECTORY_MASK: u64 = libc::FAN_CREATE
     | libc::FAN_DELETE
     | libc::FAN_MOVED_FROM
@@ -87,7 +88,7 @@ const DIRECTORY_MASK: u64 = libc::FAN_CREATE
     | libc::FAN_MOVE_SELF
     | libc::FAN_ONDIR;
 
-/// Event mask for regular files.
+/// The fanotify events to subscribe to on a watched regular file.
 const FILE_MASK: u64 = libc::FAN_MODIFY
     | libc::FAN_ATTRIB
     | libc::FAN_OPEN
@@ -95,7 +96,7 @@ const FILE_MASK: u64 = libc::FAN_MODIFY
     | libc::FAN_DELETE_SELF
     | libc::FAN_MOVE_SELF;
 
-/// Event mask for symbolic links.
+/// The fanotify events to subscribe to on a watched symbolic link.
 const LINK_MASK: u64 = libc::FAN_ATTRIB | libc::FAN_DELETE_SELF | libc::FAN_MOVE_SELF;
 
 /// Events that add or remove a directory entry.
@@ -108,19 +109,19 @@ const READS_MAX: usize = 1000;
 /// reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a node may keep data of a file that other processes have open for writing, while home sends it
-/// only data of other such files. A program may need pages of several files at once, and would livelock if
-/// each reply invalidated the others.
+/// How long a node may keep data of a file that other processes have open for writing, before a reply with
+/// data of another such file invalidates it. Without this delay, a program that needs pages of several such
+/// files at once would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// Maximum sleep of the notifier thread, which backs off while events affect no node. A busy home opens its
-/// libraries thousands of times per second.
+/// Maximum sleep of the thread that sends invalidations to idle nodes. It backs off while fanotify events
+/// affect no node, since a busy home opens its libraries thousands of times per second.
 const PAUSE_MAX: Duration = Duration::from_millis(32);
 
-/// `FS_CASEFOLD_FL`.
+/// `FS_CASEFOLD_FL`, the inode flag of a directory with case-insensitive lookups.
 const CASEFOLD: u32 = 0x4000_0000;
 
 /// Interval at which the idle thread that sends invalidations checks whether `Coherence` has been dropped, so
@@ -194,11 +195,11 @@ struct Listener {
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,
-    /// Files whose data was sent to the node while other processes could change it without an event, and
-    /// when. They are yet to be invalidated.
+    /// Inodes whose data the node received while other processes could change it without a fanotify event,
+    /// each with the time it was sent. The node's copies have yet to be invalidated.
     hot: HashMap<u64, Instant>,
-    /// Change log position at which the invalidations for the files in `hot` began, when the last frame was
-    /// sent.
+    /// The end of the change log when the last frame was sent, before the invalidations for `hot` were
+    /// appended. `hot` lists the files that can change without a fanotify event.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -433,7 +434,8 @@ impl Coherence {
         }
     }
 
-    /// Probes recently opened files for writers, once per file regardless of the number of opens.
+    /// Tests whether files with recent fanotify open events are now open for writing, and if so invalidates
+    /// their cached contents. Each file is tested once, however often it was opened.
     fn probe_opened_files(&self, state: &mut State, opened: Opened) {
         let mut agents = HashMap::new();
         for (key, pids) in opened {

@@ -82,14 +82,15 @@ impl Remounts {
 struct Difference {
     added: usize,
     removed: usize,
-    /// The affected mount points.
+    /// The mount points at which something was mounted or unmounted.
     points: Vec<Vec<u8>>,
     /// Whether a file system lost its last mount, so that its changes no longer raise events.
     lost_last_mount: bool,
 }
 
 impl Difference {
-    /// Compares two mount tables. Returns `None` if invalidating the mount points' dentries is not enough.
+    /// Returns the differences between two `mountinfo` snapshots. Returns `None` if they affect more cached
+    /// state than the mount points' dentries, as changed mount options do.
     fn between(before: &[u8], now: &[u8]) -> Option<Self> {
         let by_number = |list| {
             parse(list)

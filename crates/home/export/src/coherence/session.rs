@@ -60,7 +60,8 @@ pub struct Session {
     mixed_credentials: AtomicBool,
 }
 
-/// The change log position at which a request started.
+/// The position in a session's log of file changes when a request started. Later entries may have raced with
+/// the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(u64);
 
@@ -123,9 +124,9 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns the next fanotify mark's sequence number, with which
-    /// [`is_active_since`](Mark::is_active_since) can tell whether an inode was already watched at this
-    /// point. Call before reading an inode's state.
+    /// Returns the sequence number that the next fanotify mark will get. Call before reading an inode's
+    /// state; [`is_active_since`](Mark::is_active_since) then tells whether the inode was already watched at
+    /// that time.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -213,8 +214,8 @@ impl Session {
         listener.writable_directories.has(node)
     }
 
-    /// Probes a watched file for writers through an `O_PATH` descriptor, unless the result is already known.
-    /// The result is cached until an event invalidates it.
+    /// Tests whether other processes have a watched file open for writing, given its `O_PATH` descriptor. The
+    /// result is cached until a fanotify event invalidates it.
     pub fn probe_writers(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         match mark.is_throttled() {
             true => mark.writers(),
@@ -233,14 +234,14 @@ impl Session {
         mark.writers()
     }
 
-    /// Probes a watched file for writers through a read-only descriptor, which raises no event. Uses the
-    /// cached result if there is one.
+    /// Tests whether other processes have a watched file open for writing, unless the answer is cached.
+    /// `file` is already open read-only, so the test raises no fanotify event.
     pub fn probe_via_reader(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether other processes may write to a watched file, using the descriptor that the session's
-    /// guests write to. None can if that is the file's only open descriptor.
+    /// Tests whether other processes may write to a watched file. `file` is the descriptor through which the
+    /// session's guests write; if it is the only open one, there are no other writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -305,7 +306,8 @@ impl Session {
         }
     }
 
-    /// Returns the hook from which the link collects invalidations before each frame.
+    /// Returns the hook that the link calls before sending each frame, to send this session's pending cache
+    /// invalidations first.
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
         Arc::new(InvalidationSource {
             coherence: Arc::clone(&self.coherence),

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// Maximum number of times per `PROBE_WINDOW` that a file is tested for writers because an unidentified
-/// process opened it. Such an open may itself be another agent's test.
+/// Maximum number of times per `PROBE_WINDOW` that an open by an unidentified process triggers a test for
+/// writers of that file. The open may itself be another agent's test, so two agents could otherwise trigger
+/// each other forever.
 const PROBES_MAX: u32 = 8;
 
-/// Rate-limit window for testing whether a file is open for writing. A file that exceeds the limit is not
-/// tested for the rest of the window.
+/// Period within which a file is tested for writers at most `PROBES_MAX` times. Further tests are skipped
+/// until the period ends.
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
 /// An inode watched by fanotify, with cached answers to whether other processes may write to it and whether
@@ -25,11 +26,11 @@ pub struct Mark {
     pub(super) case_insensitive: bool,
     /// Whether this process may take a lease on the file to probe for writers.
     pub(super) can_lease: bool,
-    /// Rate limiter for the tests for writers that open events trigger: their count and the start of the
-    /// window.
+    /// Limits how often open events trigger a test for writers of this file. Holds the number of tests in the
+    /// current period, and when that period began.
     probes: Mutex<(u32, Option<Instant>)>,
-    /// Sequence number of this fanotify mark, used to tell whether it existed when the inode's state was
-    /// read. Earlier changes raised no event.
+    /// Sequence number of this fanotify mark. It tells whether the mark already existed when the inode's
+    /// state was read; if not, a change in between raised no event.
     number: AtomicU64,
     /// Whether fanotify still watches the inode.
     alive: AtomicBool,
@@ -45,7 +46,7 @@ pub struct Mark {
 /// Whether other processes can modify a file through a mapping, which raises no event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
-    /// Not yet determined.
+    /// The file has not yet been tested for writers.
     Unknown,
     /// No other process can write without first opening the file, which raises an event.
     None,
@@ -56,7 +57,7 @@ pub enum Writers {
 /// Which guests have search permission on a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
-    /// Not yet determined.
+    /// The directory's search permission has not been checked yet.
     Unknown,
     /// Every guest may search the directory.
     All,

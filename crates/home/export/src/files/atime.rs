@@ -12,8 +12,8 @@ use crate::mounts::{self, Mount};
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// Age at which an atime is considered due for an update. Under `relatime`, the kernel updates it after one
-/// day.
+/// Age from which a read is assumed to update an atime under `relatime`. It is one hour short of the kernel's
+/// threshold of one day.
 const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
 
 /// A mount's atime policy.
@@ -27,7 +27,7 @@ enum AtimePolicy {
     Never,
 }
 
-/// Options of a mount.
+/// A mount's atime policies, and whether it is assumed to stay mounted.
 #[derive(Debug, Clone, Copy)]
 struct Options {
     files: AtimePolicy,
@@ -36,7 +36,7 @@ struct Options {
     permanent: bool,
 }
 
-/// A mount table generation, and the options by mount ID at that generation.
+/// Cached mount options by mount ID, with the generation of the mount table from which they were read.
 type Table = (Option<u64>, Arc<HashMap<u64, Options>>);
 
 /// A cache of the mount options relevant to reading files.

@@ -48,7 +48,7 @@ pub(super) fn attributes(stat: &Statx, inode: u64) -> Attributes {
     }
 }
 
-/// Describes the file system that `file` is on.
+/// Builds the FUSE `STATFS` reply for the file system that contains `file`.
 pub fn file_system_of(file: impl std::os::fd::AsFd) -> rustix::io::Result<FileSystemReply> {
     let figures = rustix::fs::fstatfs(file)?;
     Ok(FileSystemReply {

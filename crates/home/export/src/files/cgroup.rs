@@ -17,9 +17,9 @@ use super::inodes::{Identity, Inode, stat_descriptor};
 use super::validity::Cacheability;
 use super::{FileService, Result, proc_path};
 
-/// Empty memfds that stand in for cgroup resource limit files that do not exist at home; the node supplies
-/// the contents. Like real ones they have size 0: `copy_file_range` and `splice` would cut the contents off
-/// at any other size.
+/// Empty memfds that stand in for cgroup resource limit files missing at home. The node supplies the
+/// contents. Their size is 0, like that of real cgroup files, because `copy_file_range` and `splice` would
+/// cut the contents off at any other size.
 #[derive(Debug, Default)]
 pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 
@@ -41,8 +41,8 @@ impl FileService {
         version_of_own_group(&*directory, pid).map(|_| file)
     }
 
-    /// Answers the lookup of a cgroup resource limit file that does not exist at home with an empty memfd, if
-    /// the node requires the file to exist.
+    /// Substitutes an empty memfd for a cgroup resource limit file that is missing at home. Fails with
+    /// `ENOENT` unless the node's lookup marks the file as required.
     pub(super) fn find_placeholder(
         &self,
         header: &RequestHeader,

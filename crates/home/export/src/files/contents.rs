@@ -38,8 +38,8 @@ use super::{FileService, READING, proc_path};
 /// Maximum size of a file that is hashed during the open, at a one-time cost of a few milliseconds.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum size of a file that is hashed synchronously when a program will need it. Hashing costs tens of
-/// milliseconds once, whereas a transfer may take seconds.
+/// Maximum size of a file that is hashed synchronously because a program is predicted to read it. Hashing
+/// costs tens of milliseconds once, whereas a transfer to the node may take seconds.
 const NEEDED_BYTES_MAX: u64 = 64 << 20;
 
 /// Capacity of the background hashing queue.
@@ -51,10 +51,12 @@ const HASHES_MAX: usize = 1 << 20;
 /// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Maximum length of a hash list that is resent on every open. Longer lists are sent once per session.
+/// Maximum number of a file's chunk hashes that are resent to the node on every open. Longer lists are sent
+/// once per session and file version.
 const RESENT_HASHES_MAX: usize = 64;
 
-/// Interval after which a further change is guaranteed a later timestamp, whatever the kernel's tick rate.
+/// Age that a file's ctime must reach before any further change is certain to alter it, whatever the kernel's
+/// tick rate.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
 /// Path prefix of files of which a node may have its own copy.
@@ -264,7 +266,8 @@ fn read_whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// The content information to attach to an open reply.
+/// The data attached to an open reply for the node's content cache: none, the file's hashes, or the whole
+/// file.
 enum OwnedContentInfo {
     Nothing,
     Hashes(Hashes),
@@ -397,8 +400,8 @@ mod tests {
             Self(path)
         }
 
-        /// Waits until a further change would get a different ctime. Returns `None` on file systems where
-        /// hashes are not cached.
+        /// Opens the test file and waits until any further change would alter its ctime. Returns its version
+        /// and the file, or `None` on file systems where hashes are not cached.
         fn settled(&self) -> Option<(Stamp, File)> {
             let file = File::open(&self.0).unwrap();
             let stamp = Stamp::of(&stat_descriptor(&file).unwrap());

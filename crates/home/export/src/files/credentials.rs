@@ -27,7 +27,7 @@ pub struct Credentials {
     overrides: CapabilityOverrides,
 }
 
-/// A caller's identity.
+/// The IDs, groups and capabilities with which a guest's file request is executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Identity {
     uid: u32,

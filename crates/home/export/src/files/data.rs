@@ -154,7 +154,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Copies within home, so that the data never crosses the link. `wide` is the form with 64-bit counts.
+    /// Handles `copy_file_range` entirely at home, so that the data never crosses the link. `wide` selects
+    /// the reply format with a 64-bit byte count.
     pub(super) fn copy_range(
         &self,
         request: &mut Request<'_>,

@@ -37,7 +37,7 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// Reads the next fixed-size record.
+    /// Reads the next fixed-size structure from the FUSE request's body.
     pub fn record<T: FromBytes>(&mut self) -> Result<T> {
         let (record, rest) = T::read_from_prefix(self.body).map_err(|_| Errno::INVAL)?;
         self.body = rest;
@@ -106,12 +106,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Appends a record.
+    /// Appends the bytes of a fixed-size structure to the FUSE reply.
     pub fn record<T: IntoBytes + Immutable>(&mut self, record: &T) {
         self.buffer.extend_from_slice(record.as_bytes());
     }
 
-    /// Appends bytes.
+    /// Appends raw bytes to the FUSE reply.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -126,7 +126,7 @@ impl<'a> Reply<'a> {
         self.buffer
     }
 
-    /// Completes the header; an error drops the body.
+    /// Completes the FUSE reply by writing its header. If `result` is an error, the body is discarded.
     pub fn finish(self, result: Result<()>) {
         let mut error = 0;
         if let Err(errno) = result {

@@ -80,7 +80,8 @@ impl Devices {
         inode ^ (self.device(device).index << INDEX_SHIFT)
     }
 
-    /// Classifies the file system that contains `file`.
+    /// Returns whether the file system that contains `file` is a regular, pseudo or unknown one. This
+    /// determines whether its file sizes can be trusted.
     pub fn class(&self, device: u64, file: impl AsFd) -> Class {
         if let Some(class) = self.device(device).class {
             return class;
@@ -125,7 +126,8 @@ impl Devices {
     }
 }
 
-/// Classifies a file system by its `statfs` magic number.
+/// Returns whether a `statfs` magic number denotes a regular file system, a pseudo one such as `/proc`, or an
+/// unknown one.
 fn classify(kind: u32) -> Class {
     match kind {
         // ext, XFS, btrfs, tmpfs, ramfs, overlay, F2FS, squashfs, EROFS, bcachefs, ZFS, NFS, CIFS, SMB2, Ceph, 9p, JFS,

@@ -26,7 +26,8 @@ const RECORDS_BYTES: usize = 32 << 10;
 /// Offset of the name in a `linux_dirent64`.
 const RECORD_HEAD_BYTES: usize = 19;
 
-/// Time after its last change during which a file is assumed to be in active use.
+/// Maximum ctime age at which a file is assumed to be in active use. Prefetched directory listings omit the
+/// attributes of such files.
 const RECENT_CHANGE_SECONDS: i64 = 2;
 
 /// An open directory.
@@ -98,7 +99,7 @@ struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Parses the first record in `records`.
+    /// Parses the first directory entry in a `getdents64` buffer.
     fn parse(records: &'a [u8]) -> Option<Self> {
         let (inode, rest) = records.split_first_chunk()?;
         let (next, rest) = rest.split_first_chunk()?;

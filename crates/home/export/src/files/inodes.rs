@@ -47,12 +47,13 @@ pub struct Identity {
     inode: u64,
     birth_seconds: i64,
     birth_nanoseconds: u32,
-    /// `S_IFMT` bits.
+    /// The file type: the `S_IFMT` bits of the mode.
     pub kind: u32,
 }
 
 impl Identity {
-    /// Extracts the identity from `statx` output.
+    /// Identifies an inode by the mount, device, inode number, birth time and file type in its `statx`
+    /// output.
     pub fn of(stat: &Statx) -> Self {
         Self {
             mount: stat.stx_mnt_id,
@@ -111,19 +112,20 @@ struct Location {
 pub struct Inode {
     /// The FUSE inode ID.
     pub id: u64,
-    /// The inode's identity at home.
+    /// The mount, device, inode number, birth time and file type that identify the inode at home.
     pub identity: Identity,
     /// The last known parent directory and name, if any.
     location: Mutex<Option<Location>>,
     /// The cached `O_PATH` descriptor, if any.
     descriptor: Mutex<Option<Arc<PathDescriptor>>>,
-    /// The FUSE lookup count. Modified only under the lock of the identity's shard.
+    /// The FUSE lookup count. Modified only while the `by_identity` shard that contains this inode is locked.
     lookups: AtomicU64,
     /// Number of open files and directories that pin the descriptor against eviction.
     pins: AtomicU32,
     /// Whether the inode may have no name left, so that it could not be reopened.
     nameless: AtomicBool,
-    /// The table's logical clock at the last use.
+    /// The inode table's logical clock when this inode was last used. The least recently used descriptors are
+    /// closed first.
     touched: AtomicU64,
     /// The fanotify mark that watches this inode.
     mark: Mutex<Option<Arc<Mark>>>,
@@ -319,7 +321,8 @@ impl InodeTable {
         &self.by_directory[directory as usize % SHARDS]
     }
 
-    /// Moves an inode to another parent in the directory index.
+    /// Updates the index of inodes by parent directory when the parent of inode `id` changes from `before` to
+    /// `now`.
     fn change_directory(&self, id: u64, before: Option<u64>, now: Option<u64>) {
         if before == now {
             return;
@@ -542,8 +545,8 @@ impl InodeTable {
         Some(node)
     }
 
-    /// Sets `nameless` after a name of the inode was removed, so that its descriptor stays open. A concurrent
-    /// lookup may have cleared that flag since it was set before the unlink.
+    /// Marks an inode as `nameless` after an unlink, so that its descriptor stays open. The flag was already
+    /// set before the unlink, but a concurrent lookup may have cleared it.
     pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }
@@ -565,7 +568,8 @@ impl InodeTable {
         close(node);
     }
 
-    /// Returns true if the budget allows more long-lived descriptors.
+    /// Returns true if the `O_PATH` descriptor cache is less than half full, so that more descriptors may be
+    /// kept open for long.
     pub fn has_capacity(&self) -> bool {
         self.open_count() < self.budget / 2
     }

@@ -145,16 +145,17 @@ pub enum Outcome {
     Directory {
         /// Home pid of the caller.
         pid: u32,
-        /// The directory (`O_PATH`).
+        /// An `O_PATH` descriptor of the new working directory.
         descriptor: OwnedFd,
-        /// Guard to hold while the directory is a process's working directory.
+        /// Keeps the new working directory reachable. Hold it as long as the process stays in that directory.
         occupied: WorkingDirectoryPin,
     },
     /// Record the initial working directory of the job of `pid`. There is no reply.
     JobStart {
         /// Home pid of the job's first process.
         pid: u32,
-        /// Guard to hold while the directory is a process's working directory.
+        /// Keeps the job's initial working directory reachable. Hold it as long as the process stays in that
+        /// directory.
         occupied: WorkingDirectoryPin,
     },
     /// The lock request must block; no reply was appended. Call [`LockWait::run`] on a dedicated thread to
@@ -179,7 +180,7 @@ pub struct FileService {
     rights_differ: AtomicBool,
     /// The subscription to changes in the files that the node caches; `None` if caching is disabled.
     session: Option<coherence::Session>,
-    /// Whether the node has a content cache.
+    /// Whether open replies carry file hashes or contents, which they do if the node has a content cache.
     sends_contents: bool,
     /// Memory shared with a node on the home machine.
     area: Option<Area>,
@@ -248,8 +249,9 @@ impl FileService {
         }
     }
 
-    /// Sets how many replies may be sent before the node requests them. With `siblings`, a query made for
-    /// some files of a directory is prefetched for all of them.
+    /// Limits how many FUSE replies may be sent before the node requests them. With `siblings`, repeating a
+    /// query (such as reading an xattr) on several files of a directory prefetches the answers for its other
+    /// files.
     pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
         let early = PrefetchState::new(budget, siblings);
         Self {
@@ -327,12 +329,12 @@ impl FileService {
     }
 
     /// Records that a guest is about to watch for these `inotify` events. If they include read events, home
-    /// stops prefetching files and closes files in the same order as guests.
+    /// stops prefetching files and closes files in the order in which guests closed them.
     pub fn watch(&self, events: u32) {
         self.watched.fetch_or(events, Ordering::Relaxed);
     }
 
-    /// Whether a guest watches for any of these events.
+    /// Whether any guest has set up an `inotify` watch for one of `events`.
     fn guests_watch(&self, events: u32) -> bool {
         self.watched.load(Ordering::Relaxed) & events != 0
     }
@@ -476,7 +478,8 @@ fn has_no_reply(opcode: Opcode) -> bool {
     )
 }
 
-/// Returns false for requests on already opened or looked-up files that involve no permission check.
+/// Returns whether a request must run with the caller's credentials. Requests that involve no permission
+/// check, such as reading an open file, need not.
 fn needs_rights(opcode: Opcode) -> bool {
     !matches!(
         opcode,
@@ -517,7 +520,7 @@ pub(crate) struct ProcPath([u8; Self::BYTES]);
 
 impl ProcPath {
     const PREFIX: &[u8] = b"/proc/thread-self/fd/";
-    /// Buffer size: the prefix, up to ten digits and a NUL.
+    /// Buffer size for a `/proc/thread-self/fd/N` path: the prefix, up to ten digits and a NUL.
     const BYTES: usize = Self::PREFIX.len() + 11;
 }
 

@@ -63,7 +63,8 @@ pub struct OpenFile {
     pub cached: bool,
     /// Whether a `flock` or OFD lock has been requested on this open file.
     pub locks: AtomicBool,
-    /// Whether the open file and its locks have been handed to another owner.
+    /// Whether `transfer_locked_file` has given out a duplicate of the descriptor. If so, closing this handle
+    /// must not release the file's locks.
     pub transferred: AtomicBool,
     /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
     pub node: Pin,
@@ -101,7 +102,8 @@ impl Open {
 }
 
 impl Open {
-    /// Returns true if only the table and the caller hold a reference, and no lock was ever requested.
+    /// Returns true if this open file can be closed until its next use: only the handle table and the caller
+    /// refer to it, and no file lock was ever requested on it.
     fn is_idle(&self) -> bool {
         match self {
             Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
@@ -234,8 +236,8 @@ impl FileService {
         self.handles.resume(handle, &resting, open)
     }
 
-    /// Reopens a file or directory that was closed while idle. The node may still cache it until invalidated,
-    /// as granted by the original open.
+    /// Reopens a file or directory that home closed because its handle was idle. The node keeps the
+    /// permission to cache it that the original open granted.
     fn reopen(&self, resting: &SuspendedHandle, pin: Pin) -> Result<Open> {
         let reached = self.inodes.descriptor(&resting.node.0, &self.credentials)?;
         let (path, flags) = (proc_path(&*reached), resting.flags);
@@ -591,9 +593,11 @@ impl FileService {
         Ok(())
     }
 
-    /// Returns true for asynchronous requests that must be executed in arrival order: writes, attribute
-    /// changes, unlocks and opens already acknowledged to the caller, closes that other processes may be
-    /// waiting for, and a job's initial working directory.
+    /// Returns true for asynchronous FUSE requests that must be executed in arrival order:
+    ///
+    /// * writes, attribute changes, unlocks and opens that the node has already acknowledged to the guest;
+    /// * closes that other processes may be waiting for;
+    /// * the request that sets a job's initial working directory.
     pub fn is_in_order(&self, request: &[u8]) -> bool {
         let Ok(mut request) = Request::new(request) else {
             return false;
@@ -624,8 +628,9 @@ impl FileService {
         }
     }
 
-    /// Returns true if a close is observable: the file holds a lock, blocks `execve` by being open for
-    /// writing, or a guest watches for close events.
+    /// Returns true if closing a file is observable and must therefore not be reordered. That is so if the
+    /// file holds a lock, if it blocks `execve` by being open for writing, or if a guest watches for close
+    /// events.
     fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
         if self.guests_watch(libc::IN_CLOSE_NOWRITE) {
             return true;

@@ -135,8 +135,8 @@ impl FileService {
         self.post_op_attributes(node, flags)
     }
 
-    /// Returns post-operation attributes that mark a directory as writable, if home can report when that
-    /// changes.
+    /// Returns post-operation attributes that let the node cache write permission on a directory. Returns
+    /// `None` if home could not notify the node when that permission changes.
     fn after_write_access(&self, node: u64) -> Option<PostOpAttributes> {
         let directory = self.inodes.get(node).ok().filter(|node| node.is_directory())?;
         let after = self.post_op_attributes(node, WRITABLE)?;

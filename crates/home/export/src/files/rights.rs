@@ -69,7 +69,7 @@ impl Rights {
 
     /// Returns true if the process may bypass permission checks on System V IPC objects.
     pub fn owns_ipc(&self) -> bool {
-        /// `CAP_IPC_OWNER`
+        /// The bit of `CAP_IPC_OWNER` in a capability set.
         const OWNS_IPC: u64 = 1 << 15;
         self.effective & OWNS_IPC != 0
     }
@@ -115,14 +115,14 @@ impl CapabilityOverrides {
         }
     }
 
-    /// Removes the entry of a guest that has exited.
+    /// Discards the capabilities recorded for a guest that has exited.
     pub fn forget(&self, pid: u32) {
         if self.any.load(Ordering::Acquire) {
             self.lock().remove(&pid);
         }
     }
 
-    /// Returns a guest's effective capabilities if they differ from the default.
+    /// Returns a guest's effective capabilities, or `None` if it has the default ones for its user ID.
     pub fn of(&self, pid: u32) -> Option<u64> {
         if !self.any.load(Ordering::Acquire) {
             return None;

@@ -132,7 +132,7 @@ struct Quota {
     padding: u32,
 }
 
-/// `struct fsxattr`.
+/// The kernel's `struct fsxattr`, which holds a file's extended flags and project ID.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 struct ExtendedFlags {
@@ -147,7 +147,7 @@ struct ExtendedFlags {
 pub fn has_quota(file: BorrowedFd<'_>) -> bool {
     /// `Q_GETQUOTA`, shifted so that the quota type can be ORed in.
     const GET: u32 = 0x0080_0007 << 8;
-    /// `FS_IOC_FSGETXATTR`.
+    /// `FS_IOC_FSGETXATTR`, the `ioctl` used to read a file's project ID for the quota check.
     const GET_FLAGS: libc::c_ulong = 0x801c_581f;
     let Ok(status) = rustix::fs::fstat(file) else {
         return true;

@@ -18,7 +18,8 @@ use super::rights::{CapabilityOverrides, Rights};
 use super::{FileService, Result};
 use crate::coherence::{self, LogPosition, Mark, Writers};
 
-/// Returns the FUSE cache timeout: unlimited if `holds`, otherwise zero.
+/// Returns the cache timeout for a FUSE reply: unlimited if the reply stays valid until home invalidates it
+/// (`holds`), otherwise zero.
 pub(super) fn cache_timeout(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
@@ -26,7 +27,7 @@ pub(super) fn cache_timeout(holds: bool) -> u64 {
 /// Which parts of an inode a node may cache until home invalidates them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cacheability {
-    /// Whether the attributes are cacheable.
+    /// Whether the node may cache the inode's attributes until home invalidates them.
     pub attributes: bool,
     /// Whether the file data or directory listing is cacheable.
     pub contents: bool,
@@ -40,7 +41,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the inode whose data is in the reply, if other processes may be changing it without events.
+    /// Returns the inode whose data is in the reply, if other processes may be changing that file without
+    /// causing change notifications.
     pub fn hot_inode(&self) -> Option<u64> {
         self.hot
     }
@@ -59,8 +61,9 @@ impl FileService {
         Some(Validity { begun, hot: None })
     }
 
-    /// Records in `validity` whether a read returned data that can change without an event, or directory
-    /// entries buffered earlier. Both need extra invalidations. Call after executing the request.
+    /// Records in `validity` whether the reply to a read may be stale and need an extra invalidation. That
+    /// applies to file data that can change without a notification, and to directory entries buffered
+    /// earlier. Call after executing the request.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -233,8 +236,8 @@ impl FileService {
         }
     }
 
-    /// Watches a newly opened file and determines what the node may cache, probing for writers through
-    /// `open`.
+    /// Starts watching a newly opened file for changes, and returns what the node may cache. The descriptor
+    /// `open` is used to test whether other processes have the file open for writing.
     pub(super) fn cacheability_of_open(
         &self,
         node: &Arc<Inode>,
@@ -271,8 +274,9 @@ impl FileService {
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Watches an inode and determines what the node may cache. `stamp` is the sequence number sampled before
-    /// `stat` was taken; if the watch is newer, the stat is repeated, since a change could have been missed.
+    /// Watches an inode for changes, and returns its attributes and what the node may cache. `stamp` is the
+    /// watch sequence number sampled before `stat` was read. If the watch is newer, a change could have been
+    /// missed, so the attributes are read again.
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
@@ -366,8 +370,8 @@ impl FileService {
         self.credentials.overrides()
     }
 
-    /// Calls `open`. If a non-blocking open fails with `EAGAIN`, retries while the agent holds none of the
-    /// brief leases with which it tests files for writers.
+    /// Calls `open`. The agent takes brief leases to test files for writers, which can make a non-blocking
+    /// open fail with `EAGAIN`. In that case, retries with those tests suspended.
     pub(super) fn open_past_probes<T>(&self, flags: OFlags, open: impl Fn() -> Result<T>) -> Result<T> {
         match (open(), &self.session) {
             (Err(Errno::AGAIN), Some(session)) if flags.contains(OFlags::NONBLOCK) => {

@@ -34,7 +34,8 @@ struct Step {
     pin: Pin,
 }
 
-/// The trailing components of the path to a working directory.
+/// The last components of the path to a starting job's working directory. They answer the job's lookups even
+/// if the path no longer resolves.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,
@@ -55,7 +56,8 @@ impl StartPaths {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves `name` if it is on the working directory path of the starting job `pid`.
+    /// Returns the inode of `name` in `parent`, if it lies on the path to the working directory of the job
+    /// that is starting as process `pid`.
     pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
         if !self.any.load(Ordering::Relaxed) {
             return None;
@@ -69,7 +71,8 @@ impl StartPaths {
         Some(Arc::clone(&step.node))
     }
 
-    /// Returns true if a starting job sees different entries in `directory` than other processes do.
+    /// Returns true if `directory` is on the path to a starting job's working directory, and that path does
+    /// not resolve normally. The job may then see different entries there than other processes do.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed)
@@ -104,8 +107,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Stops resolving the path to a job's working directory specially, once the job has started or failed to
-    /// start.
+    /// Discards the reconstructed path through which the node reaches a new job's working directory. Call
+    /// once the job has started or failed to start.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use super::sys;
 
-/// Duration from which a write that blocked counts as slow, meaning that it did more than copy into the page
+/// A write that blocks and takes at least this long counts as slow: it did more than copy into the page
 /// cache.
 const SLOW: Duration = Duration::from_millis(5);
 
@@ -49,8 +49,8 @@ impl WriteTimer {
 /// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Minimum block size in bytes. It ensures that the file system's maximum file size exceeds any size for
-/// which sessions use write-behind.
+/// Minimum block size, in bytes, of a file system on which write-behind is allowed. With such blocks, the
+/// file system's maximum file size exceeds any size for which sessions use write-behind.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.

@@ -29,14 +29,14 @@ pub struct Hours {
     text: String,
     /// Bitmap of the days on which the window starts; bit 0 is Monday.
     days: u8,
-    /// Start of the window, in minutes since midnight.
+    /// Start of the period in which a home may start jobs, in minutes since midnight.
     begin: u16,
     /// Length of the window in minutes.
     minutes: u16,
 }
 
 impl Hours {
-    /// Returns whether `moment` falls within the window.
+    /// Returns whether `moment` falls within these weekly hours.
     pub fn include(&self, moment: Moment) -> bool {
         let begins_on = |day: u8| self.days & 1 << (day % 7) != 0;
         let today = moment.minute >= self.begin && moment.minute - self.begin < self.minutes;

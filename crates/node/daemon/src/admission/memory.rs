@@ -10,7 +10,8 @@ use afield_guests::sys::signals;
 use afield_mount::session::Shared;
 use tracing::{debug, warn};
 
-/// Bounds of the polling interval. Guests can exceed the limit between polls.
+/// Bounds of the interval between checks of guests' memory usage. Guests can exceed their memory limit
+/// between checks.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
@@ -20,7 +21,8 @@ const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 /// How long a killed guest is left out of the memory total, to give the kernel time to free its memory.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Polling uses at most 1/`SLEEP_TO_POLL_RATIO` of one CPU.
+/// After each check of guests' memory usage, the thread sleeps at least this many times as long as the check
+/// took. This bounds its CPU use.
 const SLEEP_TO_POLL_RATIO: u32 = 20;
 
 /// Enforces the memory limit for the life of the session, polling more often as usage approaches it.
@@ -34,13 +36,15 @@ pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
     }
 }
 
-/// Returns the polling interval: the minimum time in which guests on `cpus` CPUs could allocate `left_bytes`.
+/// Returns the time until memory usage is next checked: the minimum time in which guests on `cpus` CPUs could
+/// allocate `left_bytes`.
 fn pause(left_bytes: u64, cpus: u64) -> Duration {
     let seconds = left_bytes as f64 / (ALLOCATION_BYTES_PER_SECOND * cpus) as f64;
     Duration::from_secs_f64(seconds).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-/// Returns the reason to refuse a newly arrived guest if it puts the total over the memory limit.
+/// Returns a message that refuses a newly arrived guest if, with it, the home's guests use more than
+/// `most_bytes` of memory.
 pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     let all: u64 = guests
         .leaders()
@@ -53,8 +57,8 @@ pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     })
 }
 
-/// Kills the largest guest if the total exceeds the limit, and returns the remaining headroom in bytes. The
-/// most recently killed guest (`ended`) is not counted while it releases its memory.
+/// Kills the largest guest if the guests' total memory exceeds `most_bytes`, and returns the bytes left under
+/// that limit. The most recently killed guest (`ended`) is not counted while it releases its memory.
 fn enforce_limit(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)>) -> u64 {
     let mut guests = shared.guests.leaders();
     if let Some((gone, when)) = ended

@@ -32,7 +32,7 @@ pub use memory::{refusal as refuse_memory, resident_bytes, watch as watch_memory
 /// Resource limits for one home on a node. The default is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of CPUs.
+    /// Maximum number of the node's CPUs that the home's guests may use.
     pub cpus: Option<u32>,
     /// Maximum total memory of the home's guests, in bytes.
     pub memory_bytes: Option<u64>,
@@ -63,7 +63,7 @@ impl Limits {
 pub struct Entry {
     /// Fingerprint of the home's key.
     pub key: Fingerprint,
-    /// The options as written in the file.
+    /// The options of this `authorized_homes` line, as unparsed text.
     pub options: String,
     /// The limits parsed from `options`.
     pub limits: Limits,
@@ -71,7 +71,7 @@ pub struct Entry {
     pub remark: String,
 }
 
-/// A line's number, its key if parsable, and its entry or parse error.
+/// One line of `authorized_homes`: its number, its key if parsable, and its parsed entry or the parse error.
 type Line = (usize, Option<Fingerprint>, Result<Entry, String>);
 
 /// A parsed snapshot of the `authorized_homes` file.
@@ -94,7 +94,7 @@ impl AuthorizedHomes {
         Ok(Self::parse(path, &text))
     }
 
-    /// Returns an empty list, which admits no home.
+    /// Returns an empty list of authorized homes, which admits none.
     pub fn none(path: &Path) -> Self {
         Self::parse(path, "")
     }
@@ -127,7 +127,7 @@ impl AuthorizedHomes {
         }
     }
 
-    /// Iterates over the valid entries.
+    /// Iterates over the valid lines of `authorized_homes`.
     pub fn homes(&self) -> impl Iterator<Item = &Entry> {
         self.lines.iter().filter_map(|(_, _, entry)| entry.as_ref().ok())
     }
@@ -141,7 +141,8 @@ impl AuthorizedHomes {
     }
 }
 
-/// Parses a line into its key, if any, and its entry. Returns `None` for blank lines and comments.
+/// Parses a line of `authorized_homes`. Returns its key, if valid, and the parsed entry or an error message.
+/// Returns `None` for blank lines and comments.
 fn line_of(line: &str) -> Option<(Option<Fingerprint>, Result<Entry, String>)> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -228,7 +229,8 @@ fn bytes(value: &str) -> Result<u64, String> {
     if bytes == 0 { Err(wrong()) } else { Ok(bytes) }
 }
 
-/// Appends a home to the file. Returns false if its key is already listed, with any options.
+/// Appends a home's key to the `authorized_homes` file at `path`. Returns false if the key is already listed,
+/// even with other options.
 ///
 /// # Errors
 /// Fails if the file cannot be updated or the options are invalid.
@@ -257,7 +259,8 @@ pub fn add(path: &Path, options: &str, key: Fingerprint, remark: &str) -> Result
     })
 }
 
-/// Removes all lines whose key or remark equals `what`. Returns the removed keys.
+/// Removes from the file of authorized homes all lines whose key fingerprint or trailing comment equals
+/// `what`. Returns the removed keys.
 pub fn remove(path: &Path, what: &str) -> Result<Vec<Fingerprint>, FileError> {
     files::change(path, |text| {
         let mut gone = Vec::new();

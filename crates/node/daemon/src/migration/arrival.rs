@@ -142,7 +142,7 @@ pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> 
     Ok(())
 }
 
-/// Creates the target process and its mappings, ready to receive pages.
+/// Creates the process into which an arriving guest is restored, with its mappings ready to receive pages.
 fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refusal> {
     let supervisor = &moves.supervisor;
     let MovedGuest {

@@ -192,9 +192,9 @@ fn find(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescri
     common
 }
 
-/// Returns a test for the descriptors to omit from a migrating guest's table: close-on-exec ones if it
-/// migrates in order to call `execve`, and those of shared memory, which are sent once all guests that share
-/// it are stopped.
+/// Returns a predicate that selects the descriptors to omit from a migrating guest's table. Close-on-exec
+/// descriptors are omitted if it migrates in order to call `execve`. Shared memory descriptors are sent
+/// later, once all guests that share the memory are stopped.
 pub(super) fn leaves_behind(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
     let deferred = super::sharing::deferred(supervisor, (pid, leader));
     let executes = {

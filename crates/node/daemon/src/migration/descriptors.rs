@@ -309,7 +309,8 @@ impl LocalDescriptor {
     }
 }
 
-/// Describes an open file of the node's own `/proc` or `/sys`. The target opens its file of the same name.
+/// Describes a departing guest's open file in the node's own `/proc` or `/sys`. The target node opens the
+/// same path in its own.
 fn kernel_file(
     pid: u32,
     (number, link): (u32, &[u8]),

@@ -48,7 +48,7 @@ pub enum Step {
     Departed,
     /// Target: write a chunk of guest memory.
     Fill(Vec<u8>),
-    /// Target: reply once all earlier chunks are written.
+    /// On the migration target: reply once all earlier chunks of guest memory are written.
     Filled(Answer<Result<(), String>>),
     /// Target: apply the guest's final state to the pre-copied process.
     Renew(Box<MovedGuest>, Answer<Result<(), String>>),

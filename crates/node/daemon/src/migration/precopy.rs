@@ -14,7 +14,8 @@ use super::departure::{self, DepartingGuest, PAUSE_TIMEOUT, capture, pause_guest
 use super::descriptors::{self, Table};
 use super::{Moves, Step, common, reply};
 
-/// Sends a running guest's memory as home requests it, until the guest [departs](departure).
+/// Sends a running guest's memory in pre-copy rounds as home requests them, until the guest is [stopped for
+/// the final transfer](departure).
 pub(super) fn send(
     moves: &Moves,
     pid: u32,

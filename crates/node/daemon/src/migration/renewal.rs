@@ -18,8 +18,8 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Upper bound on the first descriptor number used for mapped files. The guest's own descriptors lie below
-/// that number.
+/// Upper bound on the descriptor number from which the files to map are installed in an arriving guest. The
+/// guest's own descriptors lie below that number.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
@@ -27,19 +27,20 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The process on the target node that receives a guest's memory while the guest still runs on the source.
 pub(super) struct Precopy {
-    /// The guest's attributes when the pre-copy started.
+    /// The guest's working directory, IDs, resource limits and other process settings when pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
     /// First descriptor number reserved in the target process for its mapped files and for the socket on
     /// which it receives the guest's descriptors.
     first: u32,
-    /// The session's end of the socket on which the process receives descriptors. `number` is the process's
-    /// end.
+    /// The socket over which the guest's descriptors are sent to the process that holds its pre-copied
+    /// memory. That process has the other end at descriptor `number`.
     channel: OwnedFd,
     number: u32,
 }
 
-/// Creates the pre-copy target process and its mappings, ready to receive pages.
+/// Creates the process and mappings that receive an arriving guest's pages while the guest still runs
+/// elsewhere (pre-copy).
 pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
     let supervisor = &moves.supervisor;
     let MovedGuest {
@@ -176,7 +177,8 @@ impl Precopy {
         renewed.map_err(Refusal::new)
     }
 
-    /// Fails if the guest has changed an attribute that was fixed when the target process was created.
+    /// Fails if, since pre-copy began, the guest has changed something that cannot be updated in the target
+    /// process, such as its working directory, user IDs or resource limits.
     fn refuse_changes(&self, now: &Spawn) -> Result<(), Refusal> {
         let then = &self.spawn;
         let changed = |what: &str| Err(Refusal::new(format!("it has changed {what} meanwhile")));

@@ -39,8 +39,8 @@ fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
     Survey::take(&all, seeds)
 }
 
-/// Returns the guests that must migrate together with `seeds` because they share memory, and their POSIX
-/// shared memory objects.
+/// Returns the guests that share memory with the guests in `seeds` and so must migrate with them. Also
+/// returns the group's POSIX shared memory objects.
 pub fn sharers(guests: &Guests, seeds: &[u32]) -> Sharers {
     let survey = survey(guests, seeds);
     let posix = survey.objects().into_iter().filter(|object| object.is_posix());
@@ -87,9 +87,9 @@ pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) 
         .collect()
 }
 
-/// Describes a departing guest's shared memory descriptors and selects the shared pages that it sends, once
-/// all guests that share memory with it (`order`) are stopped. `given` lists the descriptors already
-/// described.
+/// Describes a departing guest's shared memory descriptors, and selects which shared pages are sent with this
+/// guest. `order` lists the guests that share the memory, all of which must be stopped. `given` lists the
+/// descriptors already described.
 pub(super) fn describe(
     supervisor: &SupervisorState,
     (pid, order): (u32, &[u32]),

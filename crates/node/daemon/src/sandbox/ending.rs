@@ -33,7 +33,8 @@ pub struct SessionEnd {
 }
 
 impl SessionEnd {
-    /// Creates the pipes. Also returns their write ends, for the session and for its invalidation thread.
+    /// Creates two pipes whose EOF signals that the session and its FUSE invalidation thread, respectively,
+    /// have ended. Also returns their write ends, in that order.
     pub fn new() -> Result<(Self, OwnedFd, OwnedFd), SandboxError> {
         let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;

@@ -62,7 +62,8 @@ fn can_expire(release: &str) -> bool {
     version >= KERNEL_MIN
 }
 
-/// Filters home's mount points to those that are well-formed and within limits.
+/// Returns those of home's first `MOUNT_POINTS_MAX` mount points that have a valid absolute path other than
+/// `/` and a file system index in range.
 fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     let is_plain = |point: &&MountPoint| {
         point.path.starts_with(b"/")
@@ -120,7 +121,7 @@ pub(super) fn for_each<T: Sync>(all: &[T], threads: usize, each: impl Fn(&T) + S
     });
 }
 
-/// Looks up `path` below `root` to warm the kernel's dentry cache briefly.
+/// Looks up `path` below `root`, so that a lookup soon afterwards hits the kernel's dentry cache.
 pub(super) fn warm_dentries(path: &str, root: &OwnedFd) {
     drop(open_beneath(root, path.as_bytes()));
 }

@@ -176,8 +176,8 @@ fn prepare(
     process::set_blocked(spawn.blocked)
 }
 
-/// Opens a new guest's descriptors and installs them at their numbers. `given` is the socket on which a
-/// pre-copy target later receives its descriptors, if the session sent one.
+/// Opens a new guest's descriptors and installs them at their numbers. In a pre-copy migration, `given` is
+/// the socket over which the process receives its final descriptors later.
 fn open_all(
     descriptors: &[Descriptor],
     hidden: &OwnedFd,

@@ -109,8 +109,8 @@ pub struct Sandbox {
     pub queues: Option<OwnedFd>,
     /// A pipe whose closing tells the sandbox's cleanup process that the session has ended.
     _life: OwnedFd,
-    /// The socket end for the helper that makes the kernel refresh the attributes of changed files; `None`
-    /// once that helper is started.
+    /// The socket to hand to the revalidation helper; `None` once that helper is started. The helper makes
+    /// the kernel refresh the attributes of changed files.
     revalidator: Option<UnixStream>,
     /// Command socket to init.
     pub commands: UnixStream,
@@ -254,7 +254,8 @@ impl Sandbox {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }
 
-    /// Asks init to install descriptors in guests as [`afield_intercept::installer`] requests on `channel`.
+    /// Asks the sandbox's init to start serving requests on `channel` to install descriptors in guests; see
+    /// [`afield_intercept::installer`].
     pub fn start_installer(&self, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::StartInstaller, channel)
     }
@@ -286,7 +287,8 @@ enum Command {
     Spawn(Box<GuestCommand>),
     /// Open these descriptors for an existing process, and report on the channel.
     SendDescriptors(Vec<Descriptor>),
-    /// Install descriptors in guests as [`afield_intercept::installer`] requests on the channel.
+    /// Start serving the channel's requests to install descriptors in guests; see
+    /// [`afield_intercept::installer`].
     StartInstaller,
     /// Start the helper that makes the kernel refresh the attributes of changed files
     /// ([`afield_mount::fs::revalidator`]). It takes requests on the command's socket.

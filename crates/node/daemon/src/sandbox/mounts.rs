@@ -94,7 +94,8 @@ fn directory(connection: usize) -> String {
     }
 }
 
-/// Mounts the FUSE connections without accessing them, since the session does not have the devices yet.
+/// Mounts a FUSE file system for each of `devices`. The mounts must not be accessed yet, because the FUSE
+/// server has not received the devices.
 pub(super) fn prepare<'a>(
     devices: impl Iterator<Item = &'a OwnedFd>,
     (uid, gid): (u32, u32),

@@ -15,7 +15,8 @@ use tracing::debug;
 /// Maximum number of mapped IDs. Higher IDs are rare and appear as `nobody`.
 const IDS_MAX: u32 = 1 << 16;
 
-/// Minimum useful range size, enough for system accounts and the first regular users.
+/// Minimum size of a subordinate ID range for the sandbox to use it: enough for system accounts and the first
+/// regular users.
 const IDS_MIN: u32 = 2000;
 
 /// Timeout for `newuidmap` and `newgidmap`, which may query a directory service.
@@ -80,8 +81,9 @@ fn name_in(passwd: &str, uid: u32) -> Option<String> {
     })
 }
 
-/// Writes the ID map of a process's new user namespace: `own` maps to `of_node`, and the other IDs from 0 up
-/// to subordinate IDs. Returns the bound below which all IDs are mapped, or `None` on failure.
+/// Writes the ID map of a process's new user namespace. ID `own` inside it maps to `of_node` outside, and the
+/// other IDs from 0 up map to the subordinate `range`. Returns the bound below which all IDs are mapped, or
+/// `None` on failure.
 pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option<u32> {
     let mut words = vec![pid.to_string()];
     for extent in extents(own, of_node, range) {

@@ -101,7 +101,7 @@ pub fn peek(connection: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
     Ok(rustix::net::recv(connection, bytes, flags)?.0)
 }
 
-/// Discards up to `room.len()` received bytes from a TCP connection without copying them.
+/// Discards up to `buffer.len()` received bytes from a TCP connection without copying them.
 pub fn discard(connection: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
     let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
     let (copied, taken) = rustix::net::recv(connection, buffer, flags)?;

@@ -36,7 +36,7 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 /// peer.
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of concurrent unauthenticated connections.
+/// Maximum number of connections that may be authenticating at once while this node listens for a peer node.
 const UNAUTHENTICATED_MAX: usize = 8;
 
 /// Time without a TCP acknowledgement after which the connection is considered lost. Messages are then routed
@@ -75,8 +75,8 @@ struct Head {
 pub(super) struct PeerMessage {
     /// Number of the mailbox connection that receives the message.
     pub end: u64,
-    /// Sequence number of an ordering marker that the sender relays through home. The message is held until
-    /// that marker arrives.
+    /// Sequence number of the marker that the sending node sent through home before this message. The message
+    /// is held until the marker arrives, so that it cannot overtake earlier file changes.
     pub mark: u64,
     pub packet: Packet,
 }

@@ -67,7 +67,8 @@ impl State {
     }
 }
 
-/// Starts the timer thread, which lives as long as the session. Returns the channel for scheduling wakeups.
+/// Starts the timer thread that times out mailbox reads, which lives as long as the session. Returns the
+/// channel for scheduling its wakeups.
 pub(super) fn start(supervisor: &Arc<SupervisorState>) -> Sender<Instant> {
     let (sender, receiver) = channel();
     let supervisor = Arc::downgrade(supervisor);

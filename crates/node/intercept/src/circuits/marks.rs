@@ -39,9 +39,9 @@ impl Marks {
         self.sent
     }
 
-    /// Returns the number of a new ordering marker for home to relay to the peer node, if any frame was
-    /// exchanged with home since the last marker. `traffic` is the count of those frames, or `None` if it is
-    /// unreliable.
+    /// Allocates a marker number if any frame was exchanged with home since the last marker. Home relays the
+    /// marker to the peer node, which delays later direct messages until it arrives. `traffic` is the current
+    /// count of frames, or `None` if that count is unreliable.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;

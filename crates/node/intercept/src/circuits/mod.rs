@@ -72,12 +72,13 @@ enum Task {
     RequestRecall(u64),
     /// Send home the remaining state of a mailbox connection that it is taking back from the node.
     Returned(u64, EndpointState),
-    /// Report to home that a message of this size was read, before any later action of its reader.
+    /// Tell home that a guest has read a mailbox message (connection number, size in bytes). The report must
+    /// reach home before anything that the guest does next.
     ReportRead(u64, u32),
     /// Forward a request to home.
     Send(Kind, u64, Vec<u8>),
-    /// Ask home to relay a numbered marker to a peer node, which holds later direct messages until it
-    /// arrives.
+    /// Ask home to relay a numbered marker to a peer node. The peer delays later node-to-node messages until
+    /// the marker arrives, so that they cannot overtake traffic through home.
     Mark(u64, u64),
     /// Notify home that a node-to-node channel has closed.
     ChannelClosed(u64),
@@ -169,7 +170,8 @@ pub fn track_connect(
     }
 }
 
-/// Intercepts a home-bound operation if it targets a mailbox socket. Returns whether it did.
+/// Takes over a file operation that is about to be sent to home, if it targets a mailbox socket, so that the
+/// node can answer it where possible. Returns whether it did.
 pub fn intercept_operation(
     supervisor: &Arc<SupervisorState>,
     header: &HandleHeader,
@@ -250,7 +252,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     is_here
 }
 
-/// Inspects a reply from home. Returns true if the reply was consumed and must not be delivered.
+/// Updates the state of mailbox sockets with a reply from home. Returns true if the reply must not reach the
+/// guest, because the node itself cancelled the request.
 pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !supervisor.circuits.in_use.load(Ordering::Acquire) {
@@ -347,8 +350,8 @@ pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) ->
     take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Applies `change`, which bars this node from serving them again, to the mailbox sockets and waits for home
-/// to take them back. Returns false on timeout.
+/// Returns mailbox sockets that this node serves to home, and waits until home has taken them back. `change`
+/// updates each socket so that the node will not serve it again. Returns false on timeout.
 fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = supervisor.circuits.lock();

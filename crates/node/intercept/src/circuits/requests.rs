@@ -10,10 +10,11 @@ use afield_link::message::{self, BufferSizes, Incoming};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
 use zerocopy::IntoBytes;
 
-/// Maximum size of a message that may bypass home.
+/// Maximum size of a mailbox message that may go from guest to guest without passing through home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;
 
-/// `send` and `recv` flags that the node can handle without home.
+/// The `send` and `recv` flags with which the node can serve a call on a mailbox socket without involving
+/// home.
 const PLAIN_SEND: i32 = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
 const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_CMSG_CLOEXEC
@@ -69,15 +70,17 @@ pub(super) enum RequestKind {
     Read(Read),
     /// Poll for these events (`POLL*`).
     Poll(u32),
-    /// A request that does not affect messages. Home answers it even while the node serves the connection.
+    /// A request on a mailbox socket that does not affect its messages, such as `getsockname`. It is
+    /// forwarded to home even while the node serves the connection.
     Passthrough,
-    /// Set the receive timeout. Home answers even while the node serves the connection.
+    /// Set a mailbox socket's receive timeout (`SO_RCVTIMEO`). This is forwarded to home even while the node
+    /// serves the connection.
     SetTimeout(ReceiveTimeout),
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
     SetBlocking(bool),
-    /// A request that home must answer after taking the connection back from the node. The node may serve it
-    /// again later.
+    /// A request on a mailbox socket that the node cannot answer, so home must first take the connection
+    /// back. The node may serve the connection again later.
     NeedsRecall,
     /// Like `NeedsRecall`, but the node may never serve the socket again: it may become shared, or behave in
     /// a way that the node does not emulate.
@@ -226,7 +229,8 @@ impl Request {
     }
 }
 
-/// Builds an operation reply from a value or a negated errno.
+/// Encodes the reply to a file operation on a mailbox socket. `result` is the return value or a negated
+/// errno.
 pub(super) fn answer(result: i64) -> Vec<u8> {
     answer_with(result, 0)
 }
@@ -253,7 +257,8 @@ pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     is_one.then(|| format!("{name}/{role}"))
 }
 
-/// Returns the client role implied by a socket's file name in a mailbox directory.
+/// Maps the name of a socket in a mailbox's directory (`send`, `receive`, `call` or `serve`) to the role of
+/// the clients that connect to it.
 pub(super) fn role_of(name: &str) -> Option<Role> {
     match name {
         "send" => Some(Role::Sender),

@@ -45,7 +45,8 @@ pub(super) struct PendingRequest {
     pub request: Request,
     /// The request has been written to the link. Until then it cannot be cancelled at home.
     pub is_sent: bool,
-    /// The request is being cancelled at home so that it can wait on the node instead.
+    /// This mailbox request is being cancelled at home because the node is taking over the connection and
+    /// will serve the request itself.
     is_taken_back: bool,
     /// The request is being cancelled because its thread has a signal.
     is_cancelled: bool,
@@ -54,13 +55,15 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Returns whether the request must be cancelled at home.
+    /// Returns whether this request, already forwarded to home, must be cancelled there: it was interrupted,
+    /// it timed out, or the node will serve it instead.
     fn needs_cancel(&self) -> bool {
         self.is_taken_back || self.is_cancelled || self.is_timed_out
     }
 }
 
-/// The stage of a mailbox connection that home has delegated to the node, so that its messages bypass home.
+/// The stage of a guest's connection to a mailbox (an afield message queue) while the node serves it in place
+/// of home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Requests sent to home before it delegated the connection to the node are still in flight.
@@ -77,13 +80,15 @@ pub(super) struct Loan {
     pub role: Role,
     pub stage: Stage,
     pub end: Endpoint,
-    /// Number of the channel to the peer endpoint, or 0 if the peer is in this session.
+    /// Number of the node-to-node channel that leads to the other side of this mailbox connection, or 0 if
+    /// both sides are in this session.
     pub route: u64,
-    /// The peer endpoint is known to be open.
+    /// Whether the other side of this direct guest-to-guest mailbox connection has announced that it is open.
     pub is_peer_open: bool,
     /// Home has been asked to take the connection back.
     pub is_recall_requested: bool,
-    /// Reads waiting for a message, and requests held until home has the connection back.
+    /// Reads blocked on the node until a mailbox message arrives. Requests that wait for home to take the
+    /// connection back are in `held`.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
 }
@@ -394,7 +399,8 @@ impl State {
         self.announce_open(supervisor, number);
     }
 
-    /// Announces an open endpoint to its peer. Once both are open, they exchange their queued messages.
+    /// Tells the other side of direct mailbox connection `number` that this side is open, by sending an empty
+    /// packet. Once both are open, they exchange their queued messages.
     fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
@@ -407,7 +413,8 @@ impl State {
         }
     }
 
-    /// Sends a packet from endpoint `number` to its peer, if the peer is open.
+    /// Sends a packet from mailbox connection `number` to the connection paired with it, on this node or
+    /// another, if that one is open.
     fn send_to_peer(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {
             Some((true, 0)) => self.deliver(supervisor, number ^ 1, packet),
@@ -428,7 +435,8 @@ impl State {
         self.tasks.push(Task::Flush(Arc::clone(&way.channel)));
     }
 
-    /// Delivers a packet from the peer to endpoint `number`.
+    /// Delivers a packet to mailbox connection `number` on this node, and answers the reads that were waiting
+    /// for it.
     fn deliver(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
             return;
@@ -479,14 +487,15 @@ impl State {
         }
     }
 
-    /// Delivers a peer node's message, but only to an endpoint that home has paired with that node.
+    /// Delivers a peer node's message to its mailbox connection. Drops the message unless home has routed
+    /// that connection to this peer.
     fn accept(&mut self, supervisor: &SupervisorState, way: u64, message: PeerMessage) {
         if self.lent(message.end).is_some_and(|lent| lent.route == way) {
             self.deliver(supervisor, message.end, message.packet);
         }
     }
 
-    /// Closes a node-to-node channel and returns the connections that used it to home.
+    /// Closes a node-to-node channel, and asks home to serve again the mailbox connections that used it.
     pub fn close_channel(&mut self, number: u64) {
         let Some(way) = self.routes.remove(&number) else {
             return;
@@ -556,7 +565,8 @@ impl State {
         }
     }
 
-    /// Forwards a socket's blocked reads and held requests to home. Returns false if there were none.
+    /// Forwards to home the blocked reads and other requests that were waiting on the node for this mailbox
+    /// socket. Returns false if there were none.
     pub fn send_held(&mut self, handle: u64) -> bool {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return false;

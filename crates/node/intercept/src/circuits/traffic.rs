@@ -1,4 +1,4 @@
-//! Reports read messages to home, and counts the frames on the link to home.
+//! Tells home which mailbox messages guests have read on the node, and counts the frames on the link to home.
 //!
 //! Home logs every message that is read. Readers do not wait for this: reports are piggybacked on the next
 //! frame to home, so they precede anything the reader does afterwards. If no frame follows, they are sent
@@ -23,12 +23,13 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// Set while this thread sends home control frames about direct mailbox connections, which are left out
-    /// of the frame count.
+    /// Set while this thread sends home frames that only manage mailbox connections. These are not counted as
+    /// traffic that node-to-node messages must wait for.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Counts the frames exchanged with home and buffers reports of read messages.
+/// Counts the frames exchanged with home, and buffers the reports that tell home which mailbox messages
+/// guests have read.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
@@ -38,7 +39,8 @@ pub struct Traffic {
 /// Mailbox messages that guests have read, and that have not been reported to home yet.
 #[derive(Debug, Default)]
 struct PendingReports {
-    /// Encoded [`DirectMessage`] records.
+    /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
+    /// sent to home.
     passed: Vec<u8>,
     /// Deadline for sending the reports. It stays set until it expires, even if they were sent earlier.
     due: Option<Instant>,
@@ -54,8 +56,8 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Removes from the frame count a frame that only manages direct mailbox connections, since it has no
-    /// effect visible to guests.
+    /// Excludes one frame from the count of frames exchanged with home. Used for frames that only manage
+    /// mailbox connections, which have no effect visible to guests.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
@@ -111,7 +113,8 @@ impl Traffic {
     }
 }
 
-/// Runs `write` without counting the frames that it writes to the link.
+/// Runs `write` without adding its frames to the count of traffic with home, so that node-to-node messages do
+/// not wait for those frames.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_UNCOUNTED.set(true);
     let written = write();

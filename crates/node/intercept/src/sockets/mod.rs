@@ -33,8 +33,8 @@ use crate::SupervisorState;
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::installer::NewDescriptor;
 
-/// Held by tests that spawn a program, or that close one end of a connection and inspect the other. Until
-/// `execve`, a child holds all descriptors of the test process.
+/// Keeps tests that spawn a program from overlapping with tests that expect a closed socket's peer to see the
+/// close. Until `execve`, a child holds all descriptors of the test process open.
 #[cfg(test)]
 static STARTING: Mutex<()> = Mutex::new(());
 

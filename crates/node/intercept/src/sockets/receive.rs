@@ -237,7 +237,8 @@ impl SyscallSupervisor {
         })
     }
 
-    /// Handles a receive into unmapped memory. It blocks and fails as usual, but consumes no data.
+    /// Handles a receive call whose buffer is not mapped in the guest. The call blocks until data arrives and
+    /// then fails with `EFAULT`, without consuming the data.
     fn receive_unmapped(
         &mut self,
         notification: &Notification,
@@ -368,8 +369,9 @@ struct InstallOptions {
 }
 
 impl ReceiveTarget {
-    /// Writes home's reply to guest memory. Returns the setup that the tracer must still do for received
-    /// descriptors: extracting `O_PATH` ones and intercepting `lseek`.
+    /// Writes the messages in home's reply to guest memory and installs their descriptors. Returns what the
+    /// tracer must still do: take `O_PATH` descriptors out of the temporary sockets that carry them, and
+    /// intercept `lseek`.
     fn put(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -450,8 +452,8 @@ impl ReceiveTarget {
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// The setup that the tracer must still do for the installed descriptors: extracting `O_PATH` ones and
-    /// intercepting `lseek`.
+    /// Remaining setup of the received descriptors, which the tracer does: taking `O_PATH` descriptors out of
+    /// the temporary sockets that carry them, and intercepting `lseek`.
     received: afield_trace::Received,
 }
 
@@ -522,7 +524,8 @@ impl Installed<'_> {
     }
 }
 
-/// Releases a received object that will not be installed in the guest.
+/// Closes a descriptor received with `SCM_RIGHTS` that will not be installed in the guest. One held on the
+/// node stays open if the message was only peeked.
 fn release(supervisor: &SupervisorState, call: &Call, object: &message::Object, how: InstallOptions) {
     match (object.is_placeholder, how.peek) {
         (false, _) => supervisor.close_object(call.pid, object.handle),
@@ -532,7 +535,7 @@ fn release(supervisor: &SupervisorState, call: &Call, object: &message::Object, 
     }
 }
 
-/// Installs a descriptor for a received object in the guest.
+/// Installs in the guest one descriptor that it has received with `SCM_RIGHTS` on a socket at home.
 fn install(
     supervisor: &Arc<SupervisorState>,
     call: &Call,

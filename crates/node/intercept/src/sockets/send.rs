@@ -34,10 +34,11 @@ struct OutgoingMessages {
     names: Vec<Option<Vec<u8>>>,
     controls: Vec<Vec<u8>>,
     objects: Vec<PassedDescriptor>,
-    /// The attached objects that are files in the sandbox's tree. A receiving guest gets the same open file.
+    /// The `SCM_RIGHTS` descriptors that refer to files in the sandbox's tree. A receiving guest gets the
+    /// same open file.
     files: Vec<File>,
-    /// The attached objects that are node-local. A receiving guest gets the same open file; for other
-    /// receivers they are moved to home.
+    /// The `SCM_RIGHTS` descriptors that refer to objects in the node's kernel, such as pipes. A receiving
+    /// guest gets the same open file; for other receivers the objects are moved to home.
     private: Vec<LocalObject>,
     /// Keeps the passed descriptors open for the receiver, and releases them if the messages are not sent.
     kept: HeldResources,
@@ -48,11 +49,11 @@ struct OutgoingMessages {
 /// A file in the sandbox's tree that is attached to a message.
 #[derive(Debug, Clone, Copy)]
 struct File {
-    /// Index among the message's objects.
+    /// Index of this file among the descriptors that the send call passes with `SCM_RIGHTS`.
     index: usize,
     /// The sender's descriptor number.
     number: u32,
-    /// The file service's inode id, if the file is in home's tree.
+    /// The FUSE inode id, if the file is on one of home's file systems.
     inode: Option<u64>,
     /// Whether home can open the file by path.
     named: bool,
@@ -62,8 +63,8 @@ struct File {
     has_offset: bool,
 }
 
-/// Guard for a message's in-flight descriptors and for files that the deputy opened to send. Unsent
-/// descriptors are released on drop, because they would keep pipes open.
+/// Guard for the descriptors held on the node, and the files opened by the deputy, for an outgoing
+/// `SCM_RIGHTS` message. Dropping it releases unsent descriptors, which would otherwise keep pipes open.
 struct HeldResources {
     supervisor: Arc<SupervisorState>,
     pid: u32,
@@ -72,12 +73,13 @@ struct HeldResources {
 }
 
 impl HeldResources {
-    /// Marks the message as sent, so that its in-flight descriptors outlive this guard.
+    /// Marks the message as sent, so that dropping this guard does not close the descriptors held for the
+    /// receiver.
     fn sent(&mut self) {
         self.placeholders.clear();
     }
 
-    /// Releases the message's in-flight descriptors.
+    /// Closes the descriptors that the node was holding for the receiver of this `SCM_RIGHTS` message.
     fn release_placeholders(&mut self) {
         for promise in self.placeholders.drain(..) {
             self.supervisor
@@ -181,8 +183,8 @@ impl SyscallSupervisor {
         later(send_from(&supervisor, call, letter, handle, flags, 0))
     }
 
-    /// Sends without a round trip if the connection has enough write credit. Returns the byte count, or
-    /// `None` if the call must be forwarded.
+    /// Sends data on a socket at home without waiting for a reply, if the socket's flow-control window
+    /// allows. Returns the byte count, or `None` if the call must be forwarded normally.
     fn send_on_credit(
         &self,
         (tid, pid): (i32, u32),
@@ -203,7 +205,8 @@ impl SyscallSupervisor {
         Ok(written.then_some(data.len()))
     }
 
-    /// Replaces the descriptor numbers in ancillary data with indices into the message's object list.
+    /// Adds each descriptor in the `SCM_RIGHTS` data to `letter.objects`, and replaces its number in
+    /// `control` with its index in that list.
     fn objects_of(
         &mut self,
         tid: i32,
@@ -532,7 +535,8 @@ fn send_files(
     })
 }
 
-/// Builds the header of an auxiliary system call for the caller's deputy.
+/// Builds the header of an extra system call that the node asks the deputy to make while handling the guest's
+/// `call`.
 fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> CallHeader {
     CallHeader {
         pid: call.pid.into(),
@@ -596,8 +600,8 @@ fn send_files_to(
     promotion::begin_files(supervisor, call, &files, Box::new(then));
 }
 
-/// Moves the node's pipes, sockets and similar objects attached to a message to home, and sends it. Runs
-/// after attached files with a shared offset have been moved.
+/// Moves the node-local pipes, sockets and similar objects in an `SCM_RIGHTS` message to home, then sends the
+/// message. Passed files that need a shared offset have been moved already.
 fn promote_and_send(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -624,7 +628,8 @@ fn promote_and_send(
     promotion::begin(supervisor, call, private, Box::new(then));
 }
 
-/// Asks the deputy to open each attached file in turn, then sends the messages.
+/// Asks the deputy to open at home each file that the messages pass with `SCM_RIGHTS`, then sends the
+/// messages.
 fn open_files(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -667,7 +672,8 @@ fn open_files(
     })
 }
 
-/// Fails the call with the send error if `outcome` shows that its next step could not be sent.
+/// If `outcome` shows that a request could not be sent to home, fails the guest's system call with that
+/// errno.
 fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply: Reply) {
     if let Err(Unsent {
         errno,
@@ -679,8 +685,8 @@ fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply:
     }
 }
 
-/// Asks init to hold the attached files for the receiving guest. Files that cannot be held are reopened by
-/// path.
+/// Asks the sandbox's init to keep the files passed with `SCM_RIGHTS` open until a guest receives them. If
+/// that fails for a file, it is reopened by path instead.
 fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
         match supervisor

@@ -82,7 +82,7 @@ impl From<u64> for ConnectionSet {
 #[derive(Debug)]
 pub struct Connections {
     devices: Vec<OwnedFd>,
-    /// The epoll instance that watches the devices, if there are several.
+    /// The epoll instance that watches the `/dev/fuse` descriptors, if there are several.
     ready: Option<OwnedFd>,
 }
 

@@ -48,8 +48,8 @@ pub struct CreateLookup {
     place: PathArgument,
     directory: u64,
     name: Box<[u8]>,
-    /// The call creates a directory, so its path may end with a slash. Other calls then fail with an error
-    /// that depends on whether the name exists.
+    /// The call creates a directory, so its path may end with a slash. With a trailing slash, other creating
+    /// calls fail with an error that depends on whether the name exists.
     slashes: bool,
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use super::{Outcome, Request, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// The result of inspecting processes for a deferred request.
+/// The information about guest processes that a deferred FUSE request was waiting for.
 #[derive(Debug)]
 pub enum Inspection {
     /// No guest is executing the file.
@@ -21,14 +21,16 @@ pub enum Inspection {
     NodeText(Option<String>),
 }
 
-/// Inspection results for deferred requests that are about to be served, by request ID.
+/// Information about guest processes that a worker thread has gathered for deferred FUSE requests, by request
+/// ID. Kept until each request is served again.
 #[derive(Debug, Default)]
 pub struct InspectionResults {
     found: Mutex<HashMap<u64, Inspection>>,
 }
 
 impl InspectionResults {
-    /// Takes the inspection result for a request.
+    /// Takes the information about guest processes that a worker thread has gathered for a deferred FUSE
+    /// request.
     pub fn take(&self, unique: u64) -> Option<Inspection> {
         lock(&self.found).remove(&unique)
     }

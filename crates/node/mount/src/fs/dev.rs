@@ -78,7 +78,7 @@ impl SpecialFiles {
         lock(&self.nodes).known.get(&own)?.handle
     }
 
-    /// Returns whether a proxy inode stands for the controlling terminal device.
+    /// Returns whether the regular-file inode `own` stands in for the controlling terminal device.
     pub fn is_terminal(&self, own: u64) -> bool {
         lock(&self.nodes)
             .known

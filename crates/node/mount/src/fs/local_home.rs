@@ -35,13 +35,14 @@ const READ_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of file descriptors, passed by a home on the same machine, that the session keeps open.
 const FILES_MAX: usize = 64;
 
-/// Maximum number of files whose read pattern is tracked.
+/// Maximum number of open files whose reads are tracked to detect sequential access.
 const FOLLOWED_MAX: usize = 1024;
 
 /// Maximum number of sockets received from home that have not been attached to a guest's stream yet.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// An object handle and the socket that home has handed over for it.
+/// A guest socket's handle, and the descriptor for that socket which a home on the same machine has passed to
+/// the node.
 pub type Connection = (u64, OwnedFd);
 
 /// The descriptors handed over by a home on the same machine.
@@ -58,9 +59,10 @@ struct State {
     files: HashMap<u64, File>,
     /// The read pattern of each open file, by home's file handle.
     followed: HashMap<u64, ReadPattern>,
-    /// Pending reads that ask home to hand over the file, by FUSE request ID.
+    /// Pending reads that also ask home to pass the file's descriptor to the node, by FUSE request ID.
     asked: HashMap<u64, PendingHandover>,
-    /// Received descriptors whose reply has not yet arrived on the link, by home's file handle.
+    /// File descriptors that home has passed to the node, by home's file handle. Each waits here until the
+    /// reply to the read that requested it arrives.
     received: HashMap<u64, OwnedFd>,
 }
 
@@ -81,7 +83,7 @@ struct ReadPattern {
 struct PendingHandover {
     handle: u64,
     node: u64,
-    /// The file has changed or been closed since the request was sent.
+    /// The file has changed or been closed since its descriptor was requested from home.
     is_stale: bool,
 }
 
@@ -224,8 +226,9 @@ impl LocalHome {
             .is_some_and(|state| !lock(state).files.is_empty())
     }
 
-    /// Serves a read from a handed-over descriptor if that does not block, passing the complete FUSE reply to
-    /// `reply`. Returns whether it did.
+    /// Serves a read directly from a descriptor that a home on the same machine has passed to the node,
+    /// unless that would block. Passes the complete FUSE reply to `reply`. Returns whether the read was
+    /// served.
     pub fn read(&self, request: &Request<'_>, reply: impl FnOnce(&[u8])) -> bool {
         let (Some(state), Ok(read)) = (&self.state, request.record::<ReadRequest>()) else {
             return false;
@@ -338,7 +341,7 @@ mod tests {
         })
     }
 
-    /// Returns whether a read at `offset` asks home to hand over the file.
+    /// Returns whether a read at `offset` also asks home to pass the file's descriptor to the node.
     fn asks(near: &LocalHome, offset: u64) -> bool {
         with(&mut read(offset), |request| {
             near.follow(request);
@@ -364,7 +367,8 @@ mod tests {
         file
     }
 
-    /// Returns the state after home has handed over `file`, running `between` before the reply.
+    /// Returns a `LocalHome` to which a simulated home has passed the descriptor of `file`. Runs `between`
+    /// after the descriptor is sent and before home's reply is processed.
     fn with_file(file: &std::fs::File, between: impl FnOnce(&LocalHome)) -> LocalHome {
         let (home, fd_channel) = FdChannel::pair().unwrap();
         let near = LocalHome::new(Some(fd_channel));

@@ -25,7 +25,8 @@ use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, lock};
 use crate::fs::coherent::barrier::invalidate_pages;
 use crate::session::{self, Shared};
 
-/// Maximum number of request batches served after a flush, in case other guests keep issuing requests.
+/// Maximum number of FUSE request batches served to drain the writeback of dirty mapped pages. Ends the loop
+/// if other guests keep issuing requests.
 const DRAIN_ROUNDS_MAX: usize = 256;
 
 /// Holds back FUSE requests until dirty mapped pages have been sent home.
@@ -60,8 +61,8 @@ impl MappingBarrier {
         self.active.store(false, Ordering::SeqCst);
     }
 
-    /// Holds back an externally visible request if dirty pages may have to be written first. Returns true if
-    /// it is held.
+    /// Holds back a FUSE request whose effect other processes can observe, if dirty mapped pages may have to
+    /// be sent home first. Returns true if the request is held.
     pub fn hold(&self, shared: &Shared, request: &Request<'_>) -> bool {
         let mut held = lock(&self.held);
         // While any request is held, later ones queue behind it.
@@ -178,8 +179,8 @@ fn nodes(shared: &Shared) -> Vec<u64> {
     nodes
 }
 
-/// Sends all dirty mapped pages home before an externally visible operation of process `pid`. Must not be
-/// called on the FUSE server thread.
+/// Sends all dirty mapped pages home before process `pid` does something that other processes can observe.
+/// Must not be called on the FUSE server thread.
 pub fn flush(shared: &Arc<Shared>, pid: Option<u32>) {
     write_out(shared);
     shared.files.handles.mapped.await_others(pid);

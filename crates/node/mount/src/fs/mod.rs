@@ -173,8 +173,8 @@ pub trait Driver {
 /// Buffer size that fits the largest FUSE request.
 pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
 
-/// Maximum number of requests served in one batch: more than are queued at a time, but few enough for a
-/// caller that has other work.
+/// Maximum number of FUSE requests served in one pass over the kernel's queue. It exceeds the queue's length
+/// at any one time, but lets the serving thread return to its other work.
 const BATCH_REQUESTS_MAX: usize = 4096;
 
 /// The capabilities that the server requests in its `FUSE_INIT` reply.
@@ -206,7 +206,7 @@ pub const INIT: u32 = 1;
 enum Pending {
     /// A request to home's file service whose reply needs post-processing.
     Home(home::PendingRequest),
-    /// A request on a home-side object, which the deputy's reply completes.
+    /// A request on a socket, pipe or file that is open at home. The deputy's reply completes it.
     Handle(handles::PendingOperation),
 }
 
@@ -270,7 +270,7 @@ pub struct Files {
     pub write_behind: write_behind::WriteBehind,
     /// Coalesces small consecutive write-behind requests.
     coalescer: write_coalescing::WriteCoalescer,
-    /// Orders requests after stores to shared writable mappings.
+    /// Holds back FUSE requests until earlier stores to shared writable mappings have been sent home.
     pub mapped: mapped::MappingBarrier,
     /// Copies of mapped pages from before guests modified them.
     pub snapshots: page_snapshots::PageSnapshots,
@@ -399,7 +399,7 @@ impl Files {
         }
     }
 
-    /// Returns the inode if a pending request only reads or writes back its mapped pages.
+    /// If a pending request only reads or writes back pages of a mapped file, returns that file's inode.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),
@@ -420,13 +420,13 @@ impl Files {
         lock(&self.pending).remove(&unique)
     }
 
-    /// Applies a readiness notification from home and wakes the object's pollers.
+    /// Records the poll events that home reports for a file or socket, and wakes the processes polling it.
     pub fn ready(&self, pid: u32, handle: u64, sample: handles::ReadinessSample) {
         self.handles.notify_ready(handle, pid, sample);
         self.wake(handle);
     }
 
-    /// Wakes the pollers of a home-side object.
+    /// Wakes the processes that are polling a file or socket held open at home.
     pub fn wake(&self, handle: u64) {
         for kernel_handle in self.handles.take_watchers(handle) {
             for _ in 0..self.handles.poller_count(handle) {
@@ -456,9 +456,11 @@ impl Files {
         }
     }
 
-    /// Handles home's reply to a forwarded request. If the reply overtakes an invalidation (`passing`), its
-    /// caller is stopped before it returns to user mode. Returns the invalidations to apply before anything
-    /// else is delivered.
+    /// Handles home's reply to a forwarded FUSE request. Returns the cache invalidations to apply before
+    /// anything else is delivered.
+    ///
+    /// `passing` means that the reply overtakes an unfinished invalidation. The requesting thread is then
+    /// stopped before it returns to user mode.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,

@@ -37,16 +37,18 @@ pub const MOUNT_HELPER: u32 = 2;
 /// Prefix of the names by which init looks up a mount point. The inode ID follows it.
 pub const PLACE_PREFIX: &str = "place-";
 
-/// Maximum number of recorded directory entries; more than the paths to any sandbox's mount points need.
+/// Maximum number of directory entries recorded while the sandbox's init resolves mount points. No sandbox's
+/// mount paths need this many.
 const PLACES_MAX: usize = 1 << 16;
 
 /// A directory's inode ID and a name in that directory.
 type Entry = (u64, Box<[u8]>);
 
-/// The mount points that init has resolved, and the resulting mounts.
+/// The mount points of home's file systems that the sandbox's init process has resolved, and the resulting
+/// mounts.
 #[derive(Debug, Default)]
 pub struct MountPoints {
-    /// The directory entries that init has looked up, by inode.
+    /// The directory entries that the sandbox's init has looked up while resolving mount points, by inode.
     found: Mutex<HashMap<u64, Entry>>,
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
@@ -153,7 +155,8 @@ impl MountPoints {
         }
     }
 
-    /// Records the directory entry under which init has found an inode.
+    /// Records the directory entry under which the sandbox's init found an inode while resolving a mount
+    /// point.
     pub fn note(&self, directory: u64, name: &[u8], node: u64) {
         let mut found = lock(&self.found);
         if found.len() < PLACES_MAX {
@@ -168,7 +171,8 @@ impl MountPoints {
     }
 }
 
-/// Rewrites a lookup by inode ID into a lookup of that inode's real directory entry.
+/// Rewrites a lookup of a special name that encodes an inode ID into a lookup of that inode's real directory
+/// and name.
 fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     let node: u64 = std::str::from_utf8(request.name()?)
         .ok()

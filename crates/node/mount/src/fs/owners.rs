@@ -33,7 +33,7 @@ const NOBODY: u32 = 65534;
 /// A uid and a gid.
 pub type Owner = (u32, u32);
 
-/// Replaces file owners that are not mapped in the sandbox.
+/// Replaces, in file attributes from home, the uids and gids that the sandbox's user namespace does not map.
 #[derive(Debug)]
 pub struct Owners {
     /// The home user's uid and gid, which are always mapped in the sandbox.
@@ -41,13 +41,14 @@ pub struct Owners {
     /// If set, the sandbox also maps all user and group IDs below this value, and `stat` reports unmapped
     /// owners as `nobody`.
     below: Option<u32>,
-    /// The real owners of files whose owner was replaced, by inode number.
+    /// The real uid and gid of each file whose owner the sandbox does not map, by inode number. The kernel
+    /// was given a substitute owner.
     real_owners: Mutex<HashMap<u64, Owner>>,
 }
 
 impl Owners {
-    /// Creates the translation for a sandbox that maps the home user (`shown`) and, if given, all IDs below
-    /// `below`.
+    /// Creates the translation of file owners for a sandbox that maps the home user's uid and gid (`shown`).
+    /// If `below` is given, the sandbox also maps all lower IDs.
     pub fn new(shown: Owner, below: Option<u32>) -> Self {
         Self {
             shown,
@@ -56,7 +57,8 @@ impl Owners {
         }
     }
 
-    /// Returns the real owner of the file with this inode number, if its owner was replaced.
+    /// Returns the real owner of the file with this inode number, if the kernel was given a substitute
+    /// because the sandbox does not map that owner.
     pub fn of(&self, inode: u64) -> Option<Owner> {
         lock(&self.real_owners).get(&inode).copied()
     }
@@ -109,7 +111,8 @@ impl Owners {
         )
     }
 
-    /// Replaces unmapped owners in a reply's body. A truncated body is left for the kernel to reject.
+    /// Replaces the uids and gids in a FUSE reply's body that the sandbox does not map. A truncated body is
+    /// left for the kernel to reject.
     pub fn hide_in_reply(&self, opcode: Opcode, body: &mut [u8]) {
         match opcode {
             Opcode::GetAttributes | Opcode::SetAttributes => {

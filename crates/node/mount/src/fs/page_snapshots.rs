@@ -20,8 +20,8 @@ const PAGE_BYTES: usize = 4096;
 /// Maximum number of page snapshots (64 MiB).
 const PAGES_MAX: usize = 16 << 10;
 
-/// Maximum number of separately written ranges per page. Beyond this, ranges with short gaps between them are
-/// merged.
+/// Maximum number of separate byte ranges sent home in the writeback of one mapped page. Beyond this, ranges
+/// with short gaps between them are merged.
 const PARTS_MAX: usize = 64;
 
 /// A read that fills the kernel's page cache.
@@ -116,7 +116,8 @@ impl PageSnapshots {
         }
     }
 
-    /// Applies an ordinary write to the snapshots, since it reaches both the kernel's pages and home in full.
+    /// Copies an ordinary write into the file's page snapshots. Both the kernel's pages and home receive the
+    /// whole write, so it must not later look like a store through a mapping.
     pub fn written(&self, node: u64, offset: u64, data: &[u8]) {
         let mut state = lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {

@@ -19,8 +19,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::fs::connections::{self, ConnectionSet};
 
-/// Prefix of the names that the revalidation helper looks up in the roots of FUSE connections. The inode ID
-/// follows it.
+/// Prefix of the dummy names that a helper process looks up in the root of a FUSE mount, to make the kernel
+/// refresh an inode's attributes. The inode ID follows the prefix.
 pub const REVALIDATE_PREFIX: &str = "look-";
 
 /// A request to revalidate an inode. It is sent as raw bytes, since the session and the helper are the same
@@ -37,12 +37,14 @@ struct RevalidateRequest {
 #[derive(Debug)]
 pub struct Revalidator {
     channel: UnixStream,
-    /// The helper's pid in the sandbox, once it has announced itself.
+    /// The sandbox pid of the helper process that makes the kernel refresh file attributes. `None` until the
+    /// helper has reported it.
     process: Option<u32>,
 }
 
 impl Revalidator {
-    /// Creates a client for the helper at the other end of `channel`.
+    /// Creates a client for the helper process that makes the kernel refresh file attributes. `channel` is
+    /// connected to that process.
     pub fn new(channel: OwnedFd) -> Self {
         Self {
             channel: channel.into(),
@@ -50,7 +52,8 @@ impl Revalidator {
         }
     }
 
-    /// Returns the helper's pid in the sandbox, waiting for it to start if necessary.
+    /// Returns the sandbox pid of the helper process that makes the kernel refresh file attributes. Waits for
+    /// the helper to start if necessary.
     ///
     /// # Errors
     /// Fails if the helper is not running.

@@ -31,7 +31,7 @@ use crate::leases::SharedBuffer;
 /// them.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
 
-/// A write-behind lease is renewed when less than this time remains.
+/// Home's time-limited permission to use write-behind for a file is renewed when less than this time remains.
 const LEASE_RENEW_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Maximum number of written bytes that home has not confirmed.
@@ -55,7 +55,7 @@ const END_MAX: u64 = 1 << 40;
 pub enum WriteCompletion {
     /// Report success to the caller immediately with this reply.
     Answer(Vec<u8>),
-    /// Wait for home's reply.
+    /// Complete the write only when home has replied.
     Wait(SyncPoint),
 }
 
@@ -74,11 +74,12 @@ pub enum WriteResult {
 /// Whether a `close` must wait for home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseMode {
-    /// Wait for home's reply, which may be an error.
+    /// The `close` waits for home's reply, which may be an error.
     Waits,
-    /// Return immediately and send the flush asynchronously. Its reply confirms the writes.
+    /// The `close` returns immediately, and its FUSE flush is sent home asynchronously. Home's reply confirms
+    /// the earlier writes.
     Behind,
-    /// Return immediately without contacting home.
+    /// The `close` returns immediately without contacting home.
     Settled,
 }
 
@@ -86,13 +87,14 @@ pub enum CloseMode {
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
-    /// The request asks home to renew the write-behind lease.
+    /// The request also asks home to extend its permission to use write-behind for the file.
     asks: bool,
     /// Number of asynchronous writes sent before the request.
     through: u64,
 }
 
-/// Tracks write-behind leases and the writes that home has not confirmed.
+/// Tracks the open files for which home currently permits write-behind, and the writes that home has not
+/// confirmed.
 #[derive(Debug, Default)]
 pub struct WriteBehind {
     state: Mutex<State>,
@@ -121,11 +123,13 @@ struct State {
 #[derive(Debug)]
 struct File {
     node: u64,
-    /// The expiry time of the write-behind lease; `None` if write-behind is disabled for the file.
+    /// The time until which home permits reporting writes as successful before it has executed them. `None`
+    /// if write-behind is disabled for the file.
     lease_until: Option<Instant>,
-    /// A lease renewal is in flight.
+    /// Home has been asked to extend its permission to use write-behind for this file, and has not replied
+    /// yet.
     is_renewing: bool,
-    /// The inode's failure count when this open file last reported an error.
+    /// The number of failed writes to the inode at the time this open file last reported an error.
     reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
@@ -143,7 +147,7 @@ struct Inode {
     failures: u64,
     /// The errno of the last failed write.
     errno: i32,
-    /// The last failure has been reported through at least one open file.
+    /// The inode's last write error has been reported to a guest through at least one open file.
     is_reported: bool,
 }
 
@@ -153,7 +157,7 @@ struct UnconfirmedWrite {
     node: u64,
     handle: u64,
     bytes: usize,
-    /// Keeps the shared memory buffer allocated until home has written its data.
+    /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
     _data: Option<SharedBuffer>,
 }
 
@@ -429,8 +433,8 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether home has granted a write-behind lease for a file, even an expired one. This implies
-    /// that the file system at home does nothing on close.
+    /// Returns whether home has permitted write-behind for an open file, even if that permission has expired.
+    /// If so, the file system at home does nothing on close.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
@@ -460,8 +464,8 @@ impl WriteBehind {
         lock(&self.state).confirm(settling.through);
     }
 
-    /// Handles home's reply to a synchronous write, and clears the lease flag in `body` before the kernel
-    /// sees it.
+    /// Handles home's reply to a synchronous write. Clears the flag in `body` with which home permits
+    /// write-behind, before the kernel sees it.
     pub fn waited(&self, settling: SyncPoint, error: i32, body: &mut [u8], now: Instant) {
         let mut state = lock(&self.state);
         state.confirm(settling.through);

@@ -330,20 +330,20 @@ pub mod release_flag {
 /// Bit of [`LockRequest::flags`]: a `flock` lock, not a POSIX record lock.
 pub const LOCK_FLOCK: u32 = 1 << 0;
 
-/// [`LockRequest`] flag set by the session: the caller used an open file description lock (`F_OFD_SETLK` and
-/// related commands), which the kernel's request does not indicate.
+/// [`LockRequest`] flag set by afield on the node: the caller used an open file description lock
+/// (`F_OFD_SETLK` and related commands). The kernel's request does not indicate this.
 pub const LOCK_OFD: u32 = 1 << 31;
 
 /// [`FlushRequest`] flag set by the node: `close` has already returned to the caller. Home's reply only
 /// acknowledges earlier writes.
 pub const FLUSH_ASYNC: u32 = 1;
 
-/// [`LockRequest`] flag set by the session: an asynchronous unlock whose caller has already continued. There
-/// is no reply.
+/// [`LockRequest`] flag set by afield on the node: an asynchronous unlock whose caller has already continued.
+/// There is no reply.
 pub const LOCK_ASYNC: u32 = 1 << 30;
 
-/// [`AccessRequest`] mask bit set by the session: if access is granted, the directory becomes the caller's
-/// working directory.
+/// [`AccessRequest`] mask bit set by afield on the node: if access is granted, the directory becomes the
+/// caller's working directory.
 pub const ACCESS_CHDIR: u32 = 1 << 31;
 
 /// Mask bit set together with [`ACCESS_CHDIR`]: the directory is the job's initial working directory,
@@ -359,9 +359,9 @@ pub mod write_flag {
     pub const LOCK_OWNER: u32 = 1 << 1;
     /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 2;
-    /// Write-behind, set by the session: the write has already been reported to the caller as complete. Home
-    /// performs it before handling any later message from the node, and replies only if it fails, is slow, or
-    /// [requests a reply](WANTS_REPLY).
+    /// Write-behind, set by afield on the node: the write has already been reported to the caller as
+    /// complete. Home performs it before handling any later message from the node. Home replies only if the
+    /// write fails, is slow, or [requests a reply](WANTS_REPLY).
     pub const BEHIND: u32 = 1 << 31;
     /// Set by the node: asks home for a reply that states whether later writes may use
     /// [write-behind](BEHIND).
@@ -377,8 +377,8 @@ pub const WRITE_BEHIND_ALLOWED: u32 = 1 << 0;
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
 
-/// Bit of [`ReadRequest::read_flags`], set by the session: home reads into shared memory and replies with a
-/// [`SharedReadReply`].
+/// Bit of [`ReadRequest::read_flags`], set by afield on the node: home reads into shared memory and replies
+/// with a [`SharedReadReply`].
 pub const READ_SHARED: u32 = 1 << 31;
 
 /// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]: asks home to pass the file's descriptor to
@@ -420,8 +420,8 @@ impl FileIoctl {
         Self { command, bytes, sets }
     }
 
-    /// Returns the command of `request`, or `None` if it is unsupported. The reply is then `ENOTTY`, which is
-    /// how programs detect that a file is not a terminal.
+    /// Returns the `ioctl` command of `request`, or `None` if it is unsupported. Unsupported commands fail
+    /// with `ENOTTY`, which is how programs detect that a file is not a terminal.
     pub fn from_request(request: &IoctlRequest) -> Option<Self> {
         let other_sizes =
             ioctl_flag::COMPAT | ioctl_flag::BITS_32 | ioctl_flag::COMPAT_X32 | ioctl_flag::UNRESTRICTED;
@@ -443,7 +443,7 @@ pub mod ioctl_flag {
     pub const UNRESTRICTED: u32 = 1 << 1;
     /// Asks the kernel to retry with the iovecs in the reply.
     pub const RETRY: u32 = 1 << 2;
-    /// A 32-bit command.
+    /// The `ioctl` uses the 32-bit ABI.
     pub const BITS_32: u32 = 1 << 3;
     /// The file is a directory.
     pub const DIRECTORY: u32 = 1 << 4;
@@ -476,12 +476,13 @@ pub const EXPIRE_ONLY: u32 = 1 << 0;
 /// Flag that `execve` adds to an open file's flags when it opens a program (`__FMODE_EXEC`).
 pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 
-/// Bit of an [`OpenRequest`]'s `open_flags`, set by the session: the caller's `open` has already returned.
-/// Home must open the file before handling any later request, and sends no information about its contents.
+/// Bit of an [`OpenRequest`]'s `open_flags`, set by afield on the node: the caller's `open` has already
+/// returned. Home must open the file before handling any later request, and sends no information about the
+/// file's contents.
 pub const OPEN_ASYNC: u32 = 1 << 31;
 
-/// Bit of a [`CreateRequest`]'s `open_flags`, set by the session: if home creates the file, it immediately
-/// takes an exclusive `flock` on it.
+/// Bit of a [`CreateRequest`]'s `open_flags`, set by afield on the node: if the request creates the file,
+/// home immediately takes an exclusive `flock` on it.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
 /// [`Attributes`] flag set by home for the node: reads will not update the atime for the next hour.

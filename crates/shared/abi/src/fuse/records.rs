@@ -332,7 +332,7 @@ records! {
     WriteReply, 8 {
         /// Number of bytes written.
         size: u32,
-        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the session. Zero when
+        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the node. Zero when
         /// passed to the kernel.
         padding: u32,
     }
@@ -357,11 +357,11 @@ records! {
         fragment_size: u32,
         /// Padding; zero.
         padding: u32,
-        /// File system type, sent by home to the session. Zero when passed to the kernel, which supplies its
-        /// own value.
+        /// File system type, sent by home to the node. Zero when passed to the kernel, which supplies its own
+        /// value.
         kind: u32,
-        /// Mount flags (`ST_*`), sent by home to the session. Zero when passed to the kernel, which supplies
-        /// its own value.
+        /// Mount flags (`ST_*`), sent by home to the node. Zero when passed to the kernel, which supplies its
+        /// own value.
         mount_flags: u32,
         /// Reserved; zero.
         spare: [u32; 4],

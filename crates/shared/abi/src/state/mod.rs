@@ -59,7 +59,8 @@ pub enum Outcome {
 pub const CARRIED: [Outcome; 3] = [Outcome::Carried; 3];
 /// The outcomes for state that prevents migration in every direction.
 pub const REFUSED: [Outcome; 3] = [Outcome::Refused; 3];
-/// State that only a native process can have, and that keeps it at home.
+/// The migration outcomes for state that no guest can have: a native process with such state cannot leave
+/// home.
 pub const HOME_ONLY: [Outcome; 3] = [Outcome::Refused, Outcome::Impossible, Outcome::Impossible];
 
 /// One kind of process state, and how migration treats it.

@@ -8,9 +8,9 @@ use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, call, nr, rule};
 
-/// `ioctl` commands that the session must intercept: the node's kernel would handle them itself (`FIONREAD`,
-/// `FIONBIO`, `FIOASYNC`), the argument does not match the command's encoding (`TIOCSIG`), or the argument
-/// contains a pointer (`SIOCGIFCONF`).
+/// `ioctl` commands that afield must intercept with seccomp: the node's kernel would handle them itself
+/// (`FIONREAD`, `FIONBIO`, `FIOASYNC`), the argument does not match the command's encoding (`TIOCSIG`), or
+/// the argument contains a pointer (`SIOCGIFCONF`).
 const COMMANDS: &[u32] = &[
     libc::FIONREAD as u32,
     libc::FIONBIO as u32,
@@ -48,7 +48,7 @@ const TIMERS: &str = "on the node for timers created there";
 const PIPES: &str = "on a pipe of home, the process continues at home";
 const DUPLICATES: &str = "tracked to detect when the last descriptor is closed";
 
-/// Note explaining why `signalfd` is intercepted.
+/// The system call table's explanation of why `signalfd` is intercepted.
 const SIGNALS: &str = "on the node; the process's later reads are intercepted to correct the signal's sender";
 
 pub(super) const ROWS: &[Row] = &[

@@ -8,7 +8,7 @@ use super::Restart::{Fails, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-/// Note explaining why xattr calls are intercepted.
+/// The system call table's explanation of why xattr calls are intercepted.
 const XATTR_NOTE: &str =
     "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
 
@@ -16,7 +16,8 @@ const XATTR_NOTE: &str =
 const DEVICE: u32 = libc::S_IFCHR;
 /// Documentation text for the condition that the mode passed to `mknod` specifies a device.
 const IS_DEVICE: &str = "mode specifies a device";
-/// Note explaining why `mknod` of a device is intercepted.
+/// The system call table's explanation of which file types `mknod` creates directly and which through the
+/// deputy.
 const DEVICES: &str = "FIFOs, sockets and regular files; devices by the deputy";
 
 /// Length of an xattr value: the fourth argument, capped at `XATTR_SIZE_MAX`.
@@ -26,7 +27,7 @@ const ATTRIBUTE: Len = Argument {
     max: 65536,
 };
 
-/// Note explaining how `readlink` treats links in `/proc`.
+/// The system call table's explanation of how `readlink` treats descriptor links in `/proc`.
 const LINKS: &str = "descriptors of home objects show the objects' names";
 
 const FANOTIFY: &str = "its events carry descriptors of home's files; as on a kernel built without it";

@@ -65,7 +65,7 @@ pub enum Class {
 pub enum Interception {
     /// The tracer stops the thread before the call (`SECCOMP_RET_TRACE`).
     Trace,
-    /// The session's syscall supervisor is notified (`SECCOMP_RET_USER_NOTIF`).
+    /// afield's syscall supervisor on the node is notified (`SECCOMP_RET_USER_NOTIF`).
     Notify,
 }
 
@@ -412,7 +412,8 @@ const fn name_of(number: u32) -> &'static str {
     panic!("a row for a call without a name")
 }
 
-/// One more than the largest number in the table.
+/// One more than the highest system call number that afield knows: the length of arrays indexed by call
+/// number.
 pub const NUMBERS: usize = 470;
 
 const AREAS: [&[Row]; 9] = [
@@ -475,8 +476,8 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Returns true if a process making this call should migrate home, where the call works. For the other
-/// unsupported calls, programs already expect that a kernel may lack them.
+/// Returns whether a guest should migrate home to make this system call when a node cannot support it. Other
+/// unsupported calls just fail, because programs already expect that a kernel may lack them.
 pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(

@@ -31,7 +31,8 @@ const CLONE_NEW: u32 = (libc::CLONE_NEWNS
 /// Magic value in the unused sixth argument of `seccomp` that identifies a call injected by the tracer.
 pub const TRACERS_FILTER: u32 = 0x6166_6c64;
 
-/// Resource limits that only home can account for or grant. The file size limit is enforced on both sides.
+/// Resource limits that are read and set at home, because only home can account for or grant these resources.
+/// The file size limit is also enforced on the node.
 pub const HOME_LIMITS: &[u32] = &[libc::RLIMIT_NPROC, libc::RLIMIT_NICE, libc::RLIMIT_FSIZE];
 
 pub(super) const ROWS: &[Row] = &[

@@ -17,7 +17,7 @@ const HOME_SIGNALS: &[u32] = &[
     libc::SIGTTOU as u32,
 ];
 
-/// Note explaining where thread-directed signals are sent.
+/// The system call table's explanation of whether the node or home sends a thread-directed signal.
 const THREADS: &str = "on the node if the target is a guest, otherwise at home";
 
 pub(super) const ROWS: &[Row] = &[

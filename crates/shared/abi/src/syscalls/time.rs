@@ -8,10 +8,10 @@ use super::Restart::NoHandler;
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, Rule, call, nr, rule};
 
-/// Note explaining why arming a timer is intercepted.
+/// The system call table's explanation of why calls that arm a timer are intercepted.
 const TIMERS: &str = "on the node; tracked because its signal may have to interrupt a call at home";
 
-/// `SCHED_FIFO` and `SCHED_RR`, also with `SCHED_RESET_ON_FORK`.
+/// The real-time scheduling policies, `SCHED_FIFO` and `SCHED_RR`, with and without `SCHED_RESET_ON_FORK`.
 const REAL_TIME: &[u32] = &[1, 2, 0x4000_0001, 0x4000_0002];
 
 const OWN_THREAD: Rule = rule(0, Equal(0), Node, "pid is 0");

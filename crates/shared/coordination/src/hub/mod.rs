@@ -109,7 +109,7 @@ enum RequestKind {
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     pending: HashMap<Ticket, PendingRequest>,
-    /// The `find` requests waiting for a service to be published. `reading_log` holds the `log` requests
+    /// The `find` requests waiting for a service to be published. The next field holds the `log` requests
     /// waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
@@ -147,13 +147,13 @@ impl Hub {
         self.locks.tokens_left() == 0
     }
 
-    /// Returns whether a lock request may be blocked only because the hub has run out of [fencing
+    /// Returns whether a lock request may be blocked only because the server has run out of [fencing
     /// tokens](Self::add_tokens).
     pub fn lacks_tokens(&self) -> bool {
         self.locks.lacks_tokens()
     }
 
-    /// Returns the exclusive upper bound of the hub's available fencing tokens.
+    /// Returns the exclusive upper bound of the fencing tokens that this server may issue.
     pub fn tokens_end(&self) -> u64 {
         self.locks.tokens_end()
     }

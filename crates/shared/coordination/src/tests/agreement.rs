@@ -21,7 +21,8 @@ const HOMES: usize = 4;
 /// How long a restarted node refuses to grant locks.
 const RESTART_DELAY: Duration = Duration::from_secs(12);
 
-/// Maximum time for a command to exit after losing its lock, and maximum delay of its in-flight writes.
+/// Maximum time for a simulated command to exit after losing its lock. The next constant bounds the delay of
+/// its in-flight writes.
 const END_TIME_MAX_MS: u64 = 5_000;
 const LATE_TIME_MAX_MS: u64 = 40_000;
 
@@ -61,7 +62,7 @@ impl Node {
     }
 }
 
-/// A simulated home's progress in using the lock.
+/// Whether a simulated home is idle, waiting for the lock or holding it.
 enum State {
     Idle,
     Waits,
@@ -72,7 +73,7 @@ struct Home {
     state: State,
     agreement: Option<Agreement>,
     connections: [Option<u64>; NODES],
-    /// The time at which the home's command exits after losing the lock.
+    /// The time at which the simulated command that ran under the lock exits. Set when the lock is lost.
     ends: Option<Time>,
     /// The time of the home's next action.
     due: Time,
@@ -286,8 +287,8 @@ impl Simulation {
         }
     }
 
-    /// Ends all faults and checks that homes then acquire the lock. While faults last, some seeds leave no
-    /// home with a majority.
+    /// Stops injecting faults and checks that the lock can then be acquired. This cannot be checked earlier,
+    /// because with some seeds no client reaches a majority of the lock servers.
     fn recover(&mut self) {
         let end = self.network.now + RECOVERY_TIME_MAX;
         self.faults = end;
@@ -300,7 +301,8 @@ impl Simulation {
         }
     }
 
-    /// Records the result of a home's operation and closes its connections.
+    /// Records the result of a simulated client's counter operation, and closes the client's connections to
+    /// the lock servers.
     fn finish(&mut self, index: usize, result: RegisterOperation) {
         let now = self.network.now;
         let home = &mut self.homes[index];
@@ -316,7 +318,8 @@ impl Simulation {
         }
     }
 
-    /// Performs a home's next action. A partitioned home can still reach the register.
+    /// Performs the next action of a simulated lock client. A client cut off from the lock servers can still
+    /// access the counter that the lock protects.
     fn act(&mut self, index: usize) {
         let now = self.network.now;
         if self.homes[index].ends.is_some_and(|ends| ends <= now) {

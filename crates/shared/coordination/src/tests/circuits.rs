@@ -21,29 +21,29 @@ struct Simulation {
     hub: Hub,
     now: u64,
     is_call: bool,
-    /// The two clients' endpoints while they exchange messages directly. `in_flight` holds the packets on
-    /// their way to each.
+    /// The two clients' endpoints while they exchange messages directly; `None` while the mailbox server
+    /// relays. The next field holds the packets in flight to each.
     ends: Option<[Endpoint; 2]>,
     in_flight: [VecDeque<Packet>; 2],
-    /// Simulated socket buffers: messages that the mailbox server has not read yet and, in `inbox`, its
-    /// messages to each client.
+    /// Simulated socket buffer of the messages that the mailbox server has not read yet. The next field
+    /// buffers the server's messages to each client.
     outbox: VecDeque<Vec<u8>>,
     inbox: [VecDeque<Vec<u8>>; 2],
-    /// Whether each client is asleep in `poll` and, in `is_watched`, whether its socket to the mailbox server
-    /// has a one-shot wakeup armed.
+    /// Whether each client is asleep in `poll`. The next field says whether a one-shot wakeup is armed on the
+    /// client's socket to the mailbox server.
     sleeps: [bool; 2],
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// Whether the answering client has already read, over the direct channel, the call that the mailbox
-    /// server will deliver next.
+    /// Whether the mailbox server's next delivery repeats a request that the receiving client has already
+    /// read directly from its peer.
     has_next: bool,
     /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
     written: u64,
     received: Vec<u64>,
     answered: u64,
-    /// The call that the server has read but not answered.
+    /// The request that the receiving client has read but not answered.
     serving: Option<u64>,
     lent: u32,
     settled: u32,
@@ -328,7 +328,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// If a caller's endpoint fails, the reply to its call must not be delivered to the next caller.
+/// If a client is lost while its request is being served, the reply must not be delivered to the next
+/// requesting client.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
@@ -370,8 +371,8 @@ fn endpoint_rejects_impossible_input() {
     assert!(Endpoint::new(Role::Sender).handle_packet(packet(1, 0)).is_err());
 }
 
-/// A polling client is woken by a new message, and a server by its own reply if the next call is already
-/// queued.
+/// A new message wakes a polling client. A client that answers requests is also woken when it replies, if the
+/// next request is already queued.
 #[test]
 fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

@@ -36,8 +36,9 @@ const CLIENTS: [Role; 9] = [
 /// Length of the final fault-free phase, in which all clients catch up.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(120);
 
-/// Minimum number of messages stored in each run. Some seeds partition both senders most of the time, so they
-/// send the rest in the fault-free phase.
+/// Minimum number of messages that the mailbox must store in each simulation run. With some seeds both
+/// senders are unreachable most of the time, so they keep sending after faults end until this number is
+/// reached.
 const KEPT_MIN: usize = 21;
 
 #[derive(Debug, Default)]
@@ -60,7 +61,8 @@ struct Simulation {
     hub: Hub,
     clients: Vec<Client>,
     owners: BTreeMap<u64, usize>,
-    /// Number of messages sent. `kept` holds those acknowledged as stored, and `received` those delivered.
+    /// Number of messages sent. The next two fields hold the messages that the mailbox confirmed as stored,
+    /// and those that it delivered.
     sent: u64,
     kept: BTreeSet<u64>,
     received: BTreeSet<u64>,

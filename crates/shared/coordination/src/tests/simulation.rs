@@ -36,14 +36,14 @@ impl Random {
     }
 }
 
-/// An operation performed on the register under the lock.
+/// A simulated client's operation on the shared counter that the lock protects.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RegisterOperation {
     /// A read that returned this value.
     Read(u64),
-    /// An increment from this previous value.
+    /// An increment of the shared counter, which had this value before.
     Increment(u64),
-    /// An operation without effect, because the register rejected it or the client exited.
+    /// An operation without effect, because the lock-protected counter rejected it or the client exited.
     Nothing,
 }
 
@@ -79,10 +79,10 @@ pub struct Register {
 enum State {
     Idle,
     Waits,
-    /// The client holds the lock with this fencing token and has not read the register yet.
+    /// The client holds the lock with this fencing token and has not read the shared counter yet.
     Holds(u64),
-    /// The client has a fencing token and the value that it read. It writes next, which may be rejected if it
-    /// has unknowingly lost the lock.
+    /// The client has a fencing token and the counter value that it read. Its next step is a write, which may
+    /// be rejected if the client has unknowingly lost the lock.
     HasRead(u64, u64),
 }
 
@@ -93,7 +93,7 @@ struct Client {
     is_cut_off: bool,
     /// Messages from the coordination server that the client has not read yet.
     inbox: VecDeque<String>,
-    /// Index in the history of the client's current register operation.
+    /// Index of the client's unfinished counter operation in the history that is checked for linearizability.
     call: Option<usize>,
 }
 
@@ -192,7 +192,7 @@ impl Simulation {
         }
     }
 
-    /// Records the result of a client's register operation in the history.
+    /// Records the result of a client's access to the lock-protected counter, for the linearizability check.
     fn finish(&mut self, index: usize, result: RegisterOperation) {
         if let Some(call) = self.clients[index].call.take() {
             let process = self.history[call].0;
@@ -232,8 +232,8 @@ impl Simulation {
         self.clients[index] = self.connect();
     }
 
-    /// Performs a client's next action. A partitioned client can still reach the register, which models an
-    /// in-flight write.
+    /// Performs a simulated client's next action. A client cut off from the lock server can still access the
+    /// protected counter, which models a write that is already in flight.
     fn act(&mut self, index: usize) {
         let client = &mut self.clients[index];
         if !client.is_cut_off {

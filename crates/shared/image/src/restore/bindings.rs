@@ -26,12 +26,14 @@ pub enum Binding {
     },
     /// A duplicate of descriptor `of`, which an earlier [`Binding::ProcFile`] has reopened.
     Duplicate { number: u32, of: u32, flags: u32 },
-    /// The epoll registration of a signalfd, which reports the signals of the process that has added it.
+    /// A signalfd's registration in an epoll instance. The restored process must add it itself, because epoll
+    /// reports the signals of the process that added the signalfd.
     SignalWatch {
         epoll: u32,
         registration: (u32, u32, u64),
     },
-    /// Signal-driven I/O. `owner` is `F_OWNER_TID` or `F_OWNER_PID` if the process is the owner.
+    /// The signal-driven I/O settings of descriptor `number`. `owner` is `F_OWNER_TID` or `F_OWNER_PID` if
+    /// the signals go to the restored process.
     Signals {
         number: u32,
         owner: Option<i32>,
@@ -41,8 +43,8 @@ pub enum Binding {
 }
 
 impl Image {
-    /// Reopens `/proc/PID/NAME` in the restored process. Returns false if the name belongs to a thread that
-    /// has exited.
+    /// Records that the restored process must reopen `/proc/PID/NAME` as descriptor `number`. Returns false
+    /// if the name belongs to a thread that has exited.
     pub fn bind_proc_file(&mut self, number: u32, name: &str, flags: u32, offset: u64) -> bool {
         let (thread, path) = match name.strip_prefix("task/") {
             None => (Some(0), format!("self/{name}")),
@@ -62,7 +64,8 @@ impl Image {
         thread.is_some()
     }
 
-    /// Repeats an epoll instance's signalfd registrations in the restored process.
+    /// Records which of an epoll instance's registrations are for signalfds, so that the restored process
+    /// adds them again itself.
     pub fn bind_signal_watches(&mut self, epoll: u32, registrations: &[(u32, u32, u64)], signalfds: &[u32]) {
         let bound = registrations
             .iter()

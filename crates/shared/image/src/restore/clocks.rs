@@ -6,7 +6,8 @@ use crate::error::{Error, Step};
 use crate::restore::Restore;
 
 impl Restore {
-    /// Returns once the clocks of the process have reached those of its image.
+    /// Ensures that the restored process's clocks are not behind the values in its image. Sleeps through a
+    /// small lag, and otherwise moves the process into a new time namespace.
     ///
     /// Must run while the process has one thread, which `setns` requires.
     pub(super) fn restore_clocks(&mut self) -> Result<(), Error> {

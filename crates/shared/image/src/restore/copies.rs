@@ -12,8 +12,8 @@ use crate::sys::memory::Span;
 const STEP: &str = "restoring a removed file";
 
 impl Restore {
-    /// Replaces the anonymous memory that has received a deleted file's pages with a private mapping of a
-    /// memfd, for each such mapping.
+    /// Moves the restored pages of each deleted-file mapping from anonymous memory into a memfd, and maps
+    /// that memfd privately at the same address.
     pub(super) fn back_copies(&mut self) -> Result<(), Error> {
         let copied = self
             .image

@@ -20,7 +20,8 @@ pub(super) struct Layout {
     pub(super) scratch: Span,
     /// Location of this kernel's vDSO.
     pub(super) vdso: Span,
-    /// The source's vDSO with its data pages, and the address of its code, if it has to be copied.
+    /// The address range of the source machine's vDSO, including its data pages, and the address of its code.
+    /// `None` unless that vDSO has to be copied.
     pub(super) foreign: Option<(Span, u64)>,
 }
 

@@ -139,8 +139,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Makes `call(start, length, argument)` for each mapping whose flags within `mask` are `value`. Returns
-    /// whether all succeeded.
+    /// Injects the system call `call(start, length, argument)` for each mapping with `flags & mask == value`.
+    /// Returns whether all calls succeeded.
     fn call_where(&mut self, (mask, value): (u32, u32), call: i64, argument: u64) -> Result<bool, Error> {
         let mappings = self.image.mappings.iter();
         let calls: Vec<Call> = mappings

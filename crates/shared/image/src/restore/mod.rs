@@ -44,7 +44,7 @@ pub struct Restore {
     injector: Injector,
     layout: Layout,
     image: Image,
-    /// Descriptors of mapped files.
+    /// The restored process's descriptor for each of the image's mapped files.
     files: Vec<i32>,
     /// Descriptors of mapped files that stay open after the restore.
     kept_files: Vec<i32>,
@@ -171,7 +171,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Writes a chunk produced by [`crate::Pages`].
+    /// Writes a chunk of memory pages, produced by [`crate::Pages`], into the process being restored.
     ///
     /// # Errors
     /// Fails if the chunk is malformed or refers to memory that is not in the image.

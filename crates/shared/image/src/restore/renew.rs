@@ -1,4 +1,4 @@
-//! Updates a pre-copied process to a later image of the same process.
+//! Brings a process that has received pre-copied memory up to date with a newer image of the source process.
 
 use std::fs::File;
 
@@ -16,7 +16,7 @@ use crate::sys::memory::Span;
 /// `MADV_GUARD_REMOVE`
 const GUARD_REMOVE: u64 = 103;
 
-/// The change that an address range needs to match the later image.
+/// How the mapping of an address range has changed since pre-copying began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     /// The range is no longer mapped.
@@ -29,7 +29,7 @@ enum Change {
 }
 
 impl Restore {
-    /// Returns the descriptor of `file` if it was already opened for the previous image.
+    /// Returns the descriptor of `file` if this restore already has it open with sufficient access.
     pub fn descriptor_of(&self, file: &MappedFile) -> Option<i32> {
         let is_it = |known: &MappedFile| {
             (known.device, known.inode, &known.path) == (file.device, file.inode, &file.path)
@@ -39,9 +39,11 @@ impl Restore {
         self.files.get(index).copied()
     }
 
-    /// Updates the address space to a later image that [`crate::Tracking::finish`] has annotated, preserving
-    /// the pages that are still valid. `files` is as for [`Restore::begin`], reusing descriptors from
-    /// [`Restore::descriptor_of`] where available.
+    /// Updates the partly restored address space to a newer image of the same process, keeping the pre-copied
+    /// pages that are still valid.
+    ///
+    /// [`crate::Tracking::finish`] must have recorded the populated ranges in `image`. `files` is as for
+    /// [`Restore::begin`], reusing descriptors from [`Restore::descriptor_of`] where available.
     ///
     /// # Errors
     /// After an error the process is unusable.
@@ -86,7 +88,8 @@ impl Restore {
         self.drop_absent()
     }
 
-    /// Removes the previous image's guard regions. The new image's are installed later.
+    /// Removes the guard regions of `former`, the image used for pre-copying. Those of the current image are
+    /// installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
         let guards = former.mappings.iter().flat_map(|mapping| &mapping.guards);
         let calls: Vec<Call> = guards
@@ -95,7 +98,8 @@ impl Restore {
         self.injector.run(&self.caller, &calls).map(drop)
     }
 
-    /// Returns the differences from the previous image's address space, in ascending order.
+    /// Returns the address ranges whose mappings have changed since the earlier image `former`, in ascending
+    /// order.
     fn changes(&self, former: &Image) -> Vec<(Span, Change)> {
         let ends = |mappings: &[Mapping]| -> Vec<u64> {
             let ours = mappings.iter().filter(|mapping| !mapping.is_kernel());

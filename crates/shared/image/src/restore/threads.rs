@@ -283,12 +283,13 @@ impl Restore {
         })
     }
 
-    /// Injects and interrupts a `poll` with all its entries disabled, to recreate the kernel's restart state.
-    /// Descriptors served by home would report `POLLERR` before the thread runs. The kernel reads the entries
-    /// again when it restarts the call.
+    /// Injects a `poll` and interrupts it, to recreate the kernel's restart state.
+    ///
+    /// All `pollfd` entries are disabled meanwhile, because descriptors served by home report `POLLERR` until
+    /// the thread runs. The kernel reads the real entries when it restarts the call.
     fn begin_poll(&mut self, caller: &Caller, mut call: Call) -> Result<i64, Error> {
         const STEP: &str = "restarting poll";
-        /// The default of `fs.nr_open`.
+        /// Maximum number of `pollfd` entries read from the process: the default of `fs.nr_open`.
         const ENTRIES_MAX: u32 = 1 << 20;
         let [address, count, left_ms, ..] = call.arguments;
         let mut entries = vec![0; (count as u32).min(ENTRIES_MAX) as usize * size_of::<libc::pollfd>()];
@@ -310,7 +311,8 @@ impl Restore {
         Ok(result)
     }
 
-    /// Restores the leader's timed wait, then has the leader unmap the scratch memory.
+    /// Restores the main thread's interrupted timed wait, then unmaps the scratch memory used for injected
+    /// calls. Returns the registers with which that thread resumes.
     fn unmap_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
         let registers = self.begin_wait(thread, leader)?;
         self.injector.forget_stub();

@@ -20,7 +20,8 @@ use crate::sys::memory::{self, Span};
 
 const STEP: &str = "connecting the vDSO";
 
-/// Limits the work that a peer's damaged vDSO can cause. Real ones have a few dozen symbols.
+/// Maximum number of symbols read from a vDSO, which bounds the work for a corrupt one from a peer. A real
+/// vDSO has a few dozen.
 const SYMBOLS_MAX: usize = 1024;
 
 /// Names and offsets of the functions that a vDSO exports.
@@ -43,7 +44,8 @@ fn function(vdso: &[u8], name: &str) -> Option<u64> {
     found.map(|(_, offset)| offset)
 }
 
-/// Makes the functions of `vdso` jump to their trampolines in the page below it.
+/// Patches the functions in `vdso`, a copy of another kernel's vDSO, to jump to trampolines in the page below
+/// it. These lead to this kernel's implementation.
 fn redirect(vdso: &mut [u8]) -> Option<()> {
     functions(vdso)?.next()?;
     for (index, (name, _)) in VDSO_CALLS.iter().enumerate() {
@@ -60,7 +62,8 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
 }
 
 impl Restore {
-    /// Maps memory for the copy of the source's vDSO, unless this kernel's is identical and takes its place.
+    /// Maps memory for a copy of the source machine's vDSO. Does nothing if this kernel's vDSO is identical
+    /// and is used instead.
     pub(super) fn map_foreign_vdso(&mut self) -> Result<(), Error> {
         let Some((area, _)) = self.layout.foreign else {
             return Ok(());
@@ -74,8 +77,9 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Writes the copy of the source's vDSO and the page of trampolines that redirect the program's vDSO
-    /// calls to this kernel. Neither depends on the process's memory contents, which a trial restore omits.
+    /// Writes the copy of the source machine's vDSO, and the page of trampolines that redirect the program's
+    /// vDSO calls to this kernel. This does not need the process's memory contents, so it also works in a dry
+    /// run that omits them.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {

@@ -264,7 +264,7 @@ impl Running {
         moved
     }
 
-    /// Restores the moved program into its mock deputy.
+    /// Moves the program back: restores it into the shell process that `depart` left behind as a mock deputy.
     pub fn come_home(&self, moved: Self, directory: &Directory) {
         let held = StoppedProcess::stop(moved.pid).unwrap();
         let image = held.capture();

@@ -60,7 +60,8 @@ pub enum CloseReason {
     /// One side closed the session.
     #[error("the other side closed the link")]
     Closed,
-    /// The grace period expired without a connection, or reconnecting is impossible.
+    /// The session is lost: it stayed disconnected for longer than the grace period, or reconnecting is
+    /// impossible.
     #[error("{0}")]
     Dead(String),
     /// The peer violated the protocol.
@@ -85,7 +86,7 @@ pub enum RedialError {
     /// Temporary failure; a later attempt may succeed.
     #[error("{0}")]
     Temporary(String),
-    /// Permanent failure.
+    /// Reconnecting failed permanently; further attempts would fail too.
     #[error("{0}")]
     Permanent(String),
 }
@@ -171,7 +172,7 @@ struct Inner {
     closing_until: Option<Instant>,
     /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
-    /// Whether the maintenance thread has started and, in `finished`, whether it has exited.
+    /// Whether the maintenance thread has started. `finished` is set when it exits.
     maintenance_started: bool,
     finished: bool,
     /// The reason the last connection or reconnection attempt failed.
@@ -496,9 +497,11 @@ impl Carrier {
             .wait_timeout_while(inner, 2 * CLOSE_TIMEOUT, waits);
     }
 
-    /// Offers an incoming connection for resuming this session, on a node. `secure` turns it into a stream by
-    /// the given deadline. A separate thread authenticates the peer as home; the current connection is left
-    /// alone until that succeeds.
+    /// Handles an incoming connection that asks to resume this session on a node. `secure` must set up the
+    /// connection's byte stream by the deadline passed to it.
+    ///
+    /// A separate thread authenticates the peer as home; the current connection is left alone until that
+    /// succeeds.
     pub fn offer(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>> + Send + 'static) {
         if self.shared.candidates.fetch_add(1, Ordering::SeqCst) >= CANDIDATES_MAX {
             self.shared.candidates.fetch_sub(1, Ordering::SeqCst);
@@ -532,8 +535,9 @@ pub enum CarrierError {
     Timeout,
 }
 
-/// Returns how a frame that accompanies another may be reordered. Invalidations must not overtake the file
-/// data they invalidate; stream updates may, since they never refer to bulk data frames.
+/// Returns the reordering class of a frame that is piggybacked on another. Invalidations must not overtake
+/// the file data they invalidate. Socket and pipe state updates may overtake bulk data, since they never
+/// refer to it.
 fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
@@ -664,8 +668,8 @@ impl Shared {
         inner
     }
 
-    /// Lets a bulk writer read pending acknowledgements, unless another thread is reading. Retaining sent
-    /// data for longer costs memory and CPU cache locality.
+    /// Reads pending acknowledgements if much data is unacknowledged and no other thread is reading. Writers
+    /// of large frames call this to free sent data early, which saves memory and CPU cache.
     fn poll_acknowledgements(&self) {
         if self.lock().core.unacknowledged_bytes() >= UNACKNOWLEDGED_BYTES_HIGH
             && let Ok(turn) = self.read_buffer.try_lock()

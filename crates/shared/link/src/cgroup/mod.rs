@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 pub use files::LimitFile;
 
-/// Version 1 reports "no limit" as this number.
+/// The value by which cgroup v1 reports that there is no memory limit.
 const UNLIMITED_V1: u64 = 0x7fff_ffff_ffff_f000;
 
 /// The directories of the control groups of a process and of their ancestors.
@@ -18,7 +18,7 @@ pub struct Groups(Vec<PathBuf>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     pub limit_bytes: u64,
-    /// The part of the limit that is not available. Reclaimable page cache counts as available.
+    /// Memory usage that counts against the limit, excluding reclaimable page cache.
     pub used_bytes: u64,
 }
 
@@ -85,7 +85,7 @@ impl Groups {
         self.0.iter().any(|own| own == directory)
     }
 
-    /// Returns the lowest CPU quota, in CPUs.
+    /// Returns the lowest CPU quota among the process's cgroups and their ancestors, in CPUs.
     pub fn cpus(&self) -> Option<f64> {
         let quota = |group: &PathBuf| {
             let (quota, period) = match field(group, "cpu.max", 0) {

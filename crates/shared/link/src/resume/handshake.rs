@@ -64,8 +64,11 @@ impl Handshake {
         }
     }
 
-    /// Starts home's side of resuming a session, after `received` frame fragments. Each attempt must use a
-    /// higher epoch than the last, starting at [`ConnectionParameters::EPOCH_FIRST`] + 1.
+    /// Starts home's side of the handshake that resumes a session. `received` is the number of frame
+    /// fragments that home has received so far.
+    ///
+    /// Each attempt must use a higher `epoch` than the last, starting at
+    /// [`ConnectionParameters::EPOCH_FIRST`] + 1.
     pub fn home_resumes(limits: Limits, secret: Secret, epoch: u64, received: u64, nonce: Nonce) -> Self {
         let resume = Resume::new(&limits, epoch, received, nonce);
         Self {
@@ -94,7 +97,7 @@ impl Handshake {
         }
     }
 
-    /// Returns the opening message to send; empty on the node.
+    /// Returns the handshake's first message, which home sends. Returns no bytes on the node.
     pub fn begin(&self) -> Vec<u8> {
         match &self.side {
             Side::HomeNew => Begin::new(&self.limits).as_bytes().to_vec(),

@@ -16,7 +16,7 @@ const PREALLOCATED_BYTES_MAX: usize = (1 << 20) + (4 << 10);
 #[derive(Debug)]
 struct Partial {
     frame: Frame,
-    /// Length of the complete payload.
+    /// The length that the frame's payload will have once all its fragments have arrived.
     length: usize,
 }
 
@@ -34,8 +34,8 @@ pub struct Inbox {
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
-    /// Flow-control totals in bytes: frames that have begun to arrive, frames consumed, and credit returned
-    /// to the peer.
+    /// Total size of all frames that have begun to arrive, for flow control. Of these bytes, `taken_bytes`
+    /// have been consumed, and `credited_bytes` have been reported to the peer as consumed.
     begun_bytes: u64,
     taken_bytes: u64,
     credited_bytes: u64,
@@ -111,8 +111,8 @@ impl Inbox {
         !self.ready.is_empty()
     }
 
-    /// Returns true if an acknowledgement and credit update is due: after a sixteenth of the window or, if
-    /// `idle`, after any progress.
+    /// Returns true if the peer should be sent an acknowledgement and new flow-control credit. That is due
+    /// once a sixteenth of the window has been received or consumed or, if `idle`, after any progress.
     pub fn is_update_due(&self, idle: bool) -> bool {
         let taken = self.taken_bytes - self.credited_bytes;
         if idle {

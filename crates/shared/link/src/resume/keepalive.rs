@@ -8,7 +8,8 @@ use super::{Limits, Time};
 /// scheduling delay, so finding the minimum round-trip time takes many.
 const FIRST_PINGS: u64 = 50;
 
-/// Delay between a pong and the next ping during the initial burst.
+/// Delay between a pong and the next ping during the burst of pings that measures a new connection's
+/// round-trip time.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
 /// Keepalive state of a connection. Any received byte counts as a sign of life; prolonged silence ends the
@@ -24,8 +25,8 @@ pub struct Keepalive {
     /// Number and send time of the outstanding ping.
     outstanding_ping: Option<(u64, Time)>,
     number_last: u64,
-    /// Round-trip time, smoothed as in TCP (gain 1/8), and its minimum on this connection. The previous
-    /// connection's values remain until the first new sample.
+    /// Round-trip time, smoothed as in TCP (gain 1/8); `least` is the minimum on this connection. After a
+    /// reconnection, both keep their old values until the first new sample.
     smoothed: Option<Duration>,
     least: Option<Duration>,
     /// Number of round-trip samples on this connection.

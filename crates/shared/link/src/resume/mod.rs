@@ -59,10 +59,12 @@ pub enum Class {
     /// contents. Later frames may overtake it. It never overtakes an ordered frame or a data frame of the
     /// same stream.
     Data {
-        /// Identifies the recipient. Streams share the link's bandwidth evenly.
+        /// Identifies the process that the data is for. Each such stream gets an equal share of the link's
+        /// bandwidth.
         stream: u32,
     },
-    /// An ordered frame that overtakes nothing. Used to invalidate the contents of earlier data frames.
+    /// An in-order frame that does not overtake even bulk data. Used for cache invalidations, which must
+    /// arrive after the file data that they invalidate.
     Fence,
 }
 
@@ -75,7 +77,8 @@ pub struct Limits {
     pub ordered_bytes_max: usize,
     /// Maximum total size of data frames queued for sending.
     pub data_bytes_max: usize,
-    /// Maximum size of a frame that may use `small_reserve_bytes` while larger frames have to wait.
+    /// Maximum size of a frame that counts as small. When the send queue is full, small frames may still use
+    /// `small_reserve_bytes` of extra space.
     pub small_bytes_max: usize,
     /// Queue space beyond `ordered_bytes_max` that only small frames may use.
     pub small_reserve_bytes: usize,
@@ -83,7 +86,7 @@ pub struct Limits {
     pub unsent_bytes_max: usize,
     /// Maximum fragment size, at most 60 KiB.
     pub fragment_bytes_max: usize,
-    /// Round-robin quantum: the bytes that the ordered queue or a stream may send per turn.
+    /// Round-robin quantum: the bytes that each of the link's send queues may send per turn.
     pub quantum_bytes: usize,
     /// Time between pings.
     pub ping_interval: Duration,
@@ -151,7 +154,7 @@ pub enum Phase {
     Up,
     /// The peer closed the session cleanly. Frames it sent earlier can still be read.
     Closed,
-    /// The grace period expired without a connection.
+    /// The session has ended because it stayed disconnected for longer than the grace period.
     Dead,
 }
 
@@ -195,7 +198,8 @@ pub struct Core {
     outbox: Outbox,
     inbox: Inbox,
     keepalive: Keepalive,
-    /// Queued control records, which have no sequence numbers, and how many of their bytes have been sent.
+    /// Encoded control records (credit, ping, pong, close) waiting to be sent; they have no sequence numbers.
+    /// The first `control_sent` bytes have already been written.
     control: Vec<u8>,
     control_sent: usize,
     /// Progress of a local close. 0: open; 1: requested; 2: close record queued.

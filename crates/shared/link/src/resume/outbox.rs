@@ -27,12 +27,13 @@ use crate::frame::HEADER_BYTES;
 struct QueuedFrame {
     /// The encoded frame, including its header.
     bytes: Vec<u8>,
-    /// Number of bytes already fragmented.
+    /// Number of this frame's bytes that have already been copied into the send buffer as fragments.
     fragmented_bytes: usize,
-    /// The peer's reassembly slot for this frame; 0 for ordered frames.
+    /// The id by which the peer matches up this frame's fragments for reassembly; 0 for frames that are
+    /// delivered in order.
     slot: u32,
-    /// For a data frame: the number of ordered frames, counted from session start, that must finish before it
-    /// starts.
+    /// For a bulk data frame: how many in-order frames the session had queued before it. All of them must be
+    /// fully fragmented before this frame starts.
     after: u64,
     /// Whether the frame counts towards `ordered_in` and `ordered_out`, the counters that keep bulk data from
     /// overtaking earlier ordered frames.
@@ -45,7 +46,7 @@ impl QueuedFrame {
     }
 }
 
-/// The queue of data frames for one receiver.
+/// The queue of bulk data frames for one receiving process.
 #[derive(Debug)]
 struct Stream {
     key: u32,
@@ -59,7 +60,7 @@ struct Stream {
 enum Next {
     Ordered,
     Data,
-    /// No frame is eligible now.
+    /// No queue has a frame that can be sent now.
     Nothing,
 }
 
@@ -69,12 +70,13 @@ pub struct Outbox {
     limits: Limits,
     ordered: VecDeque<QueuedFrame>,
     ordered_bytes: usize,
-    /// Bytes that the ordered queue may still send before a stream gets a turn.
+    /// Bytes of in-order frames that may still be sent before bulk data gets a turn (deficit round robin).
     ordered_deficit: usize,
-    /// Streams with queued frames, in round-robin order.
+    /// The non-empty queues of bulk data frames, one per receiving process, in round-robin order.
     streams: VecDeque<Stream>,
     data_bytes: usize,
-    /// Cumulative counts of ordered frames queued and fully fragmented.
+    /// Total number of in-order frames ever queued. `ordered_out` counts those that have been fully
+    /// fragmented.
     ordered_in: u64,
     ordered_out: u64,
     slot_last: u32,
@@ -84,15 +86,16 @@ pub struct Outbox {
     lengths: VecDeque<u32>,
     /// The sequence number of the first record in `send_buffer`.
     base: u64,
-    /// Count and total size of the records in `send_buffer` that were fully sent on this connection.
+    /// Number of records in `send_buffer` that were fully sent on this connection. `sent_bytes` is their
+    /// total size.
     sent: usize,
     sent_bytes: usize,
     /// Bytes already sent of the current, partially sent record.
     sent_part: usize,
     /// One past the highest sequence number fully sent on any connection.
     sent_end: u64,
-    /// Flow-control totals in bytes: frames whose transmission has begun, and frames that the peer reports as
-    /// consumed.
+    /// Total size of all frames whose transmission has begun, for flow control. `taken_bytes` is the part
+    /// that the peer has reported as consumed.
     begun_bytes: u64,
     taken_bytes: u64,
     /// The peer's receive window in bytes.
@@ -246,7 +249,8 @@ impl Outbox {
         outstanding == 0 || outstanding + length as u64 <= self.window
     }
 
-    /// Fragments eligible frames until `unsent_bytes_max` bytes are ready to send.
+    /// Moves queued frames into the send buffer as fragments, until it holds `unsent_bytes_max` unsent bytes
+    /// or no frame may be sent yet.
     pub fn fragment(&mut self, received: u64) {
         while self.unsent_bytes() < self.limits.unsent_bytes_max {
             match self.next() {
@@ -292,7 +296,8 @@ impl Outbox {
         }
     }
 
-    /// Selects the queue to serve next. For `Data`, the eligible stream is at the front of `streams`.
+    /// Selects the queue that supplies the next fragment. If it is a bulk data queue (`Data`), also rotates
+    /// it to the front of `streams`.
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,
@@ -352,7 +357,8 @@ impl Outbox {
         length
     }
 
-    /// Fragments a whole frame directly from its parts.
+    /// Copies a whole frame (`head`, then `parts`) into the send buffer as fragments, without queueing it
+    /// first.
     fn fragment_whole_frame(
         &mut self,
         length: usize,

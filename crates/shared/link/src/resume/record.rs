@@ -26,7 +26,7 @@ pub const FIRST: u8 = 1;
 /// Marks the last fragment of a frame.
 pub const LAST: u8 = 2;
 
-/// The type of a record.
+/// The type of a record on a link's connection: a frame fragment or one of the control messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RecordKind {
@@ -107,7 +107,7 @@ impl Head {
         self.flags
     }
 
-    /// Returns the reassembly slot of the fragment's frame.
+    /// Returns the id that tells the receiver which partly reassembled frame this fragment belongs to.
     pub fn slot(&self) -> u32 {
         self.slot.get()
     }

@@ -1,5 +1,5 @@
-//! The retransmission buffer: a byte queue of reused chunks. Sent data stays in a small, cache-hot set of
-//! memory, however much has passed through the queue and however long it once was.
+//! The retransmission buffer: a byte queue made of reusable chunks. Reusing them keeps the working set small
+//! and in the CPU cache, even after heavy traffic or a long backlog.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,8 +7,8 @@ use std::ops::Range;
 
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum number of empty chunks retained for reuse: enough for a busy link's turnover, and fewer for an
-/// idle link.
+/// Maximum number of empty chunks that the send buffer retains for reuse, sized for a busy link. An idle link
+/// retains only `SPARE_IDLE`.
 const SPARE_MAX: usize = 32;
 const SPARE_IDLE: usize = 1;
 

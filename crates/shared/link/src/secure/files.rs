@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use thiserror::Error;
 
-/// Maximum size of a key or trust file.
+/// Maximum size of a file that holds a private key or a list of trusted peers.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Error from accessing a key or trust file.
+/// Error from accessing a file that holds a private key or a list of trusted peers.
 #[derive(Debug, Error)]
 pub enum FileError {
     /// The file cannot be read or written.
@@ -54,9 +54,9 @@ impl FileError {
 /// The access that users other than the owner may have to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OthersAccess {
-    /// No access.
+    /// Users other than the owner may neither read nor write the file.
     Nothing,
-    /// Read-only access.
+    /// Users other than the owner may read the file, but not write it.
     Read,
 }
 

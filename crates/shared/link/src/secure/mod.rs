@@ -42,7 +42,7 @@ pub enum SecureError {
     OtherKey {
         /// The key that the node presented.
         found: Fingerprint,
-        /// The pinned key.
+        /// The key that home has pinned for this node.
         expected: Fingerprint,
     },
     /// A TLS protocol error or incompatibility.

@@ -1,4 +1,4 @@
-//! Handshakes and records between two ends on loopback.
+//! Tests TLS handshakes and encrypted data transfer over loopback.
 
 use std::io::{ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};

@@ -15,7 +15,7 @@ pub struct Owner {
     pub kind: i32,
     /// The id of the I/O signals' receiver in the caller's pid namespace; 0 if there is none.
     pub id: i32,
-    /// The signal; 0 for a plain `SIGIO`.
+    /// The signal sent when I/O becomes possible (`F_SETSIG`); 0 for a plain `SIGIO`.
     pub signal: i32,
 }
 

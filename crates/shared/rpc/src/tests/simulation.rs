@@ -136,7 +136,7 @@ struct Node {
     clock: Clock,
     /// The incarnation number, incremented by each crash.
     incarnation: u32,
-    /// The time of the scheduled wakeup.
+    /// The simulated time at which this client's or server's timers are next handled.
     wake_us: Option<u64>,
     /// A client's outstanding calls, with their arguments.
     calls: HashMap<CallId, u64>,
@@ -241,7 +241,8 @@ impl Simulator {
             .push(Reverse((self.now_us + after_us, self.sequence, what)));
     }
 
-    /// Runs `events` events with faults, then continues without faults until the queue is empty.
+    /// Runs the simulation until its event queue is empty. Faults are injected only during the first `events`
+    /// events.
     fn run(&mut self, events: u64) {
         while let Some(Reverse((time, _, what))) = self.queue.pop() {
             self.now_us = time;

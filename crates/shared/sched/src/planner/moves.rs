@@ -27,8 +27,8 @@ const COOLDOWN: Duration = Duration::from_secs(3);
 /// Minimum time before the first migration of a program whose CPU usage is known from earlier runs.
 const COOLDOWN_PROFILED: Duration = Duration::from_millis(500);
 
-/// How long a machine must be free before it becomes a migration target. A build tool starts its next program
-/// soon after one exits.
+/// How long a machine must have had a free CPU before it becomes a migration target. Shorter gaps do not
+/// count, because a build tool starts its next program soon after one exits.
 const FREE_TIME_MIN: Duration = Duration::from_millis(200);
 
 /// Back-off for all migrations after one fails. Doubles with each consecutive failure.
@@ -37,13 +37,14 @@ const BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum back-off after failed migrations.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Minimum ratio of a program's remaining time on its current machine to that on the target.
+/// A program migrates only if its expected remaining time on its current machine is at least this many times
+/// that on the target.
 const GAIN_FACTOR: f64 = 1.2;
 
 /// Minimum number of seconds that a migration must save.
 const GAIN_SECONDS_MIN: f64 = 0.5;
 
-/// Initial estimate of a migration's cost, in seconds.
+/// Assumed duration of a migration, in seconds, until one has been measured.
 const MOVE_SECONDS: f64 = 0.5;
 
 /// Minimum CPU demand of a migration candidate, in thousandths of a CPU.
@@ -128,7 +129,7 @@ impl Planner {
         Some(relocation)
     }
 
-    /// Reports the result of the current migration: its cost, or `None` if it failed.
+    /// Records the result of the current migration: the time that it cost, or `None` if it failed.
     pub fn relocated(&mut self, cost: Option<Duration>, now: Duration) {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;

@@ -12,7 +12,8 @@ use afield_proto::messages::{FromDeputy, ToDeputy};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Maximum time that a migrating guest stays paused while its peers read its buffered writes.
+/// Maximum time that a migrating guest stays paused while its buffered output drains to the other ends of its
+/// connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A deputy's messages to its guest, buffered during a migration.
@@ -20,7 +21,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct BufferedMessages(Vec<FromDeputy>);
 
 impl BufferedMessages {
-    /// Buffers a message addressed to the guest. Returns any other message.
+    /// Buffers a deputy's message for its migrating guest: a signal, a readiness event or a notice that it
+    /// was continued. Returns any other message to the caller.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
             FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Continued => {
@@ -148,7 +150,8 @@ impl Migration<'_> {
         self.notify_parent();
     }
 
-    /// Notifies the parent's deputy that this child is now an ordinary process to wait for.
+    /// Notifies the deputy of the guest's parent that the guest has migrated home, and must now be waited for
+    /// as an ordinary child.
     fn notify_parent(&self) {
         let agent = self.source.agent.get().and_then(Weak::upgrade);
         let (Some(parent), Some(agent)) = (self.deputy.parent, agent) else {
@@ -161,7 +164,8 @@ impl Migration<'_> {
         }
     }
 
-    /// Returns the deputy to the source's session, and delivers its queued messages there.
+    /// After a failed migration, gives the deputy's channel back to the session with the guest's original
+    /// node. The deputy's buffered messages are delivered there.
     pub(super) fn take_back(&self, target: Option<&Arc<Session>>) {
         let deputy = &self.deputy;
         let _heard = lock(&deputy.incoming);
@@ -183,7 +187,8 @@ impl Migration<'_> {
         self.deliver(self.source, news);
     }
 
-    /// Delivers the deputy's buffered messages, in order, to the session that has the guest.
+    /// Has `session`, which now runs the guest, handle the messages that the deputy sent during the
+    /// migration, in order.
     fn deliver(&self, session: &Arc<Session>, news: BufferedMessages) {
         for message in news.0 {
             if let Err(error) = session.handle_message(&self.deputy, 0, message, None) {

@@ -40,7 +40,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Translates the deputy's record-locked files to the target session's FUSE inode numbers.
+    /// Updates the list of files on which the deputy holds record locks, replacing the source node's FUSE
+    /// inode numbers with the target node's.
     pub(super) fn renumber_locks(&self, target: &Session) {
         let former = std::mem::take(&mut lock(&self.deputy.status).source_lock_files);
         if former.is_empty() {

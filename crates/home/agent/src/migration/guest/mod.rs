@@ -76,8 +76,8 @@ impl<'a> Guests<'a> {
         Ok(Snapshot { guest, image })
     }
 
-    /// Makes a guest's open or mapped file usable after it leaves its node: sends the deputy the descriptor,
-    /// or finds a path that the target can open.
+    /// Keeps an open or mapped file usable after the guest leaves its node. Either sends the deputy a
+    /// descriptor for the file, or finds a path by which the target node can open it.
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
         match (object, &self.aliases) {
             // The guest may have received it from another guest, and not used it yet.

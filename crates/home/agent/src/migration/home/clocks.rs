@@ -10,10 +10,11 @@ use afield_image::{Clocks, Image};
 
 use crate::migration::ReturnReason;
 
-/// `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
+/// Mask of the capabilities needed to set up a time namespace: `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
 
-/// Interval at which a paused process is checked for having been killed.
+/// Interval between checks of whether a process was killed while it waits for home's clocks to catch up with
+/// its own.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A delay before a process resumes at home, until home's monotonic clocks reach the values that it had on

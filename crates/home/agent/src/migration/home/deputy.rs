@@ -50,7 +50,8 @@ pub(super) struct Guest {
     image: Image,
     /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
     files: Vec<i32>,
-    /// The descriptors in `files` that stay open, to preserve record locks.
+    /// The descriptors in `files` that stay open after the restore, because closing them would release the
+    /// process's record locks.
     kept: Vec<i32>,
     closed_on_execve: Vec<u32>,
     pieces: VecDeque<Vec<u8>>,
@@ -67,7 +68,8 @@ impl Guest {
 }
 
 impl InboundMigration<'_> {
-    /// Decodes the guest's image and sends the deputy descriptors for its open and mapped files.
+    /// Prepares to restore a guest at home. Descriptors for the guest's open and mapped files are sent to its
+    /// deputy.
     pub(super) fn unpack(
         &self,
         Snapshot { guest, image }: Snapshot,
@@ -173,8 +175,8 @@ impl InboundMigration<'_> {
         Ok(())
     }
 
-    /// Returns whether all the guest's threads can keep their ids at home. Fails if they cannot and the ids
-    /// stored in its memory cannot be patched either.
+    /// Returns whether all the guest's threads can keep their thread ids at home. Fails if the ids must
+    /// change but their copies in the guest's memory cannot be patched.
     fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
         let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;

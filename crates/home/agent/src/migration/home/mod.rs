@@ -37,7 +37,8 @@ use crate::session::Session;
 /// they resume.
 pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
-/// A system call that must fail even though the guest has migrated home.
+/// A system call that made a guest migrate home, but must fail there with `errno` instead of being restarted.
+/// An example is `ptrace` when the other process could not migrate too.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCall {
     pub(crate) call: u32,
@@ -97,8 +98,9 @@ impl Target for Home<'_, '_> {
         afield_image::local_cpu()
     }
 
-    /// Pre-copies only for a user's request or a node's shutdown. A guest that migrates for a system call is
-    /// blocked anyway, and one that mostly waits for home writes little memory.
+    /// Returns whether to copy memory while the guest still runs, which is done only for a user's request or
+    /// a node's shutdown. A guest that migrates for a system call is blocked anyway, and one that mostly
+    /// waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
         matches!(self.why, ReturnReason::Asked | ReturnReason::Drained)
     }
@@ -210,8 +212,9 @@ impl Target for Home<'_, '_> {
         }
     }
 
-    /// If a system call triggered the failed migration, reports why and marks the guest as staying on its
-    /// node. This precedes resuming the guest, whose restarted call fails and may make it exit at once.
+    /// If the failed migration was for a system call that only works at home, reports the failure and marks
+    /// the guest as staying on its node. This must happen before the guest resumes, because the call then
+    /// fails and the guest may exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
         if let ReturnReason::Call(call) = self.why {
             self.session.explain_stay(self.named.pid, call, &refusal.why);
@@ -225,8 +228,8 @@ impl Target for Home<'_, '_> {
 }
 
 impl Group<'_> {
-    /// Resumes the threads. A thread in the system call named by `fails` gets its errno instead of restarting
-    /// the call.
+    /// Resumes the threads restored at home. If a thread was in the system call named by `fails`, the call
+    /// returns the given errno instead of restarting.
     fn run(&self, fails: Option<FailedCall>) {
         for thread in &self.threads {
             if let Some(FailedCall { call, errno }) = fails

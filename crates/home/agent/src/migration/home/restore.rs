@@ -15,7 +15,7 @@ use afield_image::sys::ptrace::{self, Resume};
 use afield_image::{Credentials, Image, Restore, ThreadId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Maximum time to wait for the dry-run child to become ready.
+/// Maximum time to wait until the deputy's child, in which a restore is tried out first, is ready.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The ptrace options that [`Restore`] requires. A partly restored process is killed if the agent exits.
@@ -79,7 +79,7 @@ pub(super) fn restore_image(
 /// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
 pub(super) struct DryRun {
-    /// Pid of the dry-run child; zero until the child has sent it.
+    /// Pid of the deputy's child in which the restore is tried out; zero until the child has reported it.
     pid: i32,
     /// The deputy's credentials, which the restored program must get.
     pub(super) credentials: Credentials,
@@ -97,7 +97,8 @@ impl DryRun {
         }
     }
 
-    /// Performs the dry run. An error describes a failure that the deputy would also hit.
+    /// Tries out the guest's restore in a child of the deputy. An error means that restoring into the deputy
+    /// itself would also fail.
     pub(super) fn run(mut self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
         let failed = |error: &dyn std::fmt::Display| format!("creating a trial process: {error}");
         let mut pid = [0; 4];

@@ -9,8 +9,8 @@ use afield_image::Image;
 use afield_link::wire::{Inherited, Spawn};
 
 /// Refuses to migrate a guest home if it seems to be walking a directory tree, since `st_dev` would change
-/// under it. The sign is a node's device number in its memory, followed by the inode number of one of its
-/// open directories.
+/// during the walk. A walk is assumed if the guest's memory holds a device number seen on the node, followed
+/// by the inode number of a directory that the guest has open.
 pub(super) fn refuse_walk<'a>(
     spawn: &Spawn,
     image: &Image,

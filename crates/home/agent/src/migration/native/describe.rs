@@ -16,8 +16,8 @@ use afield_link::wire::{Descriptor, Inherited, Spawn};
 use super::open_files::Open;
 use crate::migration::removed::{as_path, is_alias};
 
-/// Maximum number of files that a process may open and leave open during the pre-copy. With more, it migrates
-/// by stop-and-copy.
+/// Maximum number of additional files that a migrating process may open and keep open while its memory is
+/// pre-copied. With more, it migrates by stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
 /// A dummy entry that reserves a descriptor number for a file that the process may open at home during the

@@ -49,7 +49,7 @@ pub(super) struct Natives<'a> {
     target: &'a Arc<Session>,
     /// How to reach the target node, its name, and the environment for ssh.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The latest scan of which processes share which memory objects, until it is moved into `shared`.
+    /// The latest scan of which processes share which memory objects. It is later consumed to build `shared`.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
@@ -87,7 +87,8 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Captures a stopped process and classifies its descriptors.
+    /// Captures the state of a stopped process for migration, and decides which of its descriptors stay at
+    /// home and which the node recreates.
     fn capture(&self, process: &Process, shared: &SharedObjects) -> Result<Captured, Refusal> {
         let (pid, target) = (process.pid, self.target);
         let mut image = process.held.image().map_err(|refusal| refusal.to_string())?;
@@ -136,8 +137,8 @@ impl<'a> Natives<'a> {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Restores the migration history of a process that has left home. If it belongs to a `--spread` job,
-    /// starts monitoring whether it would run faster back at home.
+    /// Carries the record of a process's earlier migrations over to its new deputy after it leaves home. If
+    /// it belongs to a `--spread` job, also starts monitoring whether it would run faster back at home.
     fn follow(&self, deputy: &DeputyEntry) {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);

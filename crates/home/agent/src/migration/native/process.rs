@@ -15,8 +15,8 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use super::open_files;
 use crate::process::deputies::DeputyEntry;
 
-/// Fails unless the process has the same namespaces and root directory as this daemon, and no seccomp filter.
-/// A `--spread` process may have the filter that afield installed.
+/// Refuses to migrate a process unless it has the agent's namespaces and root directory, and no seccomp
+/// filter. A `--spread` process may have the filter that afield installed.
 pub(crate) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     let threads =
@@ -98,8 +98,8 @@ impl Process {
         injected.map_err(|error| error.to_string())
     }
 
-    /// Checks in advance that the process can execute afield to become a deputy. Once one of several
-    /// processes that migrate together has done so, the others cannot roll back.
+    /// Checks in advance that the process can execute afield to become a deputy. A later failure would be too
+    /// late: a group's migration cannot be rolled back once one member has become a deputy.
     pub(super) fn check_deputy(&self) -> Result<(), String> {
         let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
         let length = path.as_bytes_with_nul().len() as u64;

@@ -16,8 +16,8 @@ use crate::migration::removed::{Aliases, as_path, directory_above, open_path};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::session::Session;
 
-/// Finds a file by its path or by another link in its directory: `sem_open` maps a temporary name and then
-/// links the real one.
+/// Opens the file behind a shared mapping, by its path or by another hard link in the same directory. The
+/// latter is needed because `sem_open` maps a temporary name and then links the real one.
 pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
     let (path, inode) = (as_path(&object.path), object.id.1);
     if fs::symlink_metadata(path).is_ok_and(|found| found.ino() == inode) {
@@ -32,8 +32,8 @@ pub(super) struct SharedObjects {
     survey: Survey,
     /// Pids of the processes that migrate together, in the order in which the target creates them.
     order: Vec<u32>,
-    /// The path by which the target opens each shared file. `None` if it is reachable only through the
-    /// migrating processes' mappings, so its contents are copied as memory.
+    /// The path by which the target node opens each file that the migrating processes map as shared. `None`
+    /// if the file is reachable only through those mappings; its contents are then copied as memory.
     paths: HashMap<ObjectId, Option<Vec<u8>>>,
 }
 

@@ -83,8 +83,8 @@ const TRANSFERS_MIN: u32 = 3;
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Maximum read-ahead bytes sent to a remote node before one frame; `AHEAD_BYTES_NEAR` applies to a node on
-/// the home machine. For further data, the node only learns that it is available.
+/// Maximum number of read-ahead bytes sent to a remote node ahead of any one frame. If more data is waiting,
+/// the node learns only that it is available. A node on the home machine uses `AHEAD_BYTES_NEAR` instead.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
@@ -94,7 +94,7 @@ const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
 
-/// An owner that keeps a stream open.
+/// A user of a stream that keeps it open: a guest, a child that is being forked, or the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Holder {
     /// The guest with this pid.
@@ -105,7 +105,8 @@ pub(crate) enum Holder {
     Agent,
 }
 
-/// The agent's record of a stream that guests hold.
+/// The agent's record of a connection, pipe, terminal or file that guests have open at home, including any
+/// read-ahead and write-behind state.
 #[derive(Debug, Default)]
 struct Entry {
     holders: HashSet<Holder>,
@@ -149,9 +150,9 @@ struct StreamTable {
     deputies: HashMap<u32, Weak<DeputyEntry>>,
     /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
     dirty: HashMap<u64, bool>,
-    /// Closed streams on which the node may still have write credit, each with its last request id. A guest
-    /// that migrates there must not use that credit, so they count toward `flows` until the node has been
-    /// sent an invalidation.
+    /// Closed streams that the node may still believe it can write to without waiting, as pairs of handle and
+    /// last request id. They count toward `flows` until the node is sent an invalidation, so that a guest
+    /// migrating there cannot use the stale write credit.
     withdrawn: Vec<(u64, u64)>,
     /// Streams whose buffered writes have drained, so that the requests queued behind them can proceed.
     free: VecDeque<u64>,
@@ -173,7 +174,8 @@ pub(crate) struct Streams {
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Number of threads currently sending updates in a loop.
+    /// Number of threads currently in `send_updates`. While there are any, unsent stream updates need not
+    /// wake the event loop.
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
@@ -288,7 +290,8 @@ impl Streams {
         }
     }
 
-    /// Removes a holder that has closed a stream.
+    /// Records that `holder`, such as a guest, has closed a stream. The stream is forgotten once it has no
+    /// holders and no pending I/O.
     pub fn remove_holder(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -317,14 +320,14 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Releases output that was held back until deputy `pid` finished its earlier commands. Called when that
-    /// deputy has exited or been stopped.
+    /// Stops holding back guest output until deputy `pid` confirms the agent's earlier commands. Called when
+    /// that deputy has exited or been stopped and so cannot confirm them.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Filters the (deputy pid, command number) pairs whose completion buffered output waits for, keeping
-    /// those that match `is_left`.
+    /// Stops holding back buffered output for the deputy commands that `is_left` rejects. Each command is
+    /// given as the deputy's pid and a sequence number.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -368,7 +371,8 @@ impl Streams {
         }
     }
 
-    /// Completes the fork request `id`. `child` is `None` if the fork failed.
+    /// Transfers to `child` the streams that were held open during fork request `id`. If the fork failed,
+    /// `child` is `None` and they are released.
     pub fn forked(&self, id: u64, child: Option<u32>) {
         if !self.is_empty() {
             self.replace(Holder::Fork(id), child.map(Holder::Guest));
@@ -389,7 +393,7 @@ impl Streams {
         }
     }
 
-    /// Removes a stream if it has no holders and nothing pending.
+    /// Stops tracking a stream once neither a guest nor the agent has it open and no I/O is pending on it.
     fn clear(&self, known: &mut StreamTable, handle: u64) {
         let stays = |entry: &Entry| {
             !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
@@ -440,8 +444,8 @@ impl Streams {
         }
     }
 
-    /// Starts sending the node the data and write credit of a connection whose descriptor a deputy has handed
-    /// over. `course` is the connection's state when the deputy stopped watching it.
+    /// Starts read-ahead and write-behind on `file`, a stream descriptor that the agent received from a
+    /// deputy. `course` is the connection's state when the deputy stopped watching it.
     fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -572,7 +576,8 @@ impl Streams {
         inherited
     }
 
-    /// Discards read-ahead data that the guest has read. Returns whether the node may need an update.
+    /// Removes `count` bytes from a stream at home, because the guest has read them from the node's
+    /// read-ahead copy. Returns whether the node may need an update.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
             if count == streams::NOT_DIRECT {
@@ -590,9 +595,9 @@ impl Streams {
         })
     }
 
-    /// Delays a write to a pipe or terminal until the writer's deputy has finished its earlier commands.
-    /// Returns `true` if the caller must request a confirmation from the deputy. Writes to regular files are
-    /// not delayed, since other guests may read them by name.
+    /// Delays a guest's write to a pipe or terminal until its deputy, `writer`, has executed the agent's
+    /// earlier commands. Returns `true` if the caller must ask the deputy to confirm that. Writes to regular
+    /// files are not delayed, since other guests may read them by name.
     pub fn awaits(&self, handle: u64, writer: &DeputyEntry) -> bool {
         let mut known = lock(&self.table);
         let flow = known
@@ -613,7 +618,8 @@ impl Streams {
         writer.request_confirmation(order)
     }
 
-    /// Handles a deputy's confirmation of earlier commands, releasing the output that waited for it.
+    /// Handles a deputy's confirmation that it has executed the agent's earlier commands. Buffered guest
+    /// output that had to follow those commands may now be written.
     pub fn confirm(&self, deputy: &DeputyEntry) {
         if let Some(last) = deputy.confirm() {
             let is_left = |(pid, order): &(u32, u64)| *pid != deputy.pid || *order > last;
@@ -621,7 +627,8 @@ impl Streams {
         }
     }
 
-    /// Handles write-behind data from the guest `writer`. Returns whether the node may need an update.
+    /// Writes or buffers data from the guest `writer`, whose write the node has already acknowledged. Returns
+    /// whether the node may need the stream's new state.
     ///
     /// # Errors
     /// Fails if the node has far exceeded its write credit.

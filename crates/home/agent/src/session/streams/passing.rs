@@ -234,7 +234,8 @@ impl Streams {
         Some(Cancelled::Deferred(kept.kind))
     }
 
-    /// Records that a request is about to be answered, so that its stream's update precedes the reply.
+    /// Records that request `id` is about to be answered. If no other request on its stream is outstanding,
+    /// the stream's state is sent to the node before the reply.
     pub fn answered(&self, id: u64) {
         if self.is_empty() {
             return;
@@ -301,7 +302,7 @@ impl Streams {
         true
     }
 
-    /// Removes and returns the deferred exits whose output has been written.
+    /// Removes and returns the guest exits that were delayed for buffered output and can now proceed.
     pub(super) fn free_exits(&self) -> Vec<Exit> {
         let mut known = lock(&self.table);
         let exits = std::mem::take(&mut known.exits);
@@ -310,8 +311,8 @@ impl Streams {
         free
     }
 
-    /// Returns the next request that waited for buffered writes and may now go to its deputy. The previous
-    /// one must have been forwarded.
+    /// Returns the next deferred request whose stream's buffered writes have drained. The caller must forward
+    /// it to the deputy before calling again.
     pub(super) fn next_free(&self) -> Option<DeferredFrame> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);
@@ -344,7 +345,8 @@ impl Streams {
 }
 
 impl Session {
-    /// Handles stream events: sends updates, and releases deferred requests and exits.
+    /// Sends pending read-ahead and write-behind updates to the node, then processes the requests and guest
+    /// exits that no longer wait for buffered writes.
     pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {

@@ -72,16 +72,18 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of each per-session table of recently prefetched programs or directories.
 const RECENT_MAX: usize = 1 << 14;
 
-/// Maximum number of files per session whose opening program is tracked.
+/// Maximum number of files per session for which the prefetcher remembers which program opened them.
 const OPENED_MAX: usize = 4096;
 
-/// Maximum number of path components.
+/// Maximum number of path components that prefetching follows when it resolves a path or walks up a directory
+/// tree.
 const DEPTH_MAX: usize = 64;
 
-/// Maximum path length.
+/// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Open flags that still allow a handle to be shared between callers.
+/// The only flags that an open may have to be recorded for prefetching. They do not prevent callers from
+/// sharing the file handle.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -97,7 +99,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Loads the request traces that an earlier agent saved at `path`.
+/// Loads from `path` an earlier agent's record of the file requests that each program made. Prefetching uses
+/// it to predict requests.
 ///
 /// # Errors
 ///
@@ -122,7 +125,7 @@ pub fn save_traces(path: &Path, known: u64) -> io::Result<u64> {
     }
 }
 
-/// A session's prefetch budget.
+/// A session's limits on the number and total size of the FUSE replies prefetched for each program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefetchBudget {
     /// Maximum number of prefetched replies per program; 0 disables prefetch.
@@ -143,8 +146,8 @@ impl PrefetchBudget {
 #[derive(Debug)]
 pub struct PrefetchState {
     budget: PrefetchBudget,
-    /// Whether a query on some files of a directory is prefetched for all of them, even if other prefetch is
-    /// disabled.
+    /// Whether repeating a query (such as reading an xattr) on several files of a directory prefetches the
+    /// answers for its other files. Applies even if other prefetching is disabled.
     siblings: bool,
     /// Time of the last prefetch for each program.
     recent_programs: Mutex<HashMap<Program, Instant>>,
@@ -199,7 +202,8 @@ struct Changes {
     ended: AtomicU64,
 }
 
-/// Guard held while a modifying request executes.
+/// Guard that counts a file-modifying request as in progress, so that a concurrent prefetch can detect the
+/// race.
 #[derive(Debug)]
 pub struct ChangeGuard<'a>(&'a Changes);
 
@@ -210,7 +214,8 @@ impl Drop for ChangeGuard<'_> {
 }
 
 impl Changes {
-    /// Returns the number of completed modifications, or `None` while one is in progress.
+    /// Returns how many of the node's file-modifying requests have completed, or `None` while one is in
+    /// progress.
     fn settled(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::SeqCst);
         (self.begun.load(Ordering::SeqCst) == ended).then_some(ended)
@@ -224,7 +229,7 @@ pub struct PrefetchBatch {
     pub payload: Vec<u8>,
     begun: Option<LogPosition>,
     changes: u64,
-    /// The inodes that the batch covers.
+    /// IDs of the inodes that this batch's prefetched replies concern.
     nodes: HashSet<u64>,
 }
 
@@ -234,7 +239,8 @@ impl FileService {
         !self.prefetch.is_off()
     }
 
-    /// Returns a guard to hold during execution if the request modifies files.
+    /// Returns a guard to hold while executing a request that modifies files, so that a concurrent prefetch
+    /// can detect the race. Returns `None` for other requests, or if prefetching is off.
     pub(super) fn changing(&self, opcode: Opcode, request: &Request<'_>) -> Option<ChangeGuard<'_>> {
         if self.prefetch.is_off() || !changes(opcode, request) {
             return None;
@@ -256,8 +262,9 @@ impl FileService {
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.node))?
     }
 
-    /// Records a request for prefetching in the program's later runs, if it can be replayed for other nodes.
-    /// The kernel's read-ahead has no `program`, and is attributed to the program that opened the file.
+    /// Records a file request so that later runs of `program` can prefetch its reply, provided that it can be
+    /// replayed for other nodes. `program` is `None` for the kernel's read-ahead, which is attributed to the
+    /// program that opened the file.
     pub fn record_request(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
         if self.prefetch.is_off() {
             return;
@@ -434,8 +441,9 @@ impl FileService {
                 .is_ok_and(|node| node.identity.kind == libc::S_IFLNK)
     }
 
-    /// Prefetches after a lookup or `mkdir`: the parent's listing, and the target or listing of the symlink
-    /// or directory found. Skips recently sent items and passes the rest to `send`.
+    /// Prefetches the parent directory's listing after a lookup or `mkdir`. If the entry is a symlink or
+    /// directory, also prefetches its target or listing. Skips recently sent items and passes the rest to
+    /// `send`.
     ///
     /// # Errors
     ///
@@ -535,7 +543,7 @@ impl FileService {
     }
 }
 
-/// Removes expired entries if the table is full.
+/// If a table of recent prefetches is full, removes the entries that are older than `REPEAT_INTERVAL`.
 fn evict_expired<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
     if lately.len() >= RECENT_MAX {
         lately.retain(|_, when| when.elapsed() < REPEAT_INTERVAL);
@@ -573,7 +581,8 @@ impl PrefetchBatch {
     }
 }
 
-/// Returns true for modifying requests, for which the requesting node gets a reply but no invalidation.
+/// Returns true if a request may modify files. The requesting node learns of such a change from the reply,
+/// and gets no invalidation.
 fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
     match opcode {
         Opcode::Open => {

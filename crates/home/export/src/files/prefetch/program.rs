@@ -23,19 +23,21 @@ const PRELOADED: &[u8] = b"/etc/ld.so.preload";
 /// The dynamic loader's cache of library paths.
 const CACHE: &[u8] = b"/etc/ld.so.cache";
 
-/// Maximum size of a loader cache that is parsed.
+/// Maximum size of the dynamic loader's `ld.so.cache`. A larger file is not used to find libraries to
+/// prefetch.
 const CACHE_BYTES_MAX: u64 = 4 << 20;
 
-/// Directories that the loader searches after a cache miss.
+/// Directories that the dynamic loader searches for a library that is not in `ld.so.cache`.
 const DIRECTORIES: [&[u8]; 4] = [b"/lib", b"/usr/lib", b"/lib64", b"/usr/lib64"];
 
-/// Maximum number of libraries per program.
+/// Maximum number of shared libraries prefetched for one program.
 const LIBRARIES_MAX: usize = 64;
 
-/// Maximum size of a dynamic section, at 16 bytes per entry.
+/// Maximum size of an ELF dynamic section that is parsed to find a program's libraries. Each entry takes 16
+/// bytes.
 const DYNAMIC_BYTES_MAX: u64 = 64 << 10;
 
-/// Number of bytes prefetched from the start of each file.
+/// Number of bytes prefetched from the start of a program and of each file that it depends on.
 const WANTED_BYTES: u64 = 2 << 20;
 
 /// The dependencies declared by an ELF file.
@@ -92,7 +94,7 @@ pub fn predict_requests(program: &[u8]) -> Vec<TraceEntry> {
     asks.list
 }
 
-/// An ordered list of requests without duplicates.
+/// The file requests predicted for a program's startup, in order and without duplicates.
 #[derive(Debug, Default)]
 struct RequestList {
     list: Vec<TraceEntry>,
@@ -110,7 +112,8 @@ impl RequestList {
         }
     }
 
-    /// Adds the requests to resolve, open and read a file. Returns its canonical path if it exists.
+    /// Adds the lookups, open and reads of a file to the predicted requests. Returns its canonical path if it
+    /// exists.
     fn file(&mut self, path: &[u8], executes: bool) -> Option<Vec<u8>> {
         let canonical = self.resolve(path)?;
         self.add(&canonical, Operation::Open { executes });
@@ -118,7 +121,8 @@ impl RequestList {
         Some(canonical)
     }
 
-    /// Adds the lookups and symlink reads that resolve `path`, and returns the canonical path.
+    /// Adds the lookups and symlink reads that resolve `path` to the predicted requests. Returns the
+    /// canonical path.
     fn resolve(&mut self, path: &[u8]) -> Option<Vec<u8>> {
         let mut done = Vec::new();
         let mut left: VecDeque<Vec<u8>> = names(path).collect();
@@ -299,7 +303,7 @@ fn parse_cache(bytes: &[u8]) -> Option<HashMap<Vec<u8>, Vec<u8>>> {
     const NAME: &[u8] = b"glibc-ld.so.cache1.1";
     const HEAD_BYTES: usize = 48;
     const ENTRY_BYTES: usize = 24;
-    /// `FLAG_ELF_LIBC6 | FLAG_X8664_LIB64`.
+    /// The flags of an `ld.so.cache` entry for an x86-64 glibc library: `FLAG_ELF_LIBC6 | FLAG_X8664_LIB64`.
     const OWN: u32 = 0x0303;
     let word = |at: usize| {
         let bytes = bytes.get(at..)?.first_chunk()?;
@@ -355,7 +359,8 @@ mod tests {
         assert!(self::predict_requests(b"/nosuch").is_empty());
     }
 
-    /// A library path from a guest may refer to any file type, and the file may claim any size.
+    /// Parsing a library's dependencies tolerates FIFOs, devices and ELF headers that claim huge sizes, since
+    /// a guest can name any file as a library.
     #[test]
     fn arbitrary_library_files_are_tolerated() {
         let path = std::env::temp_dir().join(format!("afield-library-{}", std::process::id()));

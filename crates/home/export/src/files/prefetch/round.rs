@@ -22,18 +22,20 @@ use crate::files::{FileService, Outcome};
 /// Maximum number of entries in a listing sent with attributes. Larger directories are sent as names only.
 const ATTRIBUTES_MAX: usize = 192;
 
-/// Maximum number of entries in a listing sent with attributes during a tree walk.
+/// Maximum number of entries for which a prefetched directory listing includes attributes while a guest walks
+/// a directory tree.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Size of each directory read. A listing is not prefetched if it exceeds `ENTRY_BYTES_MAX` times the allowed
-/// number of entries.
+/// Bytes requested per read when a directory listing is prefetched. The listing is not sent if its size
+/// exceeds `ENTRY_BYTES_MAX` times the allowed number of entries.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
 /// Maximum length of a followed symlink chain, and maximum number of symlink targets sent per listing.
 const LINKS_MAX: usize = 16;
 
-/// One prefetch pass, which accumulates replies into batches.
+/// One prefetch pass. It executes file requests that the node is expected to make, and collects the replies
+/// in batches.
 pub(super) struct Round<'a> {
     pub(super) files: &'a FileService,
     pub(super) answers: PrefetchBatch,
@@ -302,14 +304,14 @@ impl<'a> Round<'a> {
         self.list_with(node, 0..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Prefetches a listing with attributes, only if it is too large for [`list`](Self::list) to have
-    /// included them.
+    /// Prefetches a large directory's listing with its entries' attributes. Does nothing for a small
+    /// directory, for which [`list`](Self::list) already includes the attributes.
     pub(super) fn list_many(&mut self, node: u64) {
         self.list_with(node, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Prefetches a listing, with attributes if the entry count is within `attributes`. Above that range only
-    /// names are sent; below it, nothing.
+    /// Prefetches a directory listing. If the number of entries is in the range `attributes`, their
+    /// attributes are included. A larger directory is sent as names only, and a smaller one is not sent.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.inodes.get(node) else { return };
@@ -445,7 +447,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Undoes the lookup counts of entries that will not be sent.
+    /// Decrements the FUSE lookup counts of directory entries that were read but will not be sent to the
+    /// node.
     fn forget_entries(&self, mut rest: &[u8]) {
         while let Ok((record, _)) = DirectoryEntryPlus::read_from_prefix(rest) {
             if record.entry.node != 0 {
@@ -459,7 +462,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Opens a file or directory speculatively. Returns home's handle if the reply was added to the batch.
+    /// Opens a file or directory before the node asks for it. Returns home's file handle if the reply was
+    /// added to the batch of prefetched replies.
     pub(super) fn open(&mut self, node: u64, opcode: Opcode, executes: bool) -> Option<u64> {
         // The node reuses an existing open for later callers. The exception is the program being executed,
         // whose open is still in progress: prefetching it starts the data transfer earlier.

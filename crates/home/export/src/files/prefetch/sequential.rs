@@ -37,35 +37,36 @@ use crate::files::{FileService, READING};
 const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 256;
 
-/// Maximum number of entries in a directory that is prefetched completely.
+/// If a directory has at most this many entries, opening a second file in it prefetches all its files.
 const SMALL_DIRECTORY_MAX: usize = 32;
 
 /// Maximum distance, in directory entries, between two opened files that still counts as sequential access,
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// Minimum prefetch window, in files, at which merely opening a directory prefetches its first files.
+/// Once this many files are prefetched at a time, merely opening a directory prefetches its first files.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Byte limit per prefetch round; the last file may exceed it.
+/// Maximum bytes prefetched at once for the files that follow an opened file. The last file may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Maximum number of entries considered per directory.
+/// Maximum number of a directory's entries that are considered when choosing what to prefetch next.
 const CHILDREN_MAX: usize = 4096;
 
-/// Maximum number of prefetched files that are tracked until a guest opens them.
+/// Maximum number of prefetched but not yet opened files that are remembered. At this limit, all are
+/// forgotten.
 const UNUSED_MAX: usize = 8192;
 
 /// The order in which a program traverses a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Order {
-    /// `readdir` order.
+    /// The program opens a directory's files in the order in which `readdir` lists them.
     #[default]
     Listed,
-    /// Sorted by name, as in a shell glob.
+    /// The program opens a directory's files in name order, as in a shell glob.
     Named,
 }
 
@@ -77,7 +78,7 @@ pub(super) struct SequentialState {
     order: Order,
     /// For each directory, the last file requested or prefetched, and the time.
     directories: HashMap<u64, (u64, Instant)>,
-    /// The most recent (directory, file) pair across all directories.
+    /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
     /// Directories from which more than one file was requested.
     several: HashSet<u64>,
@@ -112,8 +113,8 @@ impl SequentialState {
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records an open request and returns the number of files to prefetch. `follows` is the order, if any,
-    /// in which the file follows the [last](Self::last) one.
+    /// Records a request to open a file, and returns the number of files to prefetch. If the file closely
+    /// follows the [last](Self::last) one in its directory, `follows` is the sort order in which it does.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -336,7 +337,8 @@ impl FileService {
             && files(before).last().is_some_and(|(node, _)| *node == last)
     }
 
-    /// Returns the next sibling directory, if files in the previous sibling were also read.
+    /// Returns the sibling after `directory`, in which to continue prefetching. Returns `None` unless files
+    /// in the sibling before `directory` were recently read too.
     fn next_directory(&self, directory: u64) -> Option<u64> {
         let parent = self.inodes.get(directory).ok()?.parent()?;
         let all = self.ordered_children(parent, libc::S_IFDIR);
@@ -346,7 +348,8 @@ impl FileService {
         all.get(at + 1).filter(|_| was_read).map(|(node, _)| *node)
     }
 
-    /// Returns a directory's known entries of type `kind`, in the detected traversal order.
+    /// Returns a directory's known entries of type `kind`, sorted in the order in which guests were seen to
+    /// read files: as listed, or by name.
     pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
         let mut all = self.children(directory, kind);
         let order = lock(&self.prefetch.sequential).order;
@@ -354,7 +357,8 @@ impl FileService {
         all
     }
 
-    /// Returns the IDs and names of a directory's known entries of type `kind`.
+    /// Returns the inode IDs and names of a directory's entries of file type `kind`. Only entries already in
+    /// the inode table are included.
     fn children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
         let mut within = self.inodes.children(directory, CHILDREN_MAX);
         within.retain(|node| node.identity.kind == kind);
@@ -364,8 +368,8 @@ impl FileService {
             .collect()
     }
 
-    /// Handles the node's report of files opened from its cache. Those that were prefetched are recorded as
-    /// opened and read by their program, so that its next run gets them at startup.
+    /// Handles the node's report of files opened from its cache. Each prefetched file among them is added to
+    /// its program's access history, so that the program's next run gets it at startup.
     pub fn record_prefetch_hits(&self, nodes: &[u64]) {
         let mut reading = lock(&self.prefetch.sequential);
         let mut traces = lock(&TRACES);
@@ -394,7 +398,8 @@ impl Order {
     }
 }
 
-/// Returns the order, if any, in which `file` closely follows `last`. Tries `used` first.
+/// Returns the sort order (as listed, or by name) in which `file` closely follows `last`, if any. Tries the
+/// order `used` first.
 fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> Option<Order> {
     let find = |wanted| files.iter().find(|(node, _)| *node == wanted);
     let (last, file) = (find(last)?, find(file)?);

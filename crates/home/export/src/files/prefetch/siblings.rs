@@ -25,14 +25,15 @@ use crate::files::decode::Request;
 use crate::files::inodes::Inode;
 use crate::files::{FileService, proc_path};
 
-/// Maximum number of files per directory for which a query is prefetched.
+/// Maximum number of files in one directory for which metadata, such as symlink targets or ACLs, is
+/// prefetched.
 const FILES_MAX: usize = 4096;
 
-/// Byte limit per prefetch round; the last reply may exceed it.
+/// Maximum bytes of replies prefetched at once for a file's siblings. The last reply may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Minimum number of not yet prefetched files that a directory scan must find. If it finds fewer, further
-/// scans back off.
+/// If a directory scan finds fewer than this many new files whose metadata to prefetch, later scans of that
+/// directory become less frequent.
 const USEFUL_SCAN_MIN: usize = 8;
 
 /// Name of the xattr that stores a file's ACL. `DEFAULT_ACL` names a directory's default ACL.
@@ -49,7 +50,7 @@ pub(super) enum Query {
     Acls,
     /// Whether the file has this extended attribute.
     Attribute(CString),
-    /// The target, if the file is a symlink.
+    /// A query for a symlink's target (`readlink`).
     Link,
     /// The `statx` fields, including the birth time.
     Status,
@@ -57,14 +58,15 @@ pub(super) enum Query {
     Attributes,
 }
 
-/// Recent query history, by directory and query type.
+/// History of the node's recent metadata queries, by directory inode ID and type of query.
 pub(super) type QueryHistory = HashMap<(u64, Query), Series>;
 
-/// History of one type of query on the files of one directory.
+/// Prefetch state for one type of metadata query, such as `readlink`, on the files of one directory.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     since: Option<Instant>,
-    /// Inodes for which the reply has already been prefetched.
+    /// The directory's inodes for which the answer to this type of metadata query has already been
+    /// prefetched.
     sent: HashSet<u64>,
     /// Number of further queries to answer without prefetching, because the last directory scan found too few
     /// new files.
@@ -73,8 +75,8 @@ pub(super) struct Series {
 }
 
 impl Series {
-    /// Records a query and returns true if it should trigger a prefetch. If `alone` is set, the first query
-    /// is enough.
+    /// Records a metadata query on inode `node`. Returns true if the same query should now be prefetched for
+    /// the other files in its directory. If `alone` is set, one query is enough.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self
             .since
@@ -94,8 +96,9 @@ impl Series {
         is_due
     }
 
-    /// Doubles the number of queries between directory scans if this scan found too few new files (`count`),
-    /// and resets it otherwise. Nodes discover files gradually, either in bulk or one at a time.
+    /// Records that a scan of the directory found `count` new files to prefetch. If that is too few, doubles
+    /// the number of queries before the next scan; otherwise resets it. Scans repeat because nodes discover
+    /// files gradually, in bulk or one at a time.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,
@@ -106,8 +109,8 @@ impl Series {
 }
 
 impl FileService {
-    /// Prefetches which of a file's siblings have no ACL and passes the result to `send`. Call before
-    /// replying to an ACL query.
+    /// Finds the files in the same directory as inode `node` that have no ACL, and passes the result to
+    /// `send` for the node to cache. Call before replying to an ACL query.
     ///
     /// # Errors
     ///
@@ -120,8 +123,8 @@ impl FileService {
         self.prefetch_query(node, Query::Acls, send)
     }
 
-    /// If `request` is a typical per-file query, prefetches it for the file's siblings and passes the result
-    /// to `send`. Call before replying.
+    /// If `request` reads a symlink's target or a file's attributes or xattrs, prefetches the same for the
+    /// other files in that directory and passes the result to `send`. Call before replying.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! Persists programs' request traces to a file for later agents.
+//! Saves the file requests recorded for each program to disk, so that a later agent can use them for
+//! prefetching.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -8,17 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use super::traces::{Program, TraceEntry, Traces};
 
-/// Format version of the trace file. Files with another version are ignored.
+/// Format version of the file that stores programs' recorded file requests. A file with another version is
+/// ignored.
 const VERSION: u32 = 1;
 
-/// Maximum size of the trace file.
+/// Maximum size of the file that stores programs' recorded file requests. A larger file is not loaded.
 const BYTES_MAX: u64 = 32 << 20;
 
-/// Contents of the trace file.
+/// On-disk form of the file requests recorded for each program.
 #[derive(Debug, Serialize, Deserialize)]
 struct TraceFile {
     version: u32,
-    /// Programs and their traces, least recently executed first.
+    /// Each program's path and recorded file requests, least recently executed program first.
     programs: Vec<(Box<[u8]>, Vec<TraceEntry>)>,
 }
 
@@ -50,7 +52,7 @@ pub fn read(path: &Path) -> io::Result<Traces> {
     Ok(traces)
 }
 
-/// Writes the trace file atomically.
+/// Saves programs' recorded file requests to `path`, replacing the file atomically.
 ///
 /// # Errors
 ///

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of programs whose file requests are remembered. The least recently executed one is evicted.
 const PROGRAMS_MAX: usize = 256;
 
-/// Maximum number of requests per trace. Further requests are not recorded.
+/// Maximum number of file requests recorded for one program. Further requests are ignored.
 const ENTRIES_MAX: usize = 4096;
 
-/// Maximum total size of all traces.
+/// Maximum total size of the file requests recorded for all programs. Beyond it, programs are evicted.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A program, identified by the path at which it was opened for execution.
 pub type Program = Arc<[u8]>;
 
-/// The operation of a traced request.
+/// The operation that a recorded file request performs on its path.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Operation {
     /// Look up the last path component, which may not exist.
@@ -40,8 +40,8 @@ pub enum Operation {
     Extended(Box<[u8]>),
     /// Read the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Send the directory's entries. Not a guest's request: it records a listing that was prefetched after a
-    /// lookup.
+    /// Prefetch the directory's listing. No guest requested it; it is recorded because an earlier run
+    /// prefetched it after a lookup.
     Names,
 }
 
@@ -80,7 +80,7 @@ pub struct Traces {
     bytes: usize,
     /// Logical LRU clock, advanced by each program execution.
     now: u64,
-    /// Total number of requests ever added.
+    /// Total number of file requests ever recorded for any program, including those evicted since.
     pub additions: u64,
 }
 
@@ -95,7 +95,7 @@ impl Traces {
         trace.order.clone()
     }
 
-    /// Returns all traces, least recently executed program first.
+    /// Returns each program with its recorded file requests, least recently executed program first.
     pub fn all(&self) -> Vec<(Box<[u8]>, Vec<TraceEntry>)> {
         let mut programs: Vec<_> = self.of.iter().collect();
         programs.sort_by_key(|(_, trace)| trace.used);
@@ -106,7 +106,7 @@ impl Traces {
             .collect()
     }
 
-    /// Appends a request to a program's trace, ignoring duplicates.
+    /// Records a file request that `program` made, for prefetching in later runs. Duplicates are ignored.
     pub fn add(&mut self, program: &Program, ask: TraceEntry) {
         let bytes = ask.bytes();
         let trace = match self.of.get_mut(program) {
@@ -130,7 +130,7 @@ impl Traces {
         self.evict(PROGRAMS_MAX, BYTES_MAX, program);
     }
 
-    /// Removes obsolete requests from a program's trace.
+    /// Removes `asks` from the file requests recorded for `program`, so that they are no longer prefetched.
     pub fn remove(&mut self, program: &[u8], asks: &HashSet<Arc<TraceEntry>>) {
         let Some(trace) = self.of.get_mut(program) else {
             return;

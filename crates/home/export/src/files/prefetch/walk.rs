@@ -19,15 +19,17 @@ use crate::files::{FileService, READING};
 const DIRECTORIES_MIN: usize = 4;
 const DIRECTORIES_MAX: usize = 256;
 
-/// Byte limit per prefetch round; the last directory may exceed it.
+/// Maximum bytes of directory listings prefetched at once during a tree walk. The last directory may exceed
+/// it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// The position of an opened directory relative to the previous one.
+/// Where a newly opened directory lies in the tree, relative to the last one opened or prefetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The predicted next directory.
+    /// The opened directory is the next one in a pre-order walk of the tree.
     Next,
-    /// A child of the previous directory or of one of its ancestors.
+    /// The opened directory is not the predicted one, but is a child of the previous directory or of one of
+    /// its ancestors.
     Near,
     Away,
 }
@@ -35,14 +37,14 @@ enum Step {
 /// Maps each directory to its subdirectories, in traversal order.
 type Directories = HashMap<u64, Vec<u64>>;
 
-/// Per-session state for detecting tree walks.
+/// Per-session state for detecting that a guest is walking a directory tree, as `find` does.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
-    /// The directory where the walk started.
+    /// Inode ID of the directory at which the guest started to walk the tree.
     top: u64,
     /// The last directory requested or prefetched, and the time.
     last: Option<(u64, Instant)>,
-    /// Current prefetch window, in directories.
+    /// Number of directories to prefetch ahead of a guest that walks the tree; 0 if no walk is detected.
     window: usize,
     /// Whether two directories have been opened in an order that suggests a tree walk.
     has_begun: bool,
@@ -74,8 +76,8 @@ impl Walk {
 }
 
 impl FileService {
-    /// Prefetches the listings of `directory` and its successors in the walk, and passes them to `send`. Call
-    /// before replying to the open.
+    /// If a guest is walking a directory tree, prefetches the listings of `directory` and of those it will
+    /// visit next, and passes them to `send`. Call before replying to the open of `directory`.
     pub(super) fn prefetch_walk<E>(
         &self,
         directory: u64,
@@ -128,12 +130,14 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Returns true if a tree walk is in progress.
+    /// Returns true if directories are being prefetched for a guest that walks a directory tree, as `find`
+    /// does.
     pub(super) fn is_walked(&self) -> bool {
         lock(&self.prefetch.walk).window > 0
     }
 
-    /// Returns the successor of `directory` if a tree walk is in progress.
+    /// If a guest is walking a directory tree, returns the directory that it is expected to visit after
+    /// `directory`.
     pub(super) fn next_on_walk(&self, directory: u64) -> Option<u64> {
         let top = {
             let walk = lock(&self.prefetch.walk);
@@ -142,7 +146,8 @@ impl FileService {
         self.next_in_tree(directory, top, &mut Directories::new())
     }
 
-    /// Classifies `directory` relative to `last` in the walk rooted at `top`.
+    /// Returns whether `directory` directly follows `last` in a walk of the tree under `top`, is only near
+    /// `last`, or is unrelated.
     fn step(&self, (last, top): (u64, u64), directory: u64) -> Step {
         if self.next_in_tree(last, top, &mut Directories::new()) == Some(directory) {
             return Step::Next;

@@ -1,4 +1,4 @@
-//! Tests of post-operation attributes.
+//! Tests of the updated file attributes that home returns with its reply to a modifying request.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -14,8 +14,8 @@ use super::coherence::{caching_client, invalidations, prefetching_client};
 use super::{Client, record, z};
 use crate::test_support;
 
-/// Executes a request and returns the inode ID and flags of each post-operation record. Checks that the
-/// attributes match `GETATTR`.
+/// Executes a modifying request. Returns the inode ID and flags of each record of updated attributes that
+/// accompanies the reply, and checks that those attributes match `GETATTR`.
 fn post_op_of(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
     let (_, result, after) = client.change(opcode, node, parts);
     result.unwrap();

@@ -44,7 +44,8 @@ pub fn prefetching_client() -> Client {
     client
 }
 
-/// Creates two clients of one agent. Both use the first client's directory, which contains `inner`.
+/// Creates two clients that share one change monitor, as the sessions of one agent do. Both use the first
+/// client's directory, which contains a subdirectory named `inner`.
 fn pair() -> (Client, Client) {
     let (mut one, mut other) = (Client::new(), Client::new());
     fs::create_dir(one.path("inner")).unwrap();
@@ -56,7 +57,8 @@ fn pair() -> (Client, Client) {
     (one, other)
 }
 
-/// Returns the invalidations that would precede the next message, as text.
+/// Takes the pending cache invalidations that home would send with its next message, and returns them as
+/// text.
 pub fn invalidations(client: &Client) -> Vec<String> {
     let mut news = afield_link::piggyback::PiggybackFrames::default();
     client
@@ -137,7 +139,8 @@ fn watched_inodes_are_valid_until_invalidated() {
     assert_eq!((entry.entry_valid, entry.attributes_valid), (0, 0));
 }
 
-/// Asks the service to close an idle handle's file until its next use.
+/// Asks the file service to close the descriptor behind an idle handle. The file is reopened when the handle
+/// is next used.
 fn suspend(client: &Client, node: u64, handle: u64) -> Result<(), i32> {
     let record = ReleaseRequest {
         handle,

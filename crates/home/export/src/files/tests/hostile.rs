@@ -94,7 +94,7 @@ fn samples(client: &Client) -> Vec<Vec<u8>> {
     samples
 }
 
-/// Serves a request and checks that the outcome makes sense.
+/// Serves a request and checks that the reply, if there should be one, has a valid length and error code.
 fn serve(client: &Client, request: &[u8]) {
     let mut reply = Vec::new();
     match client.service.handle(request, &mut reply) {

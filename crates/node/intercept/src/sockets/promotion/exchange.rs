@@ -34,8 +34,9 @@ impl DescriptorRef {
 }
 
 impl Promotion {
-    /// Injects a blocking system call into every guest, other than the sender, that has the objects being
-    /// moved open, so that seccomp can install descriptors in it.
+    /// Injects a blocking system call into each guest that holds a pipe, socket or file being moved to home,
+    /// so that seccomp can install the new descriptors. The sending guest is skipped, since it is already
+    /// blocked.
     pub(super) fn inject_waits(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
@@ -50,8 +51,8 @@ impl Promotion {
         });
     }
 
-    /// Finds a pending seccomp notification for each affected guest. Returns `None` if some guest has none
-    /// yet.
+    /// Finds a pending seccomp notification for each guest whose descriptors must be replaced, as the kernel
+    /// requires one to install them. Returns `None` if some guest has none yet.
     fn notifications(&self, supervisor: &SupervisorState, call: &Call) -> Option<Notifications> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
@@ -78,7 +79,7 @@ impl Promotion {
         Some(ways)
     }
 
-    /// Redirects all affected descriptors to the objects created at home.
+    /// Points every guest descriptor for the moved pipes, sockets or files at their replacements at home.
     fn replace(self, supervisor: &Arc<SupervisorState>, call: Call) {
         let Some(ways) = self.notifications(supervisor, &call) else {
             return self.retry(supervisor, call);
@@ -204,9 +205,9 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Points epoll registrations and mappings at the objects recreated at home. This injects calls into each
-    /// guest, including the sender, so the sender's own call is restarted afterwards and finds nothing left
-    /// to move.
+    /// Points guests' epoll registrations and memory mappings at the objects recreated at home, by injecting
+    /// system calls. That includes the guest that is sending the objects, so its send is restarted afterwards
+    /// and finds nothing left to move.
     fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();

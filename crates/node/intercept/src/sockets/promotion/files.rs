@@ -13,8 +13,9 @@ use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 use crate::sockets::send::REOPEN_FLAGS;
 
-/// A file of home's tree in a message, whose open file description the receiver must share with guests. Holds
-/// its index among the message's objects, the sender's descriptor number and the file service's inode id.
+/// A file on home's file system that a guest passes with `SCM_RIGHTS`; the receiver must share its open file
+/// description with guests. Holds its index in the message, the sender's descriptor number and the FUSE inode
+/// id.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) index: usize,
@@ -22,8 +23,9 @@ pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) inode: u64,
 }
 
-/// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a lock. The
-/// lock's owners must all get that same open file. Blocks on init.
+/// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a file lock.
+/// Reopening the file would not carry the lock over, so its holders must all get this one. Blocks on the
+/// sandbox's init.
 pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
     let files = &supervisor.mount.files.home.locked_files;
     if files.is_empty() {
@@ -38,8 +40,8 @@ pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Optio
         .home_of_locked(files.take_probed(question)?)
 }
 
-/// Starts moving the open file descriptions of passed files to home, so that guests and the receiver share
-/// one offset.
+/// Starts moving the open file descriptions of files passed with `SCM_RIGHTS` to home, so that guests and the
+/// receiver share one offset.
 pub(in crate::sockets) fn begin_files(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -73,7 +75,7 @@ pub(super) fn when_watched(
 }
 
 impl Promotion {
-    /// Asks home to open a file with the sender's flags and offset.
+    /// Asks home to open a file that a guest is passing, with the flags and offset of the guest's descriptor.
     pub(super) fn open_file(
         mut self,
         supervisor: &Arc<SupervisorState>,
@@ -109,8 +111,9 @@ impl Promotion {
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Intercepts all `lseek` calls of the guests that have the file open, since its offset now lives at
-    /// home. For the sender, the tracer command names the thread blocked in `call`.
+    /// Has the tracer intercept `lseek` in every guest that has the file open, since its offset now lives at
+    /// home. The request names each guest by its leader thread, except that the guest that made `call` is
+    /// named by the calling thread.
     pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

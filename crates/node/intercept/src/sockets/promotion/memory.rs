@@ -14,13 +14,13 @@ use super::{Refusal, ask};
 use crate::SupervisorState;
 use crate::forwarded::Call;
 
-/// Maximum number of bytes sent per write request.
+/// Maximum number of bytes per write request when copying a memfd to home.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// State of a memfd copy to home that is in progress.
 struct Copying {
     memory: Memory,
-    /// The sender's open flags and offset.
+    /// The open flags and file offset of the memfd in the guest that is passing it.
     descriptor: Descriptor,
     handle: u64,
     /// Number of bytes copied so far.
@@ -39,7 +39,7 @@ pub(super) struct Copied {
 /// Callback that receives the result of copying an object to home.
 pub(super) type OnCopied = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Copied, Refusal>) + Send>;
 
-/// Duplicates the sender's descriptor `number` into this process.
+/// Duplicates descriptor `number` of the guest that made `call` into this process (`pidfd_getfd`).
 pub(super) fn open(supervisor: &SupervisorState, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
     // `pidfd_getfd` takes a process, not a thread.
     let register = supervisor.mount.guests.lock();
@@ -92,7 +92,8 @@ pub(super) fn copy(
 }
 
 impl Copying {
-    /// Sends the next chunk, or seals the copy once it is complete.
+    /// Sends home the next chunk of a memfd's contents. After the last chunk, applies the memfd's seals to
+    /// home's copy.
     fn send_next_chunk(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let mut piece = Vec::new();
         let count = loop {

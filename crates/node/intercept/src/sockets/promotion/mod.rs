@@ -81,8 +81,9 @@ use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
-/// A pipe, socket or other object of the node's kernel that is attached to a message: its index among the
-/// message's objects, the sender's descriptor number and the id under which it is held in transit.
+/// A pipe, socket or other object of the node's kernel that a guest is passing with `SCM_RIGHTS`. Holds its
+/// index in the message, the sender's descriptor number, and the id of the duplicate that the node keeps for
+/// the receiver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalObject {
     pub(super) index: usize,
@@ -90,13 +91,13 @@ pub(super) struct LocalObject {
     pub(super) placeholder: u64,
 }
 
-/// The objects created at home to replace the node's pipes, sockets and similar objects attached to a
-/// message.
+/// The result of moving the pipes, sockets and similar objects in an `SCM_RIGHTS` message to home: the
+/// handles of their replacements there.
 pub(super) struct Promoted {
     /// Pairs of an object's index in the message and its new handle.
     pub(super) handles: Vec<(usize, u64)>,
-    /// Handles of objects that were copied to home rather than moved, so that only this message references
-    /// them.
+    /// Handles of the copies made at home of passed objects such as sealed memfds and timerfds. Guests keep
+    /// the originals, so only the outgoing message refers to the copies.
     pub(super) copies: Vec<u64>,
 }
 
@@ -165,9 +166,9 @@ pub(super) fn begin(
     );
 }
 
-/// Queues the move to home of `things` and of the socket pairs that `sockets` belong to. `passed` holds
-/// message indices with the sender's descriptor numbers, and `promises` the ids under which they are held in
-/// transit.
+/// Queues a move to home of the node-local objects `things` and of the socket pairs that `sockets` belong to.
+/// `passed` pairs each object's index in the `SCM_RIGHTS` message with the sender's descriptor number.
+/// `promises` lists the ids under which the node holds those descriptors in transit.
 fn enter(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -206,8 +207,9 @@ fn enter(
     supervisor.promotions.enter(supervisor, call, begin);
 }
 
-/// Sequentially copies to home the objects for which a copy is sufficient. Each entry has the message index,
-/// the sender's descriptor number and the `/proc/PID/fd` link target.
+/// Copies to home, one at a time, the passed objects that need not stay shared with the sender, such as
+/// sealed memfds and timerfds. Each entry has the index in the `SCM_RIGHTS` message, the sender's descriptor
+/// number and the `/proc/PID/fd` link target.
 fn copy_all(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -244,7 +246,8 @@ impl Promoted {
     }
 }
 
-/// Callback that receives home's reply to an operation.
+/// Callback that receives home's reply to one of the requests that recreate a guest's pipe, socket or file
+/// there.
 type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusal>) + Send>;
 
 /// Sends an operation to the caller's deputy and passes the reply to `then`.
@@ -285,10 +288,12 @@ fn ask(
     }
 }
 
-/// Time limit for quiescing all holders of an object, including retries for new holders and busy guests.
+/// Time limit, including retries, for pausing all guests that hold a pipe, socket or file that is being moved
+/// to home.
 const TIME_MAX: Duration = Duration::from_secs(2);
 
-/// An open file created at home for an object moved there, such as one end of a pipe or socket pair.
+/// An open file created at home to replace one in the node's kernel, such as one end of a pipe or socket
+/// pair.
 #[derive(Debug, Clone, Copy)]
 struct End {
     thing: usize,
@@ -302,14 +307,15 @@ struct End {
 /// State of an ongoing move of pipes, socket pairs and similar objects from the node's kernel to home's.
 struct Promotion {
     objects: Vec<Object>,
-    /// Each passed object's index in the message and the sender's descriptor number.
+    /// For each descriptor passed with `SCM_RIGHTS`: its index in the message and its number in the sending
+    /// guest.
     passed: Vec<(usize, u32)>,
     placeholders: Vec<u64>,
     moved: Promoted,
     holdings: Vec<DescriptorRef>,
     watches: Vec<Watch>,
     mappings: Vec<Mapping>,
-    /// Guests that are quiesced or being quiesced.
+    /// Pids of the guests that are paused, or being paused, so that their descriptors can be replaced.
     quiesced: BTreeSet<u32>,
     deadline: Instant,
     ends: Vec<End>,
@@ -339,7 +345,8 @@ impl Promotion {
         Ok(())
     }
 
-    /// Quiesces every guest that holds one of the objects, repeating until no new holder is found.
+    /// Pauses every guest that holds one of the pipes, sockets or files being moved to home, repeating until
+    /// no new holder is found.
     fn quiesce_holders(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let References {
             holdings,
@@ -381,7 +388,8 @@ impl Promotion {
         })
     }
 
-    /// Quiesces the guests in `new` as well, then searches for references again.
+    /// Also pauses the guests in `new`, then searches again for descriptors of the pipes, sockets or files
+    /// being moved to home.
     fn await_quiescence(self, supervisor: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
         supervisor.quiesce(new, (Some(sender), later), move |supervisor, there| match there {
@@ -390,8 +398,9 @@ impl Promotion {
         });
     }
 
-    /// Undoes the preparations and retries, because some guest was not ready. No descriptor has been replaced
-    /// yet.
+    /// Restarts a move of pipes, sockets or files to home because some guest was not ready, closing the
+    /// replacements created there so far. No descriptor has been replaced yet. Fails once the deadline has
+    /// passed.
     fn retry(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         if Instant::now() > self.deadline {
             return self.fail(supervisor, call, Refusal::Busy);
@@ -415,7 +424,8 @@ impl Promotion {
         Some(copy.map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error))))
     }
 
-    /// Creates the objects at home one at a time, starting at index `thing`.
+    /// Recreates at home the pipes, socket pairs and other objects being moved, one at a time, starting at
+    /// index `thing`.
     fn make(mut self, supervisor: &Arc<SupervisorState>, call: Call, thing: usize) {
         if thing == self.objects.len() {
             return self.share(supervisor, call, 0);
@@ -487,7 +497,8 @@ impl Promotion {
         memory::copy(supervisor, call, (number, &link), Box::new(then));
     }
 
-    /// Records the file that home has opened for object `thing`, and continues with the next object.
+    /// Records the file that home has opened to replace entry `thing` in the list of objects being moved
+    /// there, and continues with the next entry.
     fn made_file(
         mut self,
         supervisor: &Arc<SupervisorState>,
@@ -582,7 +593,8 @@ impl Promotion {
         Ok(request)
     }
 
-    /// Returns whether a guest other than the sender holds `end`.
+    /// Returns whether this end of the pipe, socket pair or similar object is open in a guest other than the
+    /// one that is passing it to home.
     fn is_shared(&self, end: &End) -> bool {
         self.holdings_of(end).any(|holding| holding.pid != self.turn.pid)
     }
@@ -594,8 +606,8 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Gives home's agent process a duplicate of each new open file that other guests share, starting at
-    /// `index`, so that their deputies can get it.
+    /// Asks home to keep a duplicate of each open file just recreated there that other guests also use, so
+    /// that their deputies can get it. Starts at entry `index` of `self.ends`.
     fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(supervisor, call);

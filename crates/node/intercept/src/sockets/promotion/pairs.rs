@@ -219,7 +219,8 @@ impl ReferencePair {
         OPTIONS.into_iter().filter_map(value).collect()
     }
 
-    /// Sizes the reference pair's send buffer for any message that `sender` can send.
+    /// Gives this scratch socket pair the `SO_SNDBUF` of `sender`, so that it accepts any message that
+    /// `sender` can send.
     fn allow(&self, sender: BorrowedFd<'_>) -> Result<(), Refusal> {
         let size = options::get(sender, libc::SO_SNDBUF).map_err(failed)?;
         options::set(self.0[0].as_fd(), libc::SO_SNDBUF, &size).map_err(failed)

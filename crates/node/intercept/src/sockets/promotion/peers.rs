@@ -73,13 +73,14 @@ const PEER: u16 = 2;
 const SHUTDOWN: u16 = 6;
 
 impl SockDiag {
-    /// Opens a client for the sockets in the session's sandbox. Blocks on init.
+    /// Opens a `NETLINK_SOCK_DIAG` socket in the sandbox's network namespace. Blocks until the sandbox's init
+    /// has created it.
     pub(super) fn of_sandbox(installer: &Installer) -> Result<Self, Refusal> {
         let socket = installer.open_sock_diag();
         socket.map(Self).map_err(|_| Refusal::NoSockDiag)
     }
 
-    /// Opens a client for the sockets in this process's network namespace.
+    /// Opens a `NETLINK_SOCK_DIAG` socket in this process's network namespace.
     #[cfg(test)]
     pub(super) fn here() -> Self {
         Self(crate::installer::open_sock_diag().unwrap())

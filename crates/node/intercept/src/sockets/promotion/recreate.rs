@@ -84,7 +84,8 @@ pub(super) fn signals_of(file: &OwnedFd) -> Result<u64, Refusal> {
     u64::from_str_radix(&fdinfo_field(file, "sigmask")?, 16).map_err(|_| Refusal::Failed(libc::EOPNOTSUPP))
 }
 
-/// Encodes the interest list of an `epoll` instance. Every entry must be a home object.
+/// Encodes the interest list of an `epoll` instance. Fails unless every entry is a file or socket that is
+/// open at home.
 fn watched_by(supervisor: &SupervisorState, pid: u32, epoll: u32) -> Result<Vec<u8>, Refusal> {
     let leader = supervisor
         .mount

@@ -54,7 +54,8 @@ pub(in crate::sockets) enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the refusal for an unsupported object with this `/proc/PID/fd` link target.
+    /// Returns the error for a descriptor whose type cannot be moved to home, given its `/proc/PID/fd` link
+    /// target.
     pub(super) fn of_kind(link: &[u8]) -> Self {
         Self::Kind(match link {
             b"anon_inode:[pidfd]" => "a pidfd created on the node",

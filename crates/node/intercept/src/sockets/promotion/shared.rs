@@ -1,5 +1,5 @@
-//! Moves the objects that a migrating guest shares with other guests to home, where all of them can use the
-//! objects from any node.
+//! Before a guest migrates, moves the pipes, sockets and open files that it shares with other guests to home,
+//! where guests on any node can use them.
 
 use std::sync::Arc;
 
@@ -16,17 +16,19 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 /// The descriptors that a guest shares with other guests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SharedDescriptors {
-    /// Files of home's tree, as descriptor number and file service inode id.
+    /// The descriptors for files on home's file system, each as descriptor number and FUSE inode id.
     pub files: Vec<(u32, u64)>,
-    /// Descriptor numbers of node-local objects.
+    /// Numbers of the shared descriptors that refer to objects in the node's kernel, such as pipes.
     pub own: Vec<u32>,
 }
 
-/// Callback that receives the result of moving shared objects to home.
+/// Callback that learns whether the pipes, sockets and files that a migrating guest shares with other guests
+/// were moved to home.
 pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
 
-/// Moves a guest's shared objects to home while one of its threads [waits in an injected
-/// call](afield_trace::InjectedCall::take), then resumes that thread.
+/// Moves the pipes, sockets and files that a guest shares with other guests to home. One of its threads
+/// [waits in an injected call](afield_trace::InjectedCall::take) to receive the new descriptors, and is
+/// resumed afterwards.
 pub fn promote_shared(
     supervisor: &Arc<SupervisorState>,
     (pid, waiting): (u32, BlockedThread),

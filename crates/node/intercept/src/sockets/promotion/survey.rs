@@ -16,18 +16,20 @@ use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
 use crate::SupervisorState;
 
-/// An object whose descriptors are to be replaced, usually to move it to home.
+/// A pipe, socket pair or other open file whose descriptors in guests are to be replaced, usually in order to
+/// move it to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Object {
     /// A pipe, identified by inode.
     Pipe(u64),
-    /// An eventfd, identified by the sender's descriptor.
+    /// An eventfd, identified by its descriptor number in the guest that is passing it.
     Counter(u32),
     /// A socket pair, identified by the inodes of its ends, with 0 for a closed end.
     Pair([u64; 2]),
     /// A memfd, identified by inode.
     Memory(u64),
-    /// An open file of home's tree, identified by the sender's descriptor and the file service's inode id.
+    /// An open file on home's file system, identified by its descriptor number in the sending guest and its
+    /// FUSE inode id.
     File(u32, u64),
 }
 
@@ -59,7 +61,8 @@ fn inode_in(link: &[u8], prefix: &[u8]) -> Option<u64> {
     str::from_utf8(inode).ok()?.parse().ok()
 }
 
-/// A guest's descriptor for an object that is being replaced.
+/// A guest's descriptor that must be replaced, usually because its pipe, socket or file is being moved to
+/// home.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DescriptorRef {
     pub(super) pid: u32,
@@ -68,13 +71,14 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// Index of the object among those being replaced; the next field selects the end of a pipe or socket
-    /// pair.
+    /// Index of the pipe, socket pair or file that the descriptor refers to, in the list of those being
+    /// replaced. `end` selects the end of a pipe or socket pair.
     pub(super) object: usize,
     pub(super) end: usize,
 }
 
-/// A guest's epoll registration for an object that is being replaced.
+/// A guest's epoll registration for a pipe, socket or file whose descriptors are being replaced, usually to
+/// move it to home.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Watch {
     pub(super) pid: u32,
@@ -99,7 +103,8 @@ pub(super) struct Mapping {
     pub(super) protection: u32,
 }
 
-/// All references that guests hold to a set of objects.
+/// The descriptors, epoll registrations and memory mappings through which guests use the pipes, sockets or
+/// files being replaced.
 #[derive(Debug, Default)]
 pub(super) struct References {
     pub(super) holdings: Vec<DescriptorRef>,
@@ -109,9 +114,10 @@ pub(super) struct References {
     pub(super) pids: BTreeSet<u32>,
 }
 
-/// Finds all guests' references to `things`. A reference that cannot be replaced is an error only in a guest
-/// that is already quiesced (`still`); in other guests it may be transient. A guest that ran during the scan
-/// may have renumbered or passed on a descriptor, so it must be quiesced before it can be ruled out.
+/// Finds all guests' descriptors, epoll registrations and mappings that refer to `things`. A reference that
+/// cannot be replaced is an error only in a paused guest (one in `still`); in other guests it may be
+/// transient. A guest that ran during the scan may have renumbered or passed on a descriptor, so it must be
+/// paused before it can be ruled out.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,
@@ -190,7 +196,7 @@ pub(super) fn find_references(
     })
 }
 
-/// A snapshot of a guest for the descriptor scan.
+/// A guest's pid and threads, copied from the guest registry in order to scan its descriptor tables.
 pub(super) struct Guest {
     pub(super) pid: u32,
     pub(super) leader: i32,
@@ -215,7 +221,8 @@ fn guests(supervisor: &SupervisorState) -> Vec<Guest> {
     .collect()
 }
 
-/// Collects a guest's descriptors for `things`, and its epoll instances.
+/// Scans all descriptor tables of a guest. Adds descriptors that refer to `things` to `found`, and all epoll
+/// instances to `epolls`.
 fn scan_guest(
     sender: i32,
     guest: &Guest,
@@ -247,7 +254,8 @@ impl Guest {
     }
 }
 
-/// Collects the descriptors for `things`, and the epoll instances, in one descriptor table.
+/// Scans one guest's descriptor table. Adds descriptors that refer to `things` to `found`, and all epoll
+/// instances to `epolls`.
 fn scan_table(
     sender: i32,
     (pid, leader): (u32, i32),
@@ -366,9 +374,9 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
         .collect()
 }
 
-/// Returns the epoll registrations for `things` and the guests that own them. Each must be recreated by a
-/// guest that still has the file under the registered descriptor number. The error names the guest for which
-/// that is impossible.
+/// Returns the epoll registrations that watch the files in `holdings`, and the guests that own the epoll
+/// instances. Recreating a registration needs a guest that still has the file under the registered descriptor
+/// number. The error names a guest whose registration cannot be recreated.
 fn watches(
     epolls: &[(u32, i32, u32)],
     holdings: &[DescriptorRef],

@@ -23,8 +23,8 @@ pub struct Promotions {
 struct State {
     taken: bool,
     waiting: VecDeque<MemoryTask>,
-    /// Threads blocked on a queued or running move of objects to home, with their pid and seccomp
-    /// notification.
+    /// Threads blocked until the pipes, sockets or files that they are passing have been moved to home. Maps
+    /// each tid to its pid and pending seccomp notification.
     senders: HashMap<i32, (u32, Arc<Listener>, u64)>,
 }
 
@@ -39,8 +39,8 @@ impl Promotions {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a move of passed objects to home, and runs `begin` with `call` when earlier operations have
-    /// finished.
+    /// Queues the move to home of the pipes, sockets or files that `call` passes with `SCM_RIGHTS`. `begin`
+    /// starts the move once all earlier operations in the queue have finished.
     pub(super) fn enter(
         &self,
         supervisor: &SupervisorState,
@@ -52,8 +52,8 @@ impl Promotions {
         self.queue(supervisor, Box::new(move |supervisor| begin(supervisor, call)));
     }
 
-    /// Runs `begin` when earlier operations have finished. The new operation lasts until its [`QuiesceGuard`] is
-    /// dropped.
+    /// Queues `begin`, an operation that pauses guests to replace their descriptors. Only one such operation
+    /// runs at a time, and it lasts until its [`QuiesceGuard`] is dropped.
     pub(super) fn queue(&self, supervisor: &SupervisorState, begin: MemoryTask) {
         let mut state = self.state();
         match std::mem::replace(&mut state.taken, true) {
@@ -72,27 +72,31 @@ impl Promotions {
         }
     }
 
-    /// Returns whether a thread is blocked on a queued or running move of passed objects to home.
+    /// Returns whether a thread is blocked until the pipes, sockets or files that it is passing have been
+    /// moved to home.
     pub fn is_sender(&self, tid: i32) -> bool {
         self.state().senders.contains_key(&tid)
     }
 
-    /// Returns the seccomp notification in which guest `pid` waits for passed objects to be moved to home.
+    /// Returns the seccomp notification in which guest `pid` is blocked until the pipes, sockets or files
+    /// that it is passing have been moved to home.
     pub(super) fn waiting_call(&self, pid: u32) -> Option<(Arc<Listener>, u64)> {
         let state = self.state();
         let (_, listener, notification) = state.senders.values().find(|(of, ..)| *of == pid)?;
         Some((Arc::clone(listener), *notification))
     }
 
-    /// Records that a sender's call has been answered, so that it no longer counts as blocked.
+    /// Records that a thread no longer waits for the descriptors that it is passing to be moved to home,
+    /// because its call has been answered.
     pub(super) fn answered(&self, tid: i32) {
         self.state().senders.remove(&tid);
     }
 }
 
 impl SupervisorState {
-    /// Quiesces the guests in `pids`, except for the blocked thread `sender`. `later` delays the first check.
-    /// Then calls `then` with whether the sender still exists.
+    /// Pauses the guests in `pids`, except for thread `sender`, which is already blocked in its send call.
+    /// Then calls `then` with whether `sender` still exists. With `later`, waits one polling interval before
+    /// first checking that all threads have stopped.
     pub(super) fn quiesce(
         self: &Arc<Self>,
         pids: Vec<u32>,
@@ -108,8 +112,8 @@ impl SupervisorState {
         });
     }
 
-    /// Injects calls into one thread of each quiesced guest. Then calls `then` with the threads that are
-    /// blocked in such a call.
+    /// Has the tracer inject system calls into one thread of each listed guest, which must be paused. `then`
+    /// receives the threads that remain blocked in an injected call.
     pub(super) fn inject_calls(
         self: &Arc<Self>,
         calls: Vec<(u32, Vec<InjectedCall>)>,
@@ -131,16 +135,17 @@ pub fn acquire_guard(supervisor: &Arc<SupervisorState>, limit: Duration) -> Opti
     turns.recv_timeout(limit).ok()
 }
 
-/// Guard for the exclusive right to quiesce guests. Dropping it resumes them and closes any home objects that
-/// were created but not installed.
+/// Guard for the exclusive right to pause guests while their descriptors are replaced. Dropping it resumes
+/// them, and closes any replacement files and sockets created at home that no guest has received.
 pub struct QuiesceGuard {
     pub(super) supervisor: Arc<SupervisorState>,
     pub(super) pid: u32,
     pub(super) tid: i32,
-    /// Handles of new objects that only the sender's deputy holds so far.
+    /// Handles of the replacement pipes, sockets and files created at home that are not yet installed in
+    /// guests. They are closed if the move fails.
     pub(super) made: Vec<u64>,
-    /// Handles of objects newly created at home, of which home's agent process holds a duplicate for other
-    /// deputies.
+    /// Handles of the pipes, sockets and similar objects just created at home for which home keeps a
+    /// duplicate descriptor, so that other guests' deputies can get them.
     pub(super) copied: Vec<u64>,
     /// Threads blocked in an injected call to receive descriptors.
     pub(super) waiting: Vec<BlockedThread>,
@@ -170,7 +175,8 @@ impl QuiesceGuard {
         still.recv_timeout(limit).is_ok()
     }
 
-    /// Completes the injected calls in which threads wait for descriptors.
+    /// Resumes the threads that were blocked in an injected system call so that descriptors could be
+    /// installed in their processes.
     pub(super) fn release_waiters(&mut self) {
         for waiting in self.waiting.drain(..) {
             if let Err(error) = waiting.listener.answer(waiting.notification, Answer::Result(0)) {
@@ -181,7 +187,8 @@ impl QuiesceGuard {
 }
 
 impl QuiesceGuard {
-    /// Closes the objects created at home that no guest has received.
+    /// Closes the replacement pipes, sockets and files that were created at home but not installed in any
+    /// guest.
     pub(super) fn undo(&mut self) {
         for handle in self.made.drain(..) {
             self.supervisor.close_object(self.pid, handle);

@@ -62,8 +62,8 @@ impl UnsharedObjects<'_> {
         pairs::ends_of(&peers, socket).map_err(|refusal| refusal.to_string())
     }
 
-    /// Serializes an object as a [`ObjectSpec`] followed by its contents, so that another kernel can recreate it.
-    /// `ends` are the guest's descriptors for it.
+    /// Serializes a pipe, socket pair or similar object as an [`ObjectSpec`] followed by its contents, so
+    /// that another kernel can recreate it. `ends` are the guest's descriptors for it.
     pub fn serialize(
         &self,
         kind: Kind,

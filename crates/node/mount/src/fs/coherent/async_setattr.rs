@@ -24,7 +24,8 @@ const OWNERS_MAX: usize = 1 << 10;
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
-/// The attributes that can be set without waiting for home. Owner changes have further conditions.
+/// The `SETATTR` fields (`valid` bits) that the node may acknowledge without waiting for home. Owner changes
+/// have further conditions.
 const CERTAIN: u32 = OWNER
     | set_flag::MODE
     | set_flag::ACCESS_TIME
@@ -38,8 +39,8 @@ const CERTAIN: u32 = OWNER
 /// The set-ID and sticky bits, which home may silently clear.
 const SPECIAL_BITS: u32 = 0o7000;
 
-/// The uid and gid pairs to which a `chown` has succeeded at home, so that root can use them again without
-/// waiting.
+/// The uid and gid pairs to which a `chown` has succeeded at home. A later `chown` by root to one of them is
+/// acknowledged without waiting for home.
 pub(super) type AcceptedOwners = std::collections::HashSet<(u32, u32)>;
 
 /// Predicts a file's attributes after `set`. Returns `None` unless the change is certain to succeed.
@@ -93,7 +94,8 @@ pub(super) fn sets_owner(set: &SetAttributesRequest) -> bool {
 }
 
 impl State {
-    /// Records the owner and group of a successful `chown` at home.
+    /// Remembers the owner and group of a successful `chown` at home, so that later changes to the same pair
+    /// need not wait for home.
     pub(super) fn record_owner(&mut self, attributes: &Attributes) {
         if self.accepted_owners.len() >= OWNERS_MAX {
             self.accepted_owners.clear();

@@ -23,7 +23,8 @@ use crate::session::{Shared, TracerCommand};
 /// instead.
 const WAIT: Duration = Duration::from_micros(500);
 
-/// Maximum number of queued frames; more than home can send without new requests from this node.
+/// Maximum number of frames from home that are queued during a cache invalidation. Home cannot send this many
+/// without new requests from this node.
 const WAITING_MAX: usize = 1 << 16;
 
 /// Controls frame delivery: queues frames from home while an invalidation is in progress.
@@ -87,7 +88,7 @@ struct Progress {
     detached: bool,
 }
 
-/// Orders frame delivery after the kernel invalidations that precede it.
+/// Holds back frames from home until the kernel has applied the cache invalidations that preceded them.
 #[derive(Debug)]
 pub struct Barrier {
     gate: Mutex<Gate>,
@@ -117,11 +118,12 @@ impl Barrier {
         lock(&self.gate)
     }
 
-    /// Submits invalidations to the thread that notifies the kernel and, if `waits`, waits briefly for them.
-    /// Returns false if they have not completed; the caller must then suspend frame delivery (`Gate::close`).
+    /// Submits cache invalidations to the thread that notifies the kernel and, if `waits`, waits briefly for
+    /// them. Returns false if they have not completed; the caller must then suspend the delivery of home's
+    /// frames (`Gate::close`).
     ///
-    /// The caller must hold the `Gate` lock. If delivery is suspended, all invalidations that it was
-    /// suspended for must have completed.
+    /// The caller must hold the `Gate` lock. If delivery is already suspended, the invalidations that caused
+    /// the suspension must have completed.
     #[must_use]
     pub fn apply(&self, notices: Vec<Invalidation>, waits: bool) -> bool {
         *lock(&self.progress) = Progress {
@@ -171,8 +173,8 @@ impl Barrier {
     }
 }
 
-/// Applies invalidations to the kernel in order of arrival, and suspends delivery of home's frames if they do
-/// not complete promptly.
+/// Applies cache invalidations to the kernel in order of arrival. If that does not finish promptly, suspends
+/// the delivery of frames from home.
 pub fn invalidate_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Invalidation>, at_once: bool) {
     if at_once {
         shared.files.invalidate_nonblocking(&mut notices);

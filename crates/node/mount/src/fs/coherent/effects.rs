@@ -18,7 +18,7 @@ use crate::fs::{RESERVED_BITS, Request, dev};
 #[derive(Debug)]
 pub(super) enum ReplyEffect {
     Nothing,
-    /// The reply carries an inode that was looked up or created. Holds its file name, if it has one.
+    /// The reply carries an inode that was looked up or created. The field is the inode's file name, if any.
     Entry(Option<Box<[u8]>>),
     /// The given name has been removed.
     Removed(Box<[u8]>),
@@ -33,11 +33,11 @@ pub(super) enum ReplyEffect {
     Attributes,
     Statx,
     Opened(Contents),
-    /// The inode's permissions may have changed; `given` is set if the request sets its owner or group.
+    /// The inode's permissions may have changed. `sets_owner` is true if the request sets its owner or group.
     Permissions {
         sets_owner: bool,
     },
-    /// The reply answers the given cacheable query.
+    /// The reply answers this access check or extended attribute lookup, and may be cached.
     Answer(InodeQuery, QueryGeneration),
     /// Home has closed an open file at the session's own request.
     Closed,
@@ -129,8 +129,8 @@ pub(super) fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     }
 }
 
-/// Records a directory entry that is passed to the kernel. If `passing` (the reply overtakes an
-/// invalidation), makes the entry uncacheable.
+/// Records a directory entry that is passed to the kernel. `passing` means that the reply overtakes an
+/// unfinished invalidation, so the entry is made uncacheable.
 pub(super) fn note_entry(
     kept: &mut KernelCache,
     directory: u64,

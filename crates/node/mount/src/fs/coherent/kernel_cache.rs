@@ -19,7 +19,8 @@ const NAMES_MAX: usize = 1 << 20;
 /// parent.
 const PARENTS_MAX: usize = 8;
 
-/// Maximum number of entries in a directory that is scanned for a second name of the same inode.
+/// Maximum number of cached entries in a directory for it to be scanned when checking that an inode has only
+/// one name. In a larger directory, the check fails.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
@@ -77,12 +78,12 @@ struct Inode {
 /// The state of the kernel's cached file size, relative to the last invalidation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum SizeState {
-    /// The cached size is at least as recent as the last invalidation.
+    /// The file size in the kernel's cache is at least as recent as the file's last invalidation.
     #[default]
     Current,
-    /// The cached size predates only the invalidation in progress.
+    /// The file size in the kernel's cache was current until the invalidation that is now in progress.
     Changed,
-    /// The cached size may predate an earlier invalidation.
+    /// The file size in the kernel's cache may have been stale even before the invalidation in progress.
     Stale,
 }
 
@@ -416,11 +417,12 @@ impl KernelCache {
         });
     }
 
-    /// Returns the revalidations to run before and after a batch of invalidations. Call once all changes have
-    /// been passed to [`Self::changed`]; `now` holds the current attributes of some of the files.
+    /// Returns the forced attribute refreshes to run before and after a batch of kernel cache invalidations.
+    /// Call once all changes have been passed to [`Self::changed`]; `now` holds the current attributes of
+    /// some of the files.
     ///
-    /// Revalidating afterwards gives the kernel a file's size before any guest can learn of the change.
-    /// Revalidating beforehand is needed if the size may be stale from an earlier change, because the
+    /// Refreshing afterwards gives the kernel a file's size before any guest can learn of the change.
+    /// Refreshing beforehand is needed if the size may be stale from an earlier change, because the
     /// invalidation makes the kernel discard attribute replies in flight.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());

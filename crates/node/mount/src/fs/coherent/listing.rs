@@ -24,7 +24,7 @@ struct Entry {
 pub struct Listing {
     entries: Vec<Entry>,
     names: HashMap<Box<[u8]>, usize>,
-    /// The entries include attributes where possible.
+    /// The listing is in `READDIRPLUS` format: its entries include inodes and attributes where possible.
     full: bool,
     /// An entry has changed. The listing can still answer lookups of other names, but no longer `readdir`.
     changed: bool,
@@ -99,7 +99,8 @@ impl Listing {
         self.bytes
     }
 
-    /// Returns the inodes not yet passed to the kernel, once per lookup reference.
+    /// Returns the listing's inodes that have not been passed to the kernel yet. An inode appears once for
+    /// each lookup reference that the listing holds.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         let nodes = self.entries.iter().map(|entry| entry.record.entry.node);
         nodes.filter(|node| *node != 0)
@@ -124,7 +125,8 @@ impl Listing {
         (entry.node != 0).then(|| std::mem::take(entry))
     }
 
-    /// Invalidates all entries of an inode. Returns the number of lookup references to release.
+    /// Discards the lookup results of all entries in this listing that refer to `node`. Returns the number of
+    /// lookup references to release.
     pub fn invalidate(&mut self, node: u64) -> usize {
         let mut count = 0;
         for entry in &mut self.entries {
@@ -136,8 +138,8 @@ impl Listing {
         count
     }
 
-    /// Invalidates a name, which may be newly created. Returns the inode whose lookup reference must be
-    /// released, if any.
+    /// Marks a name in the listing as changed, adding it if it is new. Returns the inode that the name had,
+    /// if its lookup reference must now be released.
     pub fn invalidate_name(&mut self, name: &[u8]) -> Option<u64> {
         self.changed = true;
         let Some(at) = self.names.get(name) else {

@@ -101,7 +101,7 @@ pub struct Coherence {
     owner: Owner,
     /// Guests running as root may have different privileges from each other.
     rights_differ: AtomicBool,
-    /// Orders frame delivery after kernel invalidations.
+    /// Holds back frames from home until the kernel has applied the cache invalidations that preceded them.
     pub barrier: barrier::Barrier,
     /// State of the lookups that force the kernel to refresh a file's attributes.
     pub revalidation: revalidate::Revalidation,
@@ -215,7 +215,8 @@ impl Coherence {
         self.owner.0 != 0 || is_owners()
     }
 
-    /// Records that guests with the file service's uid may now have fewer privileges than the service.
+    /// Records that a guest may now have fewer privileges than home's file service, even if both have the
+    /// same uid.
     pub fn rights_differ(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
     }
@@ -445,8 +446,9 @@ impl Coherence {
         Ok(None)
     }
 
-    /// Opens a file for reading without waiting for home, if guests wrote all its contents, these are cached,
-    /// and the caller is known to have read permission. Home opens the file asynchronously.
+    /// Opens a file for reading without waiting for home, which opens it asynchronously. Guests must have
+    /// written the whole file, that data must still be cached, and the caller must be known to have read
+    /// permission.
     fn open_async(&self, state: &mut State, request: &Request<'_>, way: OpenKey) -> Option<Outcome> {
         let RequestHeader {
             unique, node, uid, ..
@@ -478,8 +480,8 @@ impl Coherence {
         })
     }
 
-    /// Defers a lock request until home has reopened the file, so that the lock is taken on an unshared
-    /// handle.
+    /// Defers a lock request until home has reopened the file, so that the lock is taken on a handle that no
+    /// other open file shares.
     fn lock_later(
         &self,
         state: &mut State,
@@ -603,7 +605,8 @@ impl Coherence {
         self.has_service_credentials(&request.header)
     }
 
-    /// Caches a prefetched reply. Returns the resources to release at home.
+    /// Caches a prefetched reply. Returns the inode references and file handles of any replies discarded in
+    /// the process, to be released at home.
     pub fn cache_prefetched(
         &self,
         question: prefetch::PrefetchKey,
@@ -613,7 +616,8 @@ impl Coherence {
         lock(&self.state).prefetched.hold(question, answer, brought)
     }
 
-    /// Caches a prefetched directory listing. Returns the resources to release at home.
+    /// Caches a prefetched directory listing. Returns the inode references and file handles of anything
+    /// discarded in the process, to be released at home.
     pub fn cache_prefetched_listing(&self, directory: u64, listing: listing::Listing) -> Vec<HomeResource> {
         lock(&self.state).prefetched.hold_listing(directory, listing)
     }
@@ -654,8 +658,9 @@ impl Coherence {
         lookups
     }
 
-    /// Returns whether a reply may overtake an invalidation because its request may hold kernel locks. A
-    /// blocking file lock request holds none and must not be disturbed.
+    /// Returns whether a request's reply may be delivered while a cache invalidation is still in progress.
+    /// Most may, because the request may hold kernel locks that the invalidation needs. A blocking file lock
+    /// request holds none and must not be disturbed.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
@@ -691,7 +696,7 @@ impl Coherence {
         lock(&self.state).new_files.forget(node);
     }
 
-    /// Records a request sent to home if it is a read, which may change the access time.
+    /// If a request being sent to home is a read, records that the inode's access time may change.
     pub fn asks_home(&self, opcode: Opcode, node: u64) {
         if is_reading(opcode) {
             lock(&self.state).read(node);
@@ -707,8 +712,8 @@ impl Coherence {
 }
 
 impl Files {
-    /// Applies invalidations to the kernel through `by` for the lifetime of the session. Signals `open` when
-    /// queued frames can be delivered again.
+    /// Applies cache invalidations to the kernel through the descriptors in `by`, until the session ends.
+    /// Signals `open` when frames from home that were held back for an invalidation can be delivered again.
     pub fn run_notifier(&self, by: NotifierDescriptors, open: &Sender<()>) {
         let NotifierDescriptors {
             devices,

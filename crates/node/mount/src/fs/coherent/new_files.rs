@@ -13,13 +13,13 @@
 
 use std::collections::{HashMap, VecDeque};
 
-/// Maximum size of a cached file.
+/// Maximum size of a newly written file whose contents are cached on the node.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum total size of cached files. The oldest are evicted first.
+/// Maximum total size of the newly written files that are cached on the node. The oldest are evicted first.
 const BYTES_MAX: usize = 32 << 20;
 
-/// Maximum number of cached files.
+/// Maximum number of newly written files whose contents are cached on the node.
 const FILES_MAX: usize = 4096;
 
 /// The cached contents of newly written files, by inode.
@@ -32,7 +32,7 @@ pub struct NewFileCache {
     /// The last sequence number assigned to a cached file.
     last_sequence: u64,
     bytes: usize,
-    /// The cache is permanently disabled.
+    /// Caching of newly written files is disabled for the rest of the session.
     is_disabled: bool,
 }
 
@@ -112,7 +112,8 @@ impl NewFileCache {
         };
     }
 
-    /// Disables the cache permanently, so that opens and reads reach home and generate `inotify` events.
+    /// Permanently disables the caching of newly written files, so that opens and reads reach home and
+    /// generate `inotify` events.
     pub fn disable(&mut self) {
         self.is_disabled = true;
         self.forget_all();

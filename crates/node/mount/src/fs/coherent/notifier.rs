@@ -115,8 +115,8 @@ impl KernelNotifier<'_> {
         }
     }
 
-    /// Applies an invalidation. May block on pending requests, so their replies must still be delivered
-    /// meanwhile.
+    /// Sends a cache invalidation to the node's kernel. The call may block until pending FUSE requests
+    /// finish, so their replies must still be delivered meanwhile.
     pub(super) fn invalidate(&self, notice: &Invalidation) {
         let (node, places, offset) = match notice {
             Invalidation::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),

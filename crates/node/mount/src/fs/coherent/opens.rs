@@ -62,12 +62,13 @@ struct LocalHandle {
     own: bool,
 }
 
-/// The unshared home handle on which a lock is to be taken.
+/// Whether an open file is ready to be locked, which needs a handle at home that no other open file shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExclusiveHandle {
-    /// This home handle is unshared and can be locked.
+    /// No other open file shares this handle at home, so a lock can be taken on it.
     Ready(u64),
-    /// Home must first reopen the file with these parameters.
+    /// Other open files share the handle at home, so before locking, home must reopen the file with these
+    /// parameters.
     NeedsReopen(OpenKey),
 }
 
@@ -92,7 +93,7 @@ pub struct OpenFileCache {
     local: HashMap<u64, LocalHandle>,
     last: u64,
     now: u64,
-    /// Files are closed with their last user, rather than staying open for the next one.
+    /// Home closes a file as soon as no guest has it open, instead of keeping it open for reuse.
     at_once: bool,
 }
 
@@ -104,7 +105,8 @@ impl OpenFileCache {
         number
     }
 
-    /// Returns a new local handle if a matching home handle is cached.
+    /// Opens a file without contacting home, if a matching handle from home is cached. Returns a new
+    /// node-allocated handle that refers to it.
     pub fn open(&mut self, way: OpenKey) -> Option<u64> {
         let home = *self.by_key.get(&way)?;
         let held = self.held.get_mut(&home)?;
@@ -156,14 +158,15 @@ impl OpenFileCache {
         }
     }
 
-    /// Returns the home handle behind a local handle.
+    /// Translates a node-allocated file handle into home's. Returns `None` if the handle is unknown or home
+    /// has not opened the file yet.
     pub fn home(&self, number: u64) -> Option<u64> {
         let local = self.local.get(&number)?;
         (local.home != PROMISED).then_some(local.home)
     }
 
-    /// Returns an unshared home handle on which a local handle can take locks, or the parameters for opening
-    /// one.
+    /// Prepares the open file `number` for locking, which needs a handle at home that no other open file
+    /// shares. Returns that handle, or the parameters with which home must open one.
     pub fn own(&mut self, number: u64) -> Option<ExclusiveHandle> {
         let local = self.local.get_mut(&number)?;
         if local.home == PROMISED {
@@ -184,8 +187,8 @@ impl OpenFileCache {
         Some(ExclusiveHandle::Ready(home))
     }
 
-    /// Binds a local handle to a new, unshared home handle. Returns a home handle that can now be closed: the
-    /// previous one, or the new one if the local handle is gone.
+    /// Gives the node's file handle `number` a handle at home that no other open file shares. Returns any
+    /// handle that home can now close: the one used before, or the new one if `number` no longer needs it.
     pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -207,7 +210,8 @@ impl OpenFileCache {
         Some((home, way))
     }
 
-    /// Makes home close each file with its last user from now on, because a guest watches for close events.
+    /// From now on, makes home close a file as soon as no guest has it open, instead of keeping it for reuse.
+    /// Needed when a guest watches for close events.
     pub fn close_at_once(&mut self) {
         self.at_once = true;
     }
@@ -224,8 +228,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Releases a local handle. Returns `Err` with the home handle if the release must be forwarded, or else
-    /// any cached handle that can now be closed.
+    /// Releases a node-allocated file handle. If it had its own handle at home, returns that as `Err`, and
+    /// the release must be forwarded. Otherwise returns any cached handle that home can now close.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -259,8 +263,8 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the handles that have been unused for more than `most` calls of this method, or for fewer if
-    /// the cache is filling up. Call periodically.
+    /// Returns the cached file handles that have become idle. Call periodically: a handle is idle once it has
+    /// been unused for more than `most` calls, or sooner if the cache is filling up.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;

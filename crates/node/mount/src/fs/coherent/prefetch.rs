@@ -24,7 +24,8 @@ const ANSWERS_MAX: usize = 1 << 14;
 /// Maximum total size of prefetched replies.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Maximum size of a listing to which new names are added; larger listings are dropped instead.
+/// Maximum size to which a prefetched directory listing may grow as new names are added. A larger listing is
+/// dropped from the cache.
 const LISTING_BYTES_MAX: usize = 1 << 20;
 
 /// Number of one-second ticks after which an unused prefetched reply expires.
@@ -82,8 +83,8 @@ impl PrefetchKey {
         }
     }
 
-    /// Returns the query that a request makes, if its reply can be prefetched. `way` holds the parameters of
-    /// a shareable open.
+    /// Returns the prefetch cache key for a FUSE request, if its reply can be prefetched. For an open whose
+    /// handle at home can be shared, `way` says how the file is opened.
     pub fn of(request: &Request<'_>, way: Option<OpenKey>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
@@ -127,11 +128,11 @@ impl PrefetchKey {
 /// A resource at home that a prefetched reply holds, and that must be released if the reply goes unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeResource {
-    /// The reply holds no resource.
+    /// The prefetched reply holds neither an inode reference nor an open file at home.
     Nothing,
     /// One lookup reference to an inode.
     Node(u64),
-    /// An open file or directory.
+    /// A file or directory that home holds open for a prefetched reply.
     Open {
         /// Home's file handle.
         handle: u64,
@@ -151,13 +152,13 @@ impl HomeResource {
     }
 }
 
-/// An errno, or the body of a reply.
+/// A prefetched result: the body of a successful FUSE reply, or an errno.
 pub type Answer = Result<Vec<u8>, i32>;
 
 /// The payload of a prefetch cache entry.
 #[derive(Debug)]
 pub enum Payload {
-    /// The reply to a single request.
+    /// A prefetched reply to a single FUSE request.
     Answer(Answer),
     /// A complete directory listing.
     Listing(Listing),
@@ -196,7 +197,8 @@ impl CacheEntry {
         nodes
     }
 
-    /// Returns the entry's resources, which must be released at home.
+    /// Returns the inode references or file handle that this prefetched reply holds, which must be released
+    /// at home.
     fn into_resources(self) -> Vec<HomeResource> {
         match &self.payload {
             Payload::Answer(_) => vec![self.resource],
@@ -217,11 +219,11 @@ pub struct PrefetchCache {
     numbers: HashMap<PrefetchKey, u64>,
     /// Sequence numbers of the entries that concern each inode.
     by_inode: HashMap<u64, BTreeSet<u64>>,
-    /// Sequence numbers of the lookup replies, by directory.
+    /// The keys in `held` of the prefetched lookup replies, by parent directory.
     names: HashMap<u64, BTreeSet<u64>>,
     bytes: usize,
-    /// Inodes that guests modify with requests that a prefetched reply may predate. Replies about them are
-    /// rejected until the kernel forgets the inode.
+    /// Inodes that guests have modified, so that a prefetched reply about them may be stale on arrival. Such
+    /// replies are rejected until the kernel forgets the inode.
     modified: HashSet<u64>,
     /// Files that guests have opened using prefetched replies since the last report to home.
     opened: Vec<u64>,
@@ -230,7 +232,8 @@ pub struct PrefetchCache {
 }
 
 impl PrefetchCache {
-    /// Caches a prefetched reply. Returns the resources to release at home.
+    /// Caches a prefetched reply. Returns the inode references and file handles of any replies discarded in
+    /// the process, to be released at home.
     pub fn hold(
         &mut self,
         question: PrefetchKey,
@@ -245,7 +248,8 @@ impl PrefetchCache {
         })
     }
 
-    /// Caches a prefetched directory listing. Returns the resources to release at home.
+    /// Caches a prefetched directory listing. Returns the inode references and file handles of anything
+    /// discarded in the process, to be released at home.
     pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<HomeResource> {
         let own: Vec<u64> = listing
             .nodes()
@@ -319,7 +323,7 @@ impl PrefetchCache {
             .map_or_else(Vec::new, CacheEntry::into_resources)
     }
 
-    /// Removes entry `number` from the index of an inode.
+    /// Removes prefetch cache entry `number` from the set of entries that concern inode `node`.
     fn unindex(&mut self, node: u64, number: u64) {
         if let Some(about) = self.by_inode.get_mut(&node) {
             about.remove(&number);
@@ -329,7 +333,8 @@ impl PrefetchCache {
         }
     }
 
-    /// Takes the prefetched reply to a query. Its resources pass to the caller.
+    /// Takes the prefetched reply to a query. The caller takes over any inode reference or file handle that
+    /// the reply holds at home.
     pub fn take(&mut self, question: &PrefetchKey) -> Option<Answer> {
         let number = match (self.numbers.get(question), question) {
             (Some(number), _) => *number,
@@ -451,7 +456,8 @@ impl PrefetchCache {
         back
     }
 
-    /// Invalidates all prefetched replies about an inode. Returns the resources to release.
+    /// Drops all prefetched replies about an inode. Returns the inode references and file handles that they
+    /// held, to be released at home.
     pub fn invalidate(&mut self, node: u64) -> Vec<HomeResource> {
         let mut back = self.drop_where(node, |_| true);
         for number in self.names.get(&node).cloned().unwrap_or_default() {
@@ -460,8 +466,8 @@ impl PrefetchCache {
         back
     }
 
-    /// Invalidates one name and its directory's attributes; other names stay cached. Returns the resources to
-    /// release.
+    /// Drops the prefetched replies for one name and for its directory's attributes; other names stay cached.
+    /// Returns the inode references and file handles that they held, to be released at home.
     pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
         let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
         if let Some(number) = self.numbers.get(&PrefetchKey::Name(directory, name.into())) {
@@ -494,7 +500,8 @@ impl PrefetchCache {
         back
     }
 
-    /// Invalidates all prefetched replies. Returns the resources to release.
+    /// Drops all prefetched replies. Returns the inode references and file handles that they held, to be
+    /// released at home.
     pub fn invalidate_all(&mut self) -> Vec<HomeResource> {
         self.numbers.clear();
         self.by_inode.clear();
@@ -504,7 +511,8 @@ impl PrefetchCache {
         held.into_values().flat_map(CacheEntry::into_resources).collect()
     }
 
-    /// Applies an invalidation from home. Returns the resources to release.
+    /// Drops the prefetched replies that a change at home invalidates. Returns the inode references and file
+    /// handles that they held, to be released at home.
     pub fn changed(&mut self, change: &Change<'_>) -> Vec<HomeResource> {
         match change {
             Change::Everything => self.invalidate_all(),
@@ -513,20 +521,21 @@ impl PrefetchCache {
         }
     }
 
-    /// Drops and from now on rejects prefetched replies about a file that guests modify without waiting for
-    /// home.
+    /// Records that guests modify a file without waiting for home. Prefetched replies about the file are
+    /// dropped, and later ones are rejected.
     pub fn mark_modified(&mut self, node: u64) -> Vec<HomeResource> {
         self.modified.insert(node);
         self.invalidate(node)
     }
 
-    /// Records that the kernel has forgotten an inode, so that prefetched replies about it are accepted
-    /// again.
+    /// Records that the kernel has forgotten an inode. If a guest had modified the inode, prefetched replies
+    /// about it are now accepted again.
     pub fn forgotten(&mut self, node: u64) {
         self.modified.remove(&node);
     }
 
-    /// Expires unused replies and returns their resources. Call once per second.
+    /// Drops prefetched replies that have expired unused. Returns the inode references and file handles that
+    /// they held, to be released at home. Call once per second.
     pub fn trim(&mut self) -> Vec<HomeResource> {
         self.now += 1;
         let mut back = Vec::new();

@@ -13,10 +13,11 @@ use afield_abi::fuse::{AccessRequest, GetExtendedRequest, Opcode};
 
 use crate::fs::Request;
 
-/// Maximum number of inodes with cached results. The cache is cleared on overflow.
+/// Maximum number of inodes with cached access check or extended attribute results. The cache is cleared on
+/// overflow.
 const NODES_MAX: usize = 1 << 14;
 
-/// Maximum number of cached results per inode.
+/// Maximum number of access check and extended attribute results cached per inode.
 const ANSWERS_MAX: usize = 8;
 
 /// Maximum length of an extended attribute name that is cached.
@@ -75,7 +76,8 @@ pub struct QueryCache {
 pub struct QueryGeneration(u64);
 
 impl QueryCache {
-    /// Returns the cached result of a query: an errno, or zero for success.
+    /// Returns the cached result of an access check or extended attribute lookup: an errno, or zero for
+    /// success.
     pub fn get(&self, node: u64, question: &InodeQuery) -> Option<i32> {
         let of = self.of.get(&node)?;
         of.iter()
@@ -89,7 +91,8 @@ impl QueryCache {
         QueryGeneration(self.changes)
     }
 
-    /// Caches home's reply to a query, unless it is transient or raced with a guest's change.
+    /// Caches home's reply to an access check or extended attribute lookup, unless the result is transient or
+    /// the query raced with a guest's change.
     pub fn learn(&mut self, node: u64, question: InodeQuery, errno: i32, asked: QueryGeneration) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.
@@ -106,8 +109,8 @@ impl QueryCache {
         }
     }
 
-    /// Invalidates the results that a guest's request may change. Call both when the request is sent and when
-    /// home replies.
+    /// Invalidates the cached access check and extended attribute results that a guest's request may change.
+    /// Call both when the request is sent and when home replies.
     pub fn invalidate_for(&mut self, opcode: Opcode, node: u64) {
         match opcode {
             Opcode::SetExtended | Opcode::RemoveExtended => {
@@ -129,7 +132,7 @@ impl QueryCache {
         self.of.remove(&node);
     }
 
-    /// Invalidates all cached results.
+    /// Invalidates the cached access check and extended attribute results of all inodes.
     pub fn forget_all(&mut self) {
         self.of.clear();
     }

@@ -118,7 +118,8 @@ impl Coherence {
     }
 
     /// Updates the caches from home's reply and its post-operation attributes (`after`), and rewrites the
-    /// reply for the kernel. If `passing` (the reply overtakes an invalidation), makes it uncacheable.
+    /// reply for the kernel. `passing` means that the reply overtakes an unfinished invalidation, so the
+    /// reply is made uncacheable.
     pub fn replied(
         &self,
         shared: &Arc<Shared>,
@@ -336,7 +337,8 @@ impl Coherence {
         }
     }
 
-    /// Resumes or fails the requests that were waiting for home to open an unshared handle.
+    /// Resumes or fails the requests that were waiting for home to open a separate file handle for one open
+    /// file of a guest.
     fn resume_waiting(
         &self,
         shared: &Arc<Shared>,

@@ -66,8 +66,8 @@ impl Coherence {
         *lock(&self.revalidation.current) = None;
     }
 
-    /// Answers the revalidation helper's lookup. The reply is uncacheable, so the kernel asks again for
-    /// anything but the file size.
+    /// Answers the lookup that a helper process makes to refresh the kernel's attributes of a file. The reply
+    /// is uncacheable, so the kernel asks again for anything but the file size.
     ///
     /// # Errors
     /// `ENOENT` if the kernel has forgotten the inode.

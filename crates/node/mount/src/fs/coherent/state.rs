@@ -84,7 +84,7 @@ pub(super) struct State {
     /// Logical clock that advances when a guest's change or read is sent to home, and again when home
     /// replies.
     pub(super) changes: u64,
-    /// The time of each inode's last change.
+    /// The logical time, as a value of `changes`, at which each inode was last modified.
     changed: LastEvents,
     /// The time of each inode's last read.
     read: LastEvents,
@@ -118,8 +118,8 @@ impl State {
         touched.invalidate(&mut self.prefetched, &mut self.attributes)
     }
 
-    /// Returns whether no change to an inode has been sent or answered since the change counter had the value
-    /// `changes`.
+    /// Returns true unless a request that modifies the inode has been sent to home or answered after logical
+    /// time `changes`.
     pub(super) fn is_fresh(&self, node: u64, changes: u64) -> bool {
         !self.changed.is_after(node, changes)
     }
@@ -131,14 +131,14 @@ impl State {
         self.attributes.read(node);
     }
 
-    /// Returns whether the access time in `attributes` may be stale, because a guest has read the inode since
-    /// the change counter had the value `changes`.
+    /// Returns whether the access time in `attributes` may be stale, because a guest has read the inode after
+    /// logical time `changes`.
     pub(super) fn is_read(&self, node: u64, attributes: &Attributes, changes: u64) -> bool {
         attributes.flags & ATTRIBUTES_ATIME_STABLE == 0 && self.read.is_after(node, changes)
     }
 
-    /// Caches the attributes in a reply from home. `changes` is the change counter at the time of the
-    /// request.
+    /// Caches the attributes in a reply from home. `changes` is the logical time at which the request was
+    /// sent, used to detect a stale reply.
     pub(super) fn learn(&mut self, node: u64, attributes: &mut Attributes, lasting: bool, changes: u64) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.
@@ -154,8 +154,8 @@ impl State {
         }
     }
 
-    /// Caches post-operation attributes, which stay valid until home invalidates them. `changes` is the
-    /// change counter at the time of the request.
+    /// Caches the attributes that home attached to a reply, which stay valid until home invalidates them.
+    /// `changes` is the logical time at which the request was sent, used to detect a stale reply.
     pub(super) fn cache_post_op(&mut self, after: &PostOpAttributes, changes: u64) {
         if !self.kernel_cache.is_known(after.inode) {
             return;

@@ -26,7 +26,8 @@ pub struct Modifications {
 }
 
 impl Modifications {
-    /// Determines what a request modifies, given its classification `means`.
+    /// Determines which names and inodes a FUSE request modifies. `means` is the effect that its reply will
+    /// have on the caches.
     pub(super) fn by(request: &Request<'_>, means: &ReplyEffect, kept: &KernelCache) -> Self {
         let node = request.header.node;
         let mut touched = Self::default();
@@ -96,8 +97,8 @@ impl Modifications {
         }
     }
 
-    /// Adds a name and its cached inode. `changes` means that the inode is modified too, so everything is
-    /// invalidated if it is unknown.
+    /// Adds a directory entry and its cached inode to what the request modifies. `changes` means that the
+    /// inode itself is modified; if the inode is then unknown, all inodes count as modified.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {
@@ -123,7 +124,7 @@ impl Modifications {
         self.written.is_some_and(|(written, _)| written == node)
     }
 
-    /// Returns whether the request may affect any inode at all.
+    /// Returns whether every inode must be treated as modified by the request.
     pub fn is_all(&self) -> bool {
         self.all
     }

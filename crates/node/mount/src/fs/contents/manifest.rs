@@ -17,7 +17,7 @@ const SYSTEM: &str = "/usr/";
 /// The node's own installed copy of a home file.
 #[derive(Debug)]
 enum LocalCopy {
-    /// A copy may exist at this path relative to [`SYSTEM`].
+    /// The node may have its own installed copy of the file, at this path relative to [`SYSTEM`].
     Possible(Vec<u8>),
     /// The node's own copy of the file is open, and all chunks compared so far have matched home's hashes.
     Open(File),
@@ -30,7 +30,7 @@ enum LocalCopy {
 #[derive(Debug)]
 pub struct FileManifest {
     size: u64,
-    /// The hash of each piece of the file, where known.
+    /// The hash of each fixed-size chunk of the file, where known.
     hashes: Mutex<Box<[Option<Hash>]>>,
     local: Mutex<LocalCopy>,
     /// The file chunks being fetched from home, and the reads waiting for them.
@@ -78,22 +78,22 @@ impl FileManifest {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// Records a disk cache miss for a piece of this file.
+    /// Records that a chunk of this file was not found in the disk cache.
     pub fn note_absent(&self) {
         self.absent.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether any piece of this file has missed the disk cache.
+    /// Returns whether any chunk of this file was looked for in the disk cache and not found.
     pub fn is_absent(&self) -> bool {
         self.absent.load(Ordering::Relaxed)
     }
 
-    /// Returns the hash of a piece, if known.
+    /// Returns the hash of the file's chunk at `index`, if known.
     pub fn hash_of(&self, index: u64) -> Option<Hash> {
         *lock(&self.hashes).get(index as usize)?
     }
 
-    /// Stores the hashes of all pieces, as sent by home.
+    /// Stores the hashes of all chunks of the file, as sent by home.
     pub fn set_hashes(&self, hashes: &[Hash]) {
         for (slot, hash) in lock(&self.hashes).iter_mut().zip(hashes) {
             *slot = Some(*hash);
@@ -115,8 +115,8 @@ impl FileManifest {
             }
     }
 
-    /// Records the hash of a received piece. Returns false if it differs from the known hash, meaning that
-    /// the piece belongs to another version of the file.
+    /// Records the hash of a file chunk received from home. Returns false if it differs from the known hash,
+    /// meaning that the chunk belongs to another version of the file.
     pub fn learn(&self, index: u64, hash: &Hash) -> bool {
         match lock(&self.hashes).get_mut(index as usize) {
             Some(slot) => slot.get_or_insert(*hash) == hash,
@@ -124,8 +124,8 @@ impl FileManifest {
         }
     }
 
-    /// Returns the indices and hashes of the pieces that cover `size` bytes at `offset`, up to the end of the
-    /// file. Returns `None` if any hash is unknown.
+    /// Returns the indices and hashes of the file chunks that cover `size` bytes at `offset`, up to the end
+    /// of the file. Returns `None` if any hash is unknown.
     pub fn hashes(&self, offset: u64, size: usize) -> Option<Vec<(u64, Hash)>> {
         let end = offset.checked_add(size as u64)?.min(self.size);
         if offset >= end {
@@ -139,13 +139,13 @@ impl FileManifest {
             .collect()
     }
 
-    /// Returns the length of a piece in bytes.
+    /// Returns the length in bytes of the file's chunk at `index`. Only the last chunk may be short.
     fn bytes_of(&self, index: u64) -> usize {
         let begin = index * CHUNK_BYTES as u64;
         self.size.saturating_sub(begin).min(CHUNK_BYTES as u64) as usize
     }
 
-    /// Returns the complete pieces in `bytes`, which starts at file offset `from`.
+    /// Returns the index and data of each complete file chunk in `bytes`, which starts at file offset `from`.
     pub fn whole_pieces<'a>(&self, from: u64, bytes: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
         let first = from.div_ceil(CHUNK_BYTES as u64);
         let skipped = (first.saturating_mul(CHUNK_BYTES as u64) - from) as usize;
@@ -162,7 +162,8 @@ impl FileManifest {
         matches!(*lock(&self.local), LocalCopy::Open(_))
     }
 
-    /// Reads a piece from the node's own installed copy of the file, if its hash matches.
+    /// Reads the chunk at `index` from the node's own installed copy of the file. Returns it only if its hash
+    /// is `wanted`.
     pub fn local(&self, index: u64, wanted: &Hash) -> Option<Vec<u8>> {
         let mut local = lock(&self.local);
         if let LocalCopy::Possible(path) = &*local {

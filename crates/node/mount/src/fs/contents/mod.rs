@@ -54,15 +54,16 @@ const READERS: usize = 2;
 /// Maximum number of reads queued for the disk threads. Further reads go to home.
 const READS_MAX: usize = 256;
 
-/// Maximum number of bytes queued for caching. Further data is not cached.
+/// Maximum number of received file bytes in each of the queues for hashing and for writing to the disk cache.
+/// Further data is not cached.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 
-/// Maximum number of read-ahead bytes in flight. Smaller than the memory pool, which would otherwise evict
-/// them before use.
+/// Maximum number of read-ahead bytes in flight. Smaller than the in-memory cache of file chunks, which would
+/// otherwise evict that data before it is read.
 const READAHEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of bytes in flight when prefetching for program startup. Pieces evicted from the memory
-/// pool remain on disk.
+/// Maximum number of bytes in flight when prefetching files for program startup. Chunks evicted from the
+/// in-memory cache remain in the disk cache.
 const STARTING_BYTES_MAX: usize = 32 << 20;
 
 /// How long session shutdown waits for a hung disk. Pending writes are bounded by [`QUEUED_BYTES_MAX`], so a
@@ -72,11 +73,11 @@ const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 /// Request ID bits that mark read-ahead requests, which this module issues rather than the kernel.
 const OWN_REQUEST: u64 = 3 << 61;
 
-/// Maximum number of piece hashes in memory, across all files.
+/// Maximum number of file chunk hashes kept in memory, across all files.
 const HASHES_MAX: usize = 1 << 20;
 
-/// Smaller reads from a file larger than [`SMALL_BYTES`] count as random access and are not expanded to whole
-/// pieces.
+/// Minimum size of a read that is expanded to whole cache chunks, in a file larger than [`SMALL_BYTES`].
+/// Smaller reads count as random access.
 const WIDENED_BYTES_MIN: usize = 16 << 10;
 const SMALL_BYTES: u64 = 1 << 20;
 
@@ -106,18 +107,20 @@ pub struct CachedRead {
     size: usize,
     /// The start offset of the request sent to home.
     from: u64,
-    /// The pieces requested from home; empty unless the read was expanded to whole pieces.
+    /// Indices of the file chunks requested from home; empty unless the read was expanded to chunk
+    /// boundaries.
     pieces: Range<u64>,
 }
 
-/// A range of a file's pieces that is being fetched from home.
+/// A run of consecutive chunks of a file that is being fetched from home.
 #[derive(Debug)]
 pub struct Fetch {
     known: Arc<FileManifest>,
     pieces: Range<u64>,
 }
 
-/// A read to be served from disk or from pieces in flight, with the request to send to home on a miss.
+/// A read to be served from the disk cache or from chunks already requested from home. Includes the FUSE
+/// request to send to home on a miss.
 #[derive(Debug)]
 pub struct QueuedRead {
     reading: CachedRead,
@@ -133,7 +136,7 @@ struct ReceivedData {
     head: usize,
 }
 
-/// Pieces to write to disk, as ranges of `bytes`.
+/// File chunks to write to the disk cache, each given by its hash and a range of `bytes`.
 #[derive(Debug)]
 struct DiskBatch {
     pieces: Vec<(Hash, Range<usize>)>,
@@ -165,7 +168,7 @@ pub struct ContentCache {
     /// Number of read-ahead bytes in flight.
     in_flight_bytes: AtomicUsize,
     next: AtomicU64,
-    /// A write to the disk cache has failed, so no more pieces are stored.
+    /// A write to the disk cache has failed, so no more file chunks are written to it.
     full: AtomicBool,
 }
 
@@ -224,8 +227,8 @@ impl ContentCache {
         lock(&self.table).forget_known();
     }
 
-    /// Records the file's size and its hashes or inline data, which follow the [`OpenReply`] in home's reply
-    /// to an open, and strips them from `reply`.
+    /// Records the file size and the chunk hashes or inline data that home appends to the [`OpenReply`].
+    /// Strips the appended part from `reply`.
     pub fn opened(&self, node: u64, reply: &mut Vec<u8>, read_only: bool) -> Result<(), LinkError> {
         let at = size_of::<ReplyHeader>() + size_of::<OpenReply>();
         let Some((open, received)) = reply
@@ -350,7 +353,7 @@ impl ContentCache {
         Step::Ask(unsent.reading.widen(request.bytes))
     }
 
-    /// Returns the pieces to read ahead after this read.
+    /// Returns the file chunks to fetch from home as read-ahead after this read.
     fn look_ahead(&self, reading: &CachedRead) -> Vec<Fetch> {
         let known = &reading.known;
         let is_wanted = |piece| {
@@ -364,8 +367,8 @@ impl ContentCache {
         split_fetches(known, ranges)
     }
 
-    /// Reserves pieces of a file for prefetching. Reads of them wait until they have been fetched (see
-    /// [`absent`](Self::absent)).
+    /// Marks chunks of a file as being prefetched, and returns the fetches to make. Reads of these chunks
+    /// wait until they have been fetched (see [`absent`](Self::absent)).
     pub fn reserve_pieces(&self, node: u64, pieces: Range<u64>) -> Vec<Fetch> {
         let known = match lock(&self.table).files.get(&node) {
             Some(State::Known(known)) => Arc::clone(known),
@@ -408,7 +411,8 @@ impl ContentCache {
         absent
     }
 
-    /// Reserves read-ahead budget for one piece. Returns false if `most` bytes are already in flight.
+    /// Counts one more file chunk against the read-ahead budget. Returns false if `most` bytes are already in
+    /// flight.
     fn try_reserve(&self, most: usize) -> bool {
         let add = |bytes: usize| (bytes < most).then_some(bytes + CHUNK_BYTES);
         let flying = &self.in_flight_bytes;
@@ -456,7 +460,7 @@ impl ContentCache {
         self.in_flight_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Builds the reply to a read from memory or disk, if all its pieces are available.
+    /// Builds the reply to a read, if all file chunks that it covers are available in memory or on disk.
     fn answer(&self, reading: &CachedRead) -> Option<Vec<u8>> {
         if reading.known.is_invalidated() {
             return None;
@@ -471,7 +475,8 @@ impl ContentCache {
         Some(reading.reply(&pieces))
     }
 
-    /// Loads a piece from the memory pool, the node's own copy of the file, or the disk cache.
+    /// Loads one chunk of a home file from the in-memory cache, a copy of the file installed on the node, or
+    /// the disk cache.
     fn piece(&self, known: &FileManifest, index: u64, hash: &Hash) -> Option<Arc<[u8]>> {
         if let Some(piece) = lock(&self.pool).get(hash) {
             return Some(piece);
@@ -526,7 +531,7 @@ impl ContentCache {
         let _ = self.disk_writes.push(DiskBatch { pieces, bytes }, weight);
     }
 
-    /// Writes pieces to the disk cache. The first error disables further writes.
+    /// Writes a batch of file chunks to the disk cache. The first error disables further writes.
     fn write(&self, kept: &DiskBatch) {
         if self.full.load(Ordering::Relaxed) {
             return;
@@ -566,7 +571,8 @@ fn end(state: Option<State>) {
 }
 
 impl CachedRead {
-    /// Builds the reply from consecutive pieces, the first of which contains the read's first byte.
+    /// Builds the FUSE reply to this read from consecutive file chunks, the first of which contains the
+    /// read's first byte.
     fn reply(&self, pieces: &[Arc<[u8]>]) -> Vec<u8> {
         let mut skipped = (self.offset % CHUNK_BYTES as u64) as usize;
         let mut left = self.size;
@@ -581,14 +587,14 @@ impl CachedRead {
         data_reply(self.unique, &parts)
     }
 
-    /// Returns the range of pieces that the read covers.
+    /// Returns the indices of the file chunks that the read covers.
     fn covered(&self) -> Option<Range<u64>> {
         let end = self.offset.checked_add(self.size as u64)?;
         Some(self.offset / CHUNK_BYTES as u64..end.div_ceil(CHUNK_BYTES as u64))
     }
 
-    /// Expands the request to piece boundaries, unless it is a small read from a large file or would become
-    /// too long.
+    /// Expands a read request to whole cache chunks, unless it is a small read from a large file or would
+    /// become too long.
     fn widen(mut self, request: &mut [u8]) -> Self {
         let piece = CHUNK_BYTES as u64;
         let from = self.offset - self.offset % piece;
@@ -613,7 +619,7 @@ impl CachedRead {
     }
 }
 
-/// Splits ranges of pieces into fetches that each fit in one request.
+/// Splits ranges of file chunks into fetches that each fit in one read request to home.
 fn split_fetches(known: &Arc<FileManifest>, ranges: Vec<Range<u64>>) -> Vec<Fetch> {
     let most = TRANSFER_BYTES_MAX / CHUNK_BYTES;
     let cut = |range: Range<u64>| {
@@ -630,7 +636,7 @@ fn split_fetches(known: &Arc<FileManifest>, ranges: Vec<Range<u64>>) -> Vec<Fetc
         .collect()
 }
 
-/// Sends read-ahead requests to home using a shared home file handle.
+/// Sends home the read-ahead requests `flights` for inode `node`, which home has open as `handle`.
 pub fn send_readahead_with(
     shared: &Shared,
     contents: &ContentCache,

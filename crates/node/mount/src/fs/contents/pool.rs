@@ -1,24 +1,25 @@
-//! An in-memory cache of recently received or recently read file pieces.
+//! An in-memory cache of recently received or recently read file chunks.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use afield_link::contents::Hash;
 
-/// Maximum total size of the pool. It only needs to hold data that is not yet in the kernel's page cache.
+/// Maximum total size of the in-memory cache of file chunks. It only needs to hold data that is not yet in
+/// the kernel's page cache.
 const BYTES_MAX: usize = 24 << 20;
 
-/// An in-memory cache of file pieces. They are keyed by hash, so they cannot become stale.
+/// An in-memory cache of file chunks. They are keyed by content hash, so they cannot become stale.
 #[derive(Debug, Default)]
 pub struct Pool {
     pieces: HashMap<Hash, Arc<[u8]>>,
-    /// Piece hashes in insertion order, oldest first.
+    /// The hashes of the cached file chunks in insertion order, oldest first.
     order: VecDeque<Hash>,
     bytes: usize,
 }
 
 impl Pool {
-    /// Adds a piece, evicting the oldest ones if the pool is full.
+    /// Adds a file chunk to the in-memory cache, evicting the oldest chunks if the cache is full.
     pub fn add(&mut self, hash: Hash, piece: Arc<[u8]>) {
         let bytes = piece.len();
         if self.pieces.insert(hash, piece).is_some() {
@@ -34,12 +35,12 @@ impl Pool {
         }
     }
 
-    /// Returns the piece with this hash, if cached.
+    /// Returns the file chunk with this hash, if it is cached in memory.
     pub fn get(&self, hash: &Hash) -> Option<Arc<[u8]>> {
         self.pieces.get(hash).cloned()
     }
 
-    /// Returns the pieces with these hashes, or `None` if any is missing.
+    /// Returns the cached file chunks with these hashes, or `None` if any is missing.
     pub fn all(&self, hashes: &[(u64, Hash)]) -> Option<Vec<Arc<[u8]>>> {
         hashes.iter().map(|(_, hash)| self.get(hash)).collect()
     }

@@ -22,9 +22,9 @@ pub struct Readahead<W> {
     window: u64,
     /// The end offset of the read-ahead requested so far.
     until: u64,
-    /// Indices of the pieces in flight.
+    /// Indices of the file chunks that have been requested from home and have not arrived yet.
     in_flight: HashSet<u64>,
-    /// The waiting reads, each with the pieces that it needs.
+    /// The reads that wait for data from home, each with the indices of the file chunks that it needs.
     waiting: Vec<(Range<u64>, W)>,
 }
 
@@ -41,8 +41,8 @@ impl<W> Default for Readahead<W> {
 }
 
 impl<W> Readahead<W> {
-    /// Records a read of `size` bytes at `offset` in a file of length `bytes`. Returns the `wanted` pieces to
-    /// read ahead, and marks them as in flight.
+    /// Records a read of `size` bytes at `offset` in a file of length `bytes`. Returns the ranges of chunks
+    /// to read ahead, limited to those that `wanted` accepts, and marks them as in flight.
     pub fn follow(
         &mut self,
         (offset, size): (u64, u64),
@@ -71,8 +71,8 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
-    /// Marks the given pieces as in flight if they are `wanted` and not yet requested, and returns those
-    /// ranges.
+    /// Marks as in flight those file chunks in `pieces` that `wanted` accepts and that have not been
+    /// requested yet. Returns them as ranges of indices.
     pub fn reserve(&mut self, pieces: Range<u64>, wanted: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for piece in pieces {
@@ -88,12 +88,13 @@ impl<W> Readahead<W> {
         ranges
     }
 
-    /// Marks pieces as in flight for a demand read.
+    /// Marks file chunks as being fetched from home for a guest's read, as opposed to read-ahead.
     pub fn mark_in_flight(&mut self, pieces: Range<u64>) {
         self.in_flight.extend(pieces);
     }
 
-    /// Queues `waiter` if any of the pieces is in flight; otherwise returns it.
+    /// Queues `waiter` if any of the given file chunks is still being fetched from home. Otherwise hands
+    /// `waiter` back as the error.
     pub fn wait(&mut self, pieces: Range<u64>, waiter: W) -> Result<(), W> {
         if !pieces.clone().any(|piece| self.in_flight.contains(&piece)) {
             return Err(waiter);
@@ -102,8 +103,8 @@ impl<W> Readahead<W> {
         Ok(())
     }
 
-    /// Marks pieces as no longer in flight, whether they arrived or failed. Returns the waiters that have no
-    /// pieces left in flight.
+    /// Marks file chunks as no longer being fetched, whether they arrived or the fetch failed. Returns the
+    /// waiting reads that have no chunks left in flight.
     pub fn complete(&mut self, pieces: Range<u64>) -> Vec<W> {
         for piece in pieces {
             self.in_flight.remove(&piece);
@@ -121,7 +122,8 @@ mod tests {
 
     const KERNEL: u64 = 128 << 10;
 
-    /// Reads a file sequentially and returns the number of distinct pieces read ahead.
+    /// Simulates reading a file of length `bytes` sequentially, and returns the number of distinct chunks
+    /// read ahead.
     fn read_all(bytes: u64) -> u64 {
         let mut readahead = Readahead::<()>::default();
         let mut asked = HashSet::new();

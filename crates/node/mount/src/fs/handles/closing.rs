@@ -1,4 +1,4 @@
-//! Closes a home-side object when a guest closes its last descriptor for it.
+//! Closes a socket, pipe or file at home when a guest closes its last descriptor for it.
 //!
 //! A separate thread checks `/proc` for other descriptors, because reading an `epoll` instance's entry blocks
 //! while the kernel polls the FUSE server on behalf of that instance.
@@ -37,7 +37,8 @@ impl DescriptorScanner {
     }
 }
 
-/// Handles `FLUSH`: has the deputy close the object if the process has no other descriptor for it.
+/// Handles FUSE `FLUSH` on a socket, pipe or file that is open at home. The deputy closes it if the guest has
+/// no other descriptor for it.
 pub(super) fn flush(
     shared: &Arc<Shared>,
     unique: u64,

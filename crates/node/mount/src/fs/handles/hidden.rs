@@ -36,8 +36,8 @@ pub(super) fn directory_entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Serves requests on the hidden directory and on its mount points for the sandbox's own `/proc` and the
-/// roots of FUSE connections.
+/// Serves FUSE requests on afield's hidden directory in the sandbox's root, and on the two mount points in
+/// it: one for the sandbox's own `/proc`, the other for the roots of the FUSE connections.
 pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     let reply = match opcode {

@@ -26,7 +26,8 @@ use crate::session::Shared;
 /// file. A program may need several mapped files at once.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Timeout for writeback in flight, which normally completes as fast as any other request.
+/// Maximum time to wait for home to acknowledge other processes' writeback of mapped pages. Writeback
+/// normally completes as fast as any other request.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
@@ -37,7 +38,7 @@ const BEHIND_BYTES_MAX: usize = 16 << 20;
 pub struct MappedObjects {
     /// The inodes with pages in the kernel's cache, and when each was first read.
     filled: Mutex<HashMap<u64, Instant>>,
-    /// Set if `filled` may be non-empty; readable without the lock.
+    /// Set if the kernel may cache pages of any file in `filled`. Can be checked without locking that table.
     any: AtomicBool,
     /// The inodes with shared writable mappings.
     stored: Mutex<HashSet<u64>>,
@@ -61,8 +62,8 @@ impl MappedObjects {
         lock(&self.filled).remove(&node);
     }
 
-    /// Handles a process closing its last descriptor for an object. Returns true if it still has a mapping;
-    /// its deputy then keeps the object open until the final release.
+    /// Called when a process closes its last descriptor for a file open at home. Returns true if the process
+    /// still has the file mapped; its deputy then keeps the file open until the final FUSE release.
     pub(super) fn keeps(&self, handle: u64, (pid, tid): (u32, i32)) -> bool {
         let has = maps(tid, HANDLE | handle);
         if has {
@@ -71,7 +72,8 @@ impl MappedObjects {
         has
     }
 
-    /// Takes the pids whose deputies have kept an object open for a mapping. Called on the final release.
+    /// Takes the pids of the guests that closed a file while still mapping it, so that their deputies kept it
+    /// open. Called on the file's final FUSE release.
     pub(super) fn keepers(&self, handle: u64) -> Vec<u32> {
         lock(&self.kept).remove(&handle).unwrap_or_default()
     }
@@ -128,13 +130,14 @@ impl MappedObjects {
         }
     }
 
-    /// Returns whether the kernel may have cached pages of any tracked file.
+    /// Returns whether the kernel may have cached pages of any file that a guest received from a process at
+    /// home.
     pub fn has_pages(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Takes the files whose pages must be invalidated before a frame from home is delivered. `pages` names
-    /// an inode if the frame concerns only that file's pages.
+    /// Takes the mapped files whose cached pages must be invalidated before a frame from home is delivered.
+    /// If that frame only concerns the pages of one file, `pages` is that file's inode.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();
@@ -201,9 +204,9 @@ pub(super) fn write_back(shared: &Arc<Shared>, header: &RequestHeader, body: &[u
     }
 }
 
-/// Finds another process that maps a file after the recorded one has exited, and retries the writeback
-/// through its deputy. Searches on the memory thread, because inspecting a process during `execve` may block
-/// on the FUSE server.
+/// Retries the writeback of mapped pages after the process that mapped the file has exited, using the deputy
+/// of another process that maps it. The search runs on a worker thread, because inspecting a process during
+/// `execve` may block on the FUSE server.
 fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let (unique, node) = (header.unique, header.node);
     let mut request = header.as_bytes().to_vec();

@@ -63,13 +63,13 @@ pub struct PendingOperation {
     interrupted: bool,
     /// The calling thread in the session's pid namespace.
     tid: i32,
-    /// The handle of the target object.
+    /// The handle of the socket, pipe or file at home that the request operates on.
     handle: u64,
     kind: OperationKind,
 }
 
 impl PendingOperation {
-    /// Returns the inode if the request only reads or writes back its mapped pages.
+    /// If the request only reads or writes back pages of a mapped file, returns that file's inode.
     pub fn pages_of(&self) -> Option<u64> {
         match self.kind {
             OperationKind::Read { filling, .. } => filling.map(|filling| filling.node),
@@ -115,7 +115,7 @@ enum OperationKind {
         node: u64,
         concern: CacheEffect,
     },
-    /// Reopens a file with a separate offset as handle `new`; `cuts` means `O_TRUNC`.
+    /// Reopens a file as handle `new`, with a separate offset. `truncates` means `O_TRUNC`.
     Reopen {
         new: u64,
         truncates: bool,
@@ -166,10 +166,11 @@ impl OperationKind {
     }
 }
 
-/// The name of the mount point for the sandbox's own `/proc` in the hidden directory.
+/// The name of the subdirectory of afield's hidden directory on which the sandbox's own procfs is mounted.
 pub const HIDDEN_PROC: &str = "proc";
 
-/// The name of the mount point for the roots of additional FUSE connections in the hidden directory.
+/// The name of the subdirectory of afield's hidden directory under which the roots of additional FUSE
+/// connections are mounted.
 pub const HIDDEN_ROOTS: &str = "roots";
 
 impl Driver for Handles {

@@ -1,4 +1,5 @@
-//! Opens and releases home-side objects.
+//! Handles FUSE open and release requests for sockets, pipes and other files that a deputy holds open at
+//! home.
 
 use std::sync::Arc;
 
@@ -55,8 +56,8 @@ pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outc
     Ok(Outcome::Reply(open_reply(header.unique, handle, stream)))
 }
 
-/// Handles the release of an open file. Inherited objects stay registered, since they can be reopened through
-/// `/proc`; objects that guests opened are forgotten on their last release.
+/// Handles FUSE `RELEASE` of a socket, pipe or file that is open at home. Inherited ones stay registered,
+/// since they can be reopened through `/proc`. Those that guests opened are forgotten on their last release.
 pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let Ok((release, _)) = ReleaseRequest::read_from_prefix(body) else {
         return;

@@ -1,4 +1,5 @@
-//! Sends operations on home-side objects, for both FUSE requests and intercepted system calls.
+//! Sends deputies the operations on sockets, pipes and files that are open at home, for both FUSE requests
+//! and intercepted system calls.
 
 use afield_guests::descriptors::current_call;
 use afield_link::frame::Kind;

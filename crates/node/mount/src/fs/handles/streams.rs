@@ -37,8 +37,9 @@ const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive writes made synchronous so that home drains its queued writes and the node
-/// can write to the socket itself. If that is not enough, other traffic is keeping home busy.
+/// Maximum number of consecutive socket writes that wait for home just to drain its queue. Once it is
+/// drained, the node can write to the socket directly. If this many are not enough, other traffic is keeping
+/// home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
@@ -120,7 +121,7 @@ impl Streams {
         lock(&self.flows).get(&handle).cloned()
     }
 
-    /// Starts tracking a new object that may be a stream.
+    /// Creates the stream state for a descriptor newly opened at home, in case it is a byte stream.
     pub(super) fn opened(&self, handle: u64) {
         let flow = Arc::<Flow>::default();
         lock(&flow.state).ahead.all = Arc::clone(&self.waiting);
@@ -185,8 +186,8 @@ impl Streams {
         send()
     }
 
-    /// Records poll events that home reported separately from a stream's pushed state, unless that state is
-    /// still valid.
+    /// Records the poll events that home reported for a stream outside a regular stream update. They are
+    /// ignored while the state from the last update is still valid.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -332,7 +333,8 @@ impl Streams {
         }
     }
 
-    /// Attaches sockets that home has handed over to their streams.
+    /// Stores each socket descriptor received from a home on the same machine in the state of its stream, so
+    /// that the node can use the socket directly.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {

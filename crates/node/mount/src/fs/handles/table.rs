@@ -31,8 +31,8 @@ pub(super) struct ObjectState {
     flags: u32,
     /// The shared file offset as the node's kernel sees it, after the last operation that moved it.
     pub(super) offset: i64,
-    /// The object has several open files on this node, one for each guest that arrived with it. None of them
-    /// sees the others' offset changes.
+    /// Several guests arrived on this node sharing this open file at home, and each has its own FUSE file for
+    /// it. These FUSE files do not see each other's offset changes.
     pub(super) several: bool,
     /// The size of a seekable object as last reported by home. The node's kernel denies access to mapped
     /// pages beyond it.
@@ -45,35 +45,38 @@ pub(super) struct ObjectState {
     pub(super) terminal: bool,
     /// Home has reported that the object is not a terminal, which cannot change.
     pub(super) no_terminal: bool,
-    /// Number of open files for the object in the sandbox.
+    /// Number of open FUSE files in the sandbox that represent this socket, pipe or file at home.
     pub(super) opens: u32,
     /// Cached readiness (`POLL*`); home reports any further events. `None` if home must be polled.
     pub(super) ready: Option<u32>,
     /// The pid of the process whose deputy reports readiness changes.
     pub(super) watcher: u32,
-    /// Sequence number of the latest poll result from the deputy that reports the object's readiness.
+    /// Sequence number of the latest poll result from the deputy that watches this file or socket. Older
+    /// results are ignored.
     pub(super) sample_number: u32,
-    /// The pid and sequence number of each deputy's last readiness notification. Older samples may still
-    /// arrive in replies.
+    /// The pid and sequence number of each deputy's last readiness notification. Used to recognise older poll
+    /// results, which may still arrive in replies.
     last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
-    /// Home keeps a duplicate descriptor for the deputies of guests that receive the object from other
-    /// guests.
+    /// Home keeps a duplicate descriptor for this file or socket, so that when one guest passes it to
+    /// another, the recipient's deputy can obtain it.
     pub(super) shared: bool,
-    /// The pid of the process that created this object by reopening a file with a separate offset, or 0.
+    /// If a process obtained this open file by reopening another one to get a separate offset, its pid;
+    /// otherwise 0.
     pub(super) opener: u32,
     /// The file was opened at home for descriptor passing, and is forgotten on its last close on the node.
     pub(super) passed: bool,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
-    /// The object is one end of a formerly node-local socket pair, of which a process at home holds an end.
+    /// This socket belongs to a socket pair that was local to the node until a guest passed one end to a
+    /// process at home.
     pub(super) pair: bool,
-    /// The node serves this mailbox socket instead of home, so home's readiness reports are ignored.
+    /// The node serves operations on this socket itself, so home's readiness reports are ignored.
     pub(super) served_locally: bool,
 }
 
-/// Number of processes per object whose last readiness notification is tracked.
+/// Maximum number of deputies whose last readiness notification is remembered for one file or socket.
 const NOTIFIERS_MAX: usize = 4;
 
 impl ObjectState {
@@ -91,20 +94,20 @@ impl ObjectState {
         self.last_notifications[0] = (pid, sample.number);
     }
 
-    /// Returns whether the deputy of `pid` has already sent a notification at least as recent as the sample
-    /// `sample`.
+    /// Returns whether the deputy of `pid` has already sent a readiness notification that is at least as
+    /// recent as the poll result `sample`.
     fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
     }
 }
 
-/// A deputy's sample of an object's readiness.
+/// The result of a deputy polling a file or socket at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadinessSample {
     /// The ready events (`POLL*`).
     pub events: u32,
-    /// The sample's sequence number, which is per deputy and wraps around.
+    /// The sequence number of this poll result. Each deputy counts separately, and the number wraps around.
     pub number: u32,
 }
 
@@ -114,7 +117,7 @@ impl ReadinessSample {
     }
 }
 
-/// Extracts the readiness sample from a reply, if it has one.
+/// Extracts the poll events and their sequence number from a deputy's reply, if it carries them.
 pub fn readiness_of(reply: &HandleReply) -> Option<ReadinessSample> {
     (reply.notes.get() & reply_flags::READY != 0).then(|| ReadinessSample {
         events: reply.ready.get(),
@@ -125,23 +128,25 @@ pub fn readiness_of(reply: &HandleReply) -> Option<ReadinessSample> {
 /// A session's table of objects that are open at home, such as sockets, pipes and inherited files.
 #[derive(Debug)]
 pub struct Handles {
-    /// The owner reported for all objects; must be mapped in the sandbox's user namespace.
+    /// The uid and gid reported for every socket, pipe and file in this table. Both must be mapped in the
+    /// sandbox's user namespace.
     owner: Owner,
     known: Mutex<HashMap<u64, ObjectState>>,
-    /// The FUSE poll handles that await a wake-up, by object handle.
+    /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
     /// The processes that have polled each object, by handle.
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
     /// The read-ahead and write credit state of streams.
     pub streams: Streams,
-    /// The state of objects that are memory-mapped files.
+    /// The state of memory-mapped files that guests have received from processes at home.
     pub mapped: MappedObjects,
-    /// Checks whether a closed descriptor was a process's last for its object.
+    /// The thread that checks, on `close`, whether the guest has another descriptor for the same open file at
+    /// home.
     pub(super) closings: DescriptorScanner,
 }
 
 impl Handles {
-    /// Creates an empty object table.
+    /// Creates an empty table of the sockets, pipes and inherited files that are open at home.
     pub fn new(owner: Owner) -> Self {
         Self {
             owner,
@@ -212,8 +217,8 @@ impl Handles {
         })
     }
 
-    /// Registers a file that was opened at home for descriptor passing. Guests' descriptors for the file will
-    /// refer to this object.
+    /// Registers a file that home has opened so that a descriptor for it can be passed to another process.
+    /// Guests' descriptors for the file will then refer to that open file at home.
     pub fn add_passed(&self, handle: u64, offset: i64) {
         self.add(handle, false, offset);
         self.change(handle, |known| known.passed = true);
@@ -225,8 +230,8 @@ impl Handles {
         self.mapped.begin(HANDLE | handle);
     }
 
-    /// Updates the bits in `mask` of the recorded file status flags that are set only on the open file at
-    /// home.
+    /// Records a change to the file status flags that are set only on the open file at home. `mask` selects
+    /// the bits to take from `flags`.
     pub fn set_flags(&self, handle: u64, flags: u32, mask: u32) {
         self.change(handle, |known| {
             known.flags = known.flags & !mask | flags & mask & HOME_FLAGS
@@ -258,8 +263,8 @@ impl Handles {
         self.change(handle, |known| known.pair = true);
     }
 
-    /// Returns whether an object belongs to a socket pair that a guest has passed home. Its peer credentials
-    /// are then a guest's, regardless of the actual receiver.
+    /// Returns whether a socket belongs to a pair of which a guest has passed one end to a process at home.
+    /// Its peer credentials are then a guest's, whichever process received that end.
     pub fn is_pair(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.pair)
     }
@@ -309,7 +314,7 @@ impl Handles {
         self.known().get_mut(&handle).map(change)
     }
 
-    /// Drops all state of an object.
+    /// Drops the node's state for a socket, pipe or file at home, including its stream buffers and pollers.
     pub fn forget(&self, handle: u64) {
         self.known().remove(&handle);
         self.streams.closed(handle);
@@ -334,7 +339,8 @@ impl Handles {
         self.change(handle, |known| known.offset += count);
     }
 
-    /// Updates an object's cached readiness from a reply. `None` invalidates it.
+    /// Updates the cached poll events of a file or socket from a deputy's reply. A `sample` of `None`
+    /// invalidates them.
     pub fn update_readiness(&self, handle: u64, pid: u32, sample: Option<ReadinessSample>) {
         if let Some(sample) = sample {
             self.streams.record_readiness(handle, sample.events);
@@ -381,14 +387,14 @@ impl Handles {
         });
     }
 
-    /// Sets whether the session serves an object instead of home. Pollers must poll again when home takes
-    /// over.
+    /// Sets whether operations on a socket are served by the node rather than by home. Pollers must poll
+    /// again when home takes over.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
 
-    /// Records that home keeps a duplicate descriptor for an object, for the deputies of guests that receive
-    /// it.
+    /// Records that home keeps a duplicate descriptor for a file or socket, so that when one guest passes it
+    /// to another, the recipient's deputy can obtain it.
     pub fn set_shared(&self, handle: u64) {
         self.change(handle, |known| known.shared = true);
     }
@@ -399,8 +405,9 @@ impl Handles {
         watchers.remove(&handle).unwrap_or_default()
     }
 
-    /// Returns the number of wake-ups to send when an object becomes ready. Each reaches only one
-    /// `EPOLLEXCLUSIVE` waiter, whose event another process may already have consumed.
+    /// Returns the number of wake-ups to send when a file or socket at home becomes ready: one per polling
+    /// process. A wake-up reaches only one `EPOLLEXCLUSIVE` waiter, whose event another process may already
+    /// have consumed.
     pub fn poller_count(&self, handle: u64) -> usize {
         let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
         pollers.get(&handle).map_or(1, Vec::len)

@@ -17,12 +17,12 @@ pub struct LimitFiles {
     /// The open cgroup limit files by home's file handle, each with its contents as of the last read at
     /// offset 0.
     open: Mutex<HashMap<u64, (LimitFile, String)>>,
-    /// The memory limit that the node enforces on this home's guests without a cgroup.
+    /// The memory limit for this home's guests, if the node enforces one by means other than a cgroup.
     memory_bytes: OnceLock<u64>,
 }
 
 impl LimitFiles {
-    /// Adds the memory limit that the node enforces without a control group.
+    /// Records the memory limit that the node enforces by means other than a control group.
     pub fn limit_memory(&self, bytes: u64) {
         self.memory_bytes.get_or_init(|| bytes);
     }

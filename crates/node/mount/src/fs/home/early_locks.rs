@@ -29,20 +29,23 @@ use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};
 use crate::session::{self, Shared};
 
-/// How long home holds the `flock` that it takes speculatively on a new file, for a program not known to
-/// lock. Allows for the caller waiting for a CPU or a page fault.
+/// How long home holds a speculative `flock` on a new file, if the creating program is not known to lock such
+/// files. Leaves time for the program to be delayed by scheduling or a page fault.
 const WAIT_GUESSED: Duration = Duration::from_millis(50);
 
-/// How long a speculative lock is held for a program that has locked such a file before.
+/// How long home holds a speculative `flock` on a new file, if the creating program has locked such a file
+/// before.
 const WAIT_KNOWN: Duration = Duration::from_secs(1);
 
-/// Interval between checks for expired speculative locks.
+/// Interval between checks for expiry of the `flock` locks that home takes speculatively on new files.
 const PERIOD: Duration = Duration::from_millis(10);
 
-/// Maximum number of remembered file creation patterns.
+/// Maximum number of remembered predictions of whether a program will `flock` a file that it creates. The
+/// table is cleared on overflow.
 const PREDICTIONS_MAX: usize = 1024;
 
-/// A file creation pattern, used to predict whether the program will lock the new file.
+/// Which program creates a file, and with what access mode and permissions. Used to predict whether the
+/// program will `flock` the new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct CreatePattern {
     /// The inode of the program's executable.
@@ -54,8 +57,9 @@ struct CreatePattern {
 }
 
 impl CreatePattern {
-    /// Returns the pattern of a create request, or `None` if `O_EXCL`, `O_TRUNC` or `O_APPEND` suggests that
-    /// the file will not be locked.
+    /// Returns the program, access mode and permissions of a create request, for predicting an `flock` on the
+    /// new file. Returns `None` if `O_EXCL`, `O_TRUNC` or `O_APPEND` suggests that the file will not be
+    /// locked.
     fn of(program: u64, create: &CreateRequest) -> Option<Self> {
         let others = (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) as u32;
         (create.flags & others == 0).then_some(Self {
@@ -65,7 +69,7 @@ impl CreatePattern {
         })
     }
 
-    /// Returns whether the pattern is typical of a lock file.
+    /// Returns whether the file is created the way lock files typically are: read-write, with mode 0600.
     fn is_likely(self) -> bool {
         self.access == libc::O_RDWR as u32 && self.mode == 0o600
     }
@@ -84,7 +88,7 @@ pub struct PendingCreate {
 struct Unused {
     making: PendingCreate,
     node: u64,
-    /// The expiry time of the speculative lock, if home has taken one.
+    /// If home has taken a speculative `flock` on this new file, the time at which that lock expires.
     locked: Option<Instant>,
 }
 
@@ -99,7 +103,7 @@ struct UnclaimedLock {
 /// The effect of a request on the `flock` that home took speculatively when it created the file.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// The request needs no special handling.
+    /// The request neither claims a speculative `flock` nor requires one to be released first.
     Other,
     /// The request asks for the `flock` that home has already taken speculatively.
     Claimed,
@@ -107,13 +111,15 @@ enum Use {
     Unclaimed(UnclaimedLock),
 }
 
-/// Newly created files and the learned lock predictions.
+/// Newly created files that have not been used yet, and a record of which programs `flock` such files right
+/// after creating them.
 #[derive(Debug, Default)]
 struct Table {
     unused: HashMap<u64, Unused>,
-    /// For each creation pattern, whether the program locked the file immediately last time.
+    /// Whether a program called `flock` right after it last created a file, by executable, access mode and
+    /// permissions.
     predictions: HashMap<CreatePattern, bool>,
-    /// The thread that expires speculative locks is running.
+    /// Whether the thread that releases expired speculative `flock` locks on new files is running.
     watched: bool,
 }
 
@@ -122,7 +128,8 @@ impl Table {
         self.predictions.get(&way).copied().unwrap_or(way.is_likely())
     }
 
-    /// Returns how long a speculative lock is held for this creation pattern.
+    /// Returns how long home holds a speculative `flock` on a new file. The time is longer if the program
+    /// locked the last file that it created this way.
     fn wait(&self, way: CreatePattern) -> Duration {
         match self.predictions.get(&way) {
             Some(true) => WAIT_KNOWN,
@@ -155,7 +162,8 @@ impl Table {
         }
     }
 
-    /// Removes and returns the speculative locks that have expired unclaimed.
+    /// Removes and returns the speculative `flock` locks on new files that the creating programs have not
+    /// requested in time.
     fn overdue(&mut self, now: Instant) -> Vec<(PendingCreate, UnclaimedLock)> {
         let overdue = self
             .unused
@@ -187,7 +195,8 @@ impl EarlyLocks {
         result
     }
 
-    /// Flags a create request so that home locks the file, if the caller is predicted to lock it.
+    /// Flags a create request so that home takes an `flock` on the new file right away, if the calling
+    /// program is predicted to request one next.
     pub fn ask(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingCreate> {
         let (_, pid) = shared.guests.find_inner(request.header.pid)?;
         let program = shared.guests.lock().process(pid)?.program;
@@ -204,7 +213,8 @@ impl EarlyLocks {
         Some(PendingCreate { way, header })
     }
 
-    /// Records a newly created file, and starts the expiry thread if home has locked it.
+    /// Records a newly created file. If home has taken a speculative `flock` on it, makes sure that the
+    /// thread that expires such locks is running.
     pub fn made(&self, shared: &Arc<Shared>, making: PendingCreate, node: u64, open: &OpenReply) {
         let is_locked = open.open_flags & open_reply_flag::LOCKED != 0;
         let begins = self.change(|table| {
@@ -229,8 +239,8 @@ impl EarlyLocks {
         }
     }
 
-    /// Records the use of an open file. Returns true if the request asks for a lock that is already held
-    /// speculatively.
+    /// Records the first use of a newly created file. Returns true if the request asks for the `flock` that
+    /// home already took speculatively when creating it.
     pub fn grants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         if self.unused.load(Ordering::Acquire) == 0 {
             return false;
@@ -269,7 +279,8 @@ impl EarlyLocks {
     }
 }
 
-/// Expires speculative locks periodically until none remain unclaimed.
+/// Periodically releases the speculative `flock` locks on new files that guests have not requested in time.
+/// Returns once no speculative lock remains.
 fn watch(shared: &Shared) {
     loop {
         std::thread::sleep(PERIOD);
@@ -279,7 +290,8 @@ fn watch(shared: &Shared) {
     }
 }
 
-/// Releases expired speculative locks. Returns true if none remain unclaimed.
+/// Releases the speculative `flock` locks on new files that guests have not requested in time. Returns true
+/// if no speculative lock remains.
 fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     // Block request processing so that no lock request races with the release.
     let _reading = lock(&shared.files.reading);
@@ -294,7 +306,8 @@ fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     is_over
 }
 
-/// Releases a speculative lock asynchronously. Home does so before any later request.
+/// Asks home to release the `flock` that it took speculatively on a new file, without waiting. Home does so
+/// before any later request.
 fn unlock(shared: &Shared, of: &RequestHeader, unasked: &UnclaimedLock) {
     let unique = shared.files.coherent.new_request_id();
     let header = RequestHeader {

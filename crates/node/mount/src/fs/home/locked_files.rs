@@ -53,13 +53,13 @@ impl LockedFiles {
         lock(&self.files).remove(&handle);
     }
 
-    /// Allocates an ID for a probe that finds the FUSE handle behind a descriptor.
+    /// Allocates an ID for a dummy lock test, whose FUSE request reveals the file handle behind a descriptor.
     pub fn new_probe(&self) -> u32 {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// If a request is the dummy lock test by which init reveals a descriptor's FUSE handle, records that
-    /// handle and returns the reply.
+    /// Answers a dummy lock test from the sandbox's init, and records the FUSE file handle in it. Init makes
+    /// such a test to reveal the handle behind a descriptor. Returns `None` for other requests.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
@@ -76,8 +76,8 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// Takes the FUSE handle that the dummy lock test with ID `question` has revealed, and returns it if that
-    /// file is locked.
+    /// Takes the FUSE file handle seen in the dummy lock test with ID `question`, which was made to identify
+    /// a descriptor's open file. Returns the handle only if that file is locked.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

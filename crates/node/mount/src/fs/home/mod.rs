@@ -72,7 +72,8 @@ pub struct Home {
     pub limit_files: cgroup::LimitFiles,
 }
 
-/// Maximum number of poll handles that are woken periodically.
+/// Maximum number of FUSE poll handles that are woken periodically because home sends no readiness
+/// notifications for their files.
 const POLLED_MAX: usize = 1024;
 
 impl Home {
@@ -200,8 +201,8 @@ impl Home {
         lock(&self.locked).contains(&node)
     }
 
-    /// Sets the guests whose descriptors are being replaced. The kernel reports a replacement as a `close`,
-    /// which would release their record locks.
+    /// Sets the guests whose record locks must survive while afield replaces their descriptors. The kernel
+    /// reports a replacement as a `close`, which would release those locks.
     pub fn keep_locks_of(&self, pids: Vec<u32>) {
         *lock(&self.replacing) = pids;
     }
@@ -550,8 +551,8 @@ impl Home {
         closed
     }
 
-    /// Sends a `SETATTR` that is certain to succeed asynchronously. The predicted attributes in the reply are
-    /// uncacheable, so the kernel fetches the real ones when needed.
+    /// Answers a `SETATTR` that is certain to succeed, and sends it home without waiting. The predicted
+    /// attributes in the reply are uncacheable, so the kernel fetches the real ones when needed.
     fn set_behind(
         &self,
         shared: &Shared,
@@ -673,8 +674,8 @@ impl Home {
     }
 }
 
-/// Returns whether the caller sees the result of a close, which it does not during exit or `execve`. Its
-/// writes still reach home before any later message from the process or its parent.
+/// Returns whether the calling process sees the result of a close, which it does not during exit or `execve`.
+/// Either way, the process's writes reach home before any later message from it or its parent.
 fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))

@@ -45,7 +45,7 @@ pub enum PendingRequest {
     Write {
         /// The earlier writes that the reply confirms, if the file is tracked for write-behind.
         settling: Option<SyncPoint>,
-        /// Keeps the shared memory buffer allocated until home has written its data.
+        /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,
     },
     /// A flush or `fsync`, whose reply also reports earlier write-behind errors.

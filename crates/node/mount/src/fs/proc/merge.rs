@@ -35,7 +35,8 @@ const NODE_KEYS: [&str; 13] = [
 const NODE_PREFIXES: [&str; 6] = ["Vm", "Rss", "Speculation", "Cpus_", "Mems_", "x86_"];
 
 impl Merged {
-    /// Returns the merged `/proc/PID` file with this name, if any.
+    /// Parses the name of a `/proc/PID` file whose versions from home and the node are merged. Returns `None`
+    /// for other names.
     pub fn named(name: &[u8]) -> Option<Self> {
         match name {
             b"stat" => Some(Self::Stat),

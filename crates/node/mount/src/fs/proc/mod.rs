@@ -76,15 +76,16 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The upper half of a `/proc` link's inode ID says which link it is. This value denotes the first of
-/// [`NODE_ENTRIES`].
+/// The code of the first of [`NODE_ENTRIES`]; the others follow consecutively. The upper half of a `/proc`
+/// symlink's inode ID holds such a code to identify the link.
 const FIRST_NAME: u64 = 3;
 
-/// Maximum size of a merged `/proc` file, and the read size requested from home.
+/// Maximum size of a `/proc` file whose versions from home and the node are merged. Also the size of the read
+/// that fetches home's version.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
 /// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
-/// affected guests appear as their deputies.
+/// affected entries show the deputy's data instead of the guest's.
 const KNOWN_MAX: usize = 1 << 16;
 
 /// Maximum number of open `stat`, `status` and `limits` files whose text is cached. On overflow, later reads
@@ -128,7 +129,7 @@ pub struct MergedRead {
     file: Merged,
     /// The node's version of the file, or `None` if the guest has exited.
     node_text: Option<String>,
-    /// The process is reading its own file.
+    /// The `/proc/PID` file being read describes the reading process itself.
     own: bool,
     offset: u64,
     size: u32,
@@ -150,11 +151,11 @@ impl MergedRead {
 pub enum Read {
     /// Home's version of the file must be fetched and merged.
     Merge(MergedRead),
-    /// The read is answered with these bytes of the cached text.
+    /// The read is answered locally with these bytes, from the file's text as cached by an earlier read.
     Rest(Vec<u8>),
 }
 
-/// A symbolic link that the `/proc` driver provides, encoded in its inode ID.
+/// A `/proc` symlink that is served locally instead of by home. The value is encoded in the link's inode ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
     Own,
@@ -264,8 +265,9 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Serves a read of a guest's `stat`, `status` or `limits` file from the cached text, or rewrites it to
-    /// fetch home's whole version for merging with the node's (`half`). Returns `None` for other files.
+    /// Handles a read of a guest's `stat`, `status` or `limits` file. Either serves it from the cached text,
+    /// or rewrites the request to fetch home's whole version. `half` is the node's version, to be merged with
+    /// home's. Returns `None` for other files.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -300,7 +302,7 @@ impl Proc {
         self.link_of(shared, request).is_some()
     }
 
-    /// Returns the driver-provided link that a lookup names, if any.
+    /// If a lookup names a `/proc` symlink that is served locally, such as `self`, returns that link.
     fn link_of(&self, shared: &Shared, request: &Request<'_>) -> Option<Link> {
         let root = self.root.load(Ordering::Relaxed);
         let node = request.header.node;
@@ -444,7 +446,7 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
 }
 
 /// Replies to a lookup made by an `O_NOFOLLOW` open of a `/proc` entry that is a symbolic link only under
-/// afield. If it is the last path component, the tracer repeats the call without that flag.
+/// afield. If that entry is the last path component, the tracer repeats the open without the flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {

@@ -132,7 +132,7 @@ impl Features {
         Self(selected.fold(0, |bits, (index, _)| bits | 1 << index))
     }
 
-    /// The `CPUID` bits of the features in `word`.
+    /// Returns the mask of the bits that represent this set's features in the `CPUID` output register `word`.
     pub fn cpuid_bits(self, word: CpuidWord) -> u32 {
         let in_word = self.entries().filter(|(_, other, _)| *other == word);
         in_word.fold(0, |bits, (.., bit)| bits | 1 << bit)
@@ -246,8 +246,8 @@ impl Cpu {
         }
     }
 
-    /// The reason, if any, why a program that was executed on this CPU is unsafe to move to `target`.
-    /// `hidden` are the features that were hidden from its libraries.
+    /// Returns the reason, if any, why a program that started on this CPU is unsafe to move to `target`.
+    /// `hidden` holds the CPU features that its libraries were configured not to use.
     pub fn hazard(&self, hidden: Features, target: &Self) -> Option<Hazard> {
         let visible = self.features - hidden;
         let missing = (visible - target.features) & (Features::named(SILENT) | Features::named(PERVASIVE));

@@ -37,7 +37,7 @@ const NAMES: &[[&str; 3]] = &[
     ["avx512cd", "AVX512CD", ""],
 ];
 
-/// The variables by which numerical libraries select one instruction set level.
+/// The environment variables that select the instruction set of numerical libraries such as OpenBLAS and MKL.
 const LEVEL_VARIABLES: [&str; 4] = [
     "OPENBLAS_CORETYPE",
     "MKL_ENABLE_INSTRUCTIONS",

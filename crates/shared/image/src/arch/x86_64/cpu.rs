@@ -6,7 +6,8 @@ use afield_abi::arch::native::cpu::{Cpu, Features};
 
 use crate::sys::{machine, memory, ptrace};
 
-/// This machine's CPU, less the comma-separated features in `AFIELD_CPU_WITHOUT`.
+/// Describes this machine's CPU, omitting the comma-separated features in the environment variable
+/// `AFIELD_CPU_WITHOUT`.
 pub fn local_cpu() -> Cpu {
     static CPU: OnceLock<Cpu> = OnceLock::new();
     *CPU.get_or_init(|| {
@@ -39,7 +40,7 @@ pub fn local_cpu_model() -> &'static str {
 /// The cause of a `SIGILL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IllegalInstruction {
-    /// The signal would occur on any CPU: a process sent it, or the program executed a trap instruction.
+    /// The `SIGILL` would occur on any CPU: a process sent it, or the program executed a trap instruction.
     Intended,
     /// The instruction has been emulated. The thread continues without the signal.
     Emulated,
@@ -48,7 +49,8 @@ pub enum IllegalInstruction {
 }
 
 impl IllegalInstruction {
-    /// Examines a thread that is stopped for the delivery of `SIGILL`.
+    /// Determines why a stopped thread is about to receive `SIGILL`, and emulates the faulting instruction if
+    /// possible.
     pub fn examine(tid: i32) -> Self {
         let (Ok(1..), Ok(mut registers)) = (ptrace::signal_code(tid), ptrace::registers(tid)) else {
             return Self::Intended;
@@ -73,11 +75,12 @@ impl IllegalInstruction {
     }
 }
 
-/// Emulates the `XSAVEC` that glibc's dynamic linker executes whenever it binds a symbol. Otherwise hardly
-/// any process could stay on a Haswell or Broadwell CPU.
+/// Emulates the `XSAVEC` that glibc's dynamic linker executes whenever it binds a symbol. Haswell and
+/// Broadwell CPUs lack this instruction, so hardly any process moved from a newer CPU could otherwise stay on
+/// them.
 ///
-/// These CPUs have no registers beyond AVX, and up to there the standard format has the same size as the
-/// compacted one. `XRSTOR` accepts both.
+/// These CPUs have no registers beyond AVX, so the standard XSAVE format has the same size as the compacted
+/// one. `XRSTOR` accepts both.
 fn save_registers(tid: i32, buffer: u64, requested: u8) -> Option<()> {
     const UP_TO_AVX: u8 = 0b111;
     const AVX: u8 = 0b100;

@@ -153,8 +153,8 @@ impl Registers {
         }
     }
 
-    /// Returns registers with which the thread runs the injected system call loop over the call records from
-    /// address `first` to `end`.
+    /// Returns registers that make the thread run the code injected at `stub`. That code executes the system
+    /// calls listed in memory from `first` to `end`.
     #[must_use]
     pub fn running_stub(&self, stub: u64, first: u64, end: u64) -> Self {
         Self {
@@ -203,8 +203,9 @@ pub fn jump(from: u64, to: u64) -> [u8; 5] {
 /// Size of a [`trampoline`].
 pub const TRAMPOLINE_BYTES: usize = 22;
 
-/// Encodes code for `address` that jumps to `target`, or makes system call `number` if there is no target.
-/// The instructions are the same in both cases, because a moved thread may be in the middle of them.
+/// Encodes a trampoline to be placed at `address`. It jumps to `target`, or makes system call `number` if
+/// there is no target. Only a stored jump address differs between the two cases, because a migrated thread
+/// may resume in the middle of the instructions.
 pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
     // jmp *8(%rip); mov $number, %eax; syscall; ret
     let jump = [0xff, 0x25, 8, 0, 0, 0];

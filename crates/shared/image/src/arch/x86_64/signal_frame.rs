@@ -15,7 +15,8 @@ const SIGNAL_MASK: usize = 304;
 /// Offsets of `magic1` and `xstate_size` in the saved register state.
 const MAGIC: usize = 464;
 const STATE_BYTES: usize = 480;
-/// `FP_XSTATE_MAGIC1`
+/// `FP_XSTATE_MAGIC1`, which the kernel writes into a signal frame's saved FPU state. Used to recognize
+/// frames on a stack.
 const MAGIC_VALUE: u32 = 0x4650_5853;
 
 /// The frame of a signal handler that is running.

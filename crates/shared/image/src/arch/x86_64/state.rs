@@ -8,9 +8,9 @@ use crate::sys::machine;
 
 /// Size of the legacy FXSAVE area, whose layout is the same on all CPUs.
 const LEGACY_BYTES: usize = 512;
-/// The bytes of the legacy area that the kernel reserves for itself.
+/// The bytes of the FXSAVE area that the kernel reserves for itself.
 const SOFTWARE_RESERVED: std::ops::Range<usize> = 464..512;
-/// Location of `XSTATE_BV`, the bitmap of components in use.
+/// Byte range of `XSTATE_BV`, the bitmap of components in use, within an XSAVE area.
 pub(super) const IN_USE: std::ops::Range<usize> = 512..520;
 /// Component number of the protection key rights register (PKRU).
 const KEYS: u8 = 9;
@@ -20,9 +20,9 @@ const KEYS: u8 = 9;
 pub struct ExtendedState {
     /// x87 and SSE registers in FXSAVE format.
     legacy: Vec<u8>,
-    /// Bitmap of the components that are not in their initial state.
+    /// Bitmap of the XSAVE components that are not in their initial state.
     in_use: u64,
-    /// The components after the legacy area, with their numbers.
+    /// The number and contents of each saved XSAVE component beyond x87 and SSE.
     parts: Vec<(u8, Vec<u8>)>,
 }
 
@@ -57,7 +57,8 @@ impl ExtendedState {
         })
     }
 
-    /// Names registers that hold data and cannot be restored on `target`.
+    /// Returns the name of the first register set, such as AVX-512, that holds data and cannot be restored on
+    /// `target`.
     pub fn unsupported_by(&self, target: &Cpu) -> Option<&'static str> {
         self.parts.iter().find_map(|&(number, _)| match number {
             // ptrace can set them only in a thread that has already used them.

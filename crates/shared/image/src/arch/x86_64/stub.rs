@@ -24,7 +24,7 @@ pub const STUB: [u8; 45] = [
 /// Offset of the instruction pointer in the stub after its final breakpoint.
 pub const STUB_END: u64 = 45;
 
-/// Size of a call record: number, arguments and result.
+/// Size of one entry in a batch of injected system calls: the call's number, arguments and result.
 pub const RECORD_BYTES: usize = 64;
 
 /// A system call to inject into a tracee.

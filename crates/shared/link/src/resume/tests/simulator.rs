@@ -56,7 +56,7 @@ struct Connection {
     pipes: [Pipe; 2],
     /// The time at which each end sees the connection close.
     over_at: [Option<u64>; 2],
-    /// All further writes are dropped.
+    /// The connection has been severed: all further writes are dropped.
     cut: bool,
     /// Whether each end has closed the connection.
     closed: [bool; 2],
@@ -101,13 +101,14 @@ pub struct End {
     pub taken: u64,
 }
 
-/// Counts of the frames sent. Each frame records how many must arrive before it.
+/// Counts of the frames that one end has sent. They are written into each test frame, so that the receiver
+/// can check the delivery order.
 #[derive(Default)]
 pub struct Sender {
     pub ordered: u64,
     pub data: [u64; 4],
-    /// Number of data frames sent before the last fence, a frame that overtakes nothing. All later ordered
-    /// frames must arrive after them too.
+    /// Number of bulk data frames sent before the last fence (a frame that overtakes nothing). The fence and
+    /// all later in-order frames must arrive after these data frames.
     fences: u64,
 }
 
@@ -386,7 +387,8 @@ impl Simulator {
         }
     }
 
-    /// Closes one end of a connection. The other end is sure to notice only if the connection is not cut.
+    /// Closes one end of a simulated connection. If the connection has been severed, the other end may not
+    /// notice.
     fn drop_connection(&mut self, index: usize, end: usize) {
         let now = self.now;
         let connection = &mut self.connections[index];
@@ -487,7 +489,7 @@ impl Simulator {
         }
     }
 
-    /// Writes as much of an end's output as its connection can buffer.
+    /// Writes the pending output of home or the node (`end`) to its simulated connection, as far as it fits.
     fn write(&mut self, end: usize) {
         let Some(index) = self.ends[end].on else { return };
         let Some(core) = &mut self.ends[end].core else {

@@ -11,14 +11,16 @@ use afield_supervisor::parent;
 
 use super::EPOLL;
 
-/// Bounds a walk up the process tree, which can change meanwhile.
+/// Maximum number of ancestors examined to decide whether a process descends from the migrating one. A bound
+/// is needed because the process tree can change during the walk.
 const DEPTH_MAX: usize = 256;
 
 /// The pipes and epoll instances held by processes other than the migrating one. Scanning for them prolongs
 /// the migration's downtime, so it is done on first use.
 pub(super) struct Holders {
     pid: u32,
-    /// The agent's copies of the process's descriptors.
+    /// Numbers of the agent's own duplicates of the migrating process's descriptors. They are ignored when
+    /// searching for other holders of a pipe.
     copies: HashSet<u32>,
     scan: OnceCell<Scan>,
 }
@@ -27,8 +29,8 @@ pub(super) struct Holders {
 struct Scan {
     pipes: HashSet<Vec<u8>>,
     epolls: Vec<(Other, u32)>,
-    /// The scan could not read the descriptors of the migrating process's parent or of one of its
-    /// descendants.
+    /// The scan could not read the descriptors of the parent or a descendant of the migrating process, so any
+    /// pipe may be shared.
     is_incomplete: bool,
 }
 
@@ -41,7 +43,8 @@ impl Holders {
         }
     }
 
-    /// Whether another process may have an end of the pipe with this name.
+    /// Returns whether another process may have an end of a pipe open. `link` is the pipe's name in
+    /// `/proc/PID/fd`, such as `pipe:[1234]`.
     pub(super) fn may_have_pipe(&self, link: &[u8]) -> bool {
         self.scan().is_incomplete || self.scan().pipes.contains(link)
     }

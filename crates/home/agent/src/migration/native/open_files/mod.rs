@@ -43,10 +43,12 @@ const FORWARDED: [&[u8]; 5] = [
     b"pidfd:[",
 ];
 
-/// File systems whose regular files need more than `read` and `write`: mqueue and secretmem.
+/// `statfs` magic numbers of mqueue and secretmem. Their regular files need more than `read` and `write`, so
+/// a process with one open cannot migrate.
 const SPECIAL_FILE_SYSTEMS: [u32; 2] = [0x1980_0202, 0x5345_434d];
 
-/// Entries of `/proc/PID` that would describe the deputy if they stayed open at home.
+/// Files in `/proc/PID` that a migrating process must reopen on the node. If they stayed open at home, they
+/// would describe the deputy.
 const PROCESS_FILES: [&str; 19] = [
     "auxv",
     "clear_refs",
@@ -76,13 +78,15 @@ const PIPE_BYTES_MAX: usize = 1 << 20;
 /// the process image.
 const CONTENTS_BYTES_MAX: usize = 256 << 10;
 
-/// The descriptors of a stopped process.
+/// The descriptors of a process that is migrating to a node, split into those that stay at home and those
+/// that the node recreates.
 pub(super) struct Open {
     /// A pidfd of the process.
     pub(super) process: OwnedFd,
     /// The descriptors that stay at home, with the agent's copies of them.
     pub(super) copies: Vec<(RawFd, OwnedFd)>,
-    /// The descriptors that the node creates again.
+    /// The migrating process's descriptors that are recreated on the node instead of staying at home, such as
+    /// epoll instances and private pipes.
     pub(super) recreated: Vec<Descriptor>,
     pub(super) closed_on_execve: Vec<u32>,
 }
@@ -94,7 +98,8 @@ struct Entry {
     copy: OwnedFd,
 }
 
-/// Refuses a running process with an `io_uring` instance, whose kernel threads could not be stopped.
+/// Refuses to migrate a process that has an `io_uring` instance, because the instance's kernel threads cannot
+/// be stopped.
 pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
     let mut links = open_files::links(pid as i32).into_iter().flatten();
     match links.find(|(_, link)| link == IO_URING) {
@@ -286,7 +291,7 @@ impl Entry {
         })
     }
 
-    /// Whether this is a socket through which descriptors may be in flight.
+    /// Returns whether this is a Unix socket whose receive queue may hold descriptors (`SCM_RIGHTS`).
     fn may_carry_descriptors(&self) -> bool {
         rustix::net::sockopt::socket_domain(&self.copy) == Ok(AddressFamily::UNIX)
             && (self.info.number("scm_fds", 10).is_some_and(|count| count > 0)

@@ -103,8 +103,8 @@ fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     assert_eq!(streams.free_exits().len(), 1);
 }
 
-/// Output is also released if the deputy exits without confirming. Otherwise the pipe would stay open and its
-/// reader would never see EOF.
+/// A guest's output is held back until its deputy confirms earlier commands or exits. If an exit did not
+/// release it, the pipe would stay open and its reader would never see EOF.
 #[test]
 fn output_waits_for_pending_deputy_operations() {
     let streams = Streams::new(None).unwrap();

@@ -1,4 +1,4 @@
-//! The cached state of one stream.
+//! The node's cached state of one socket or other byte stream that is open at home.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,21 +38,22 @@ pub(super) struct State {
     /// The frame ID of the last request about the stream.
     pub(super) last: u64,
     pub(super) ahead: ReadaheadBuffer,
-    /// The socket itself, if home has handed it over; used instead of `ahead`. Only bytes that home has
-    /// announced may be read from it.
+    /// The socket itself, if a home on the same machine has passed its descriptor to the node. It replaces
+    /// the read-ahead buffer. Only bytes that home has reported as available may be read from it.
     pub(super) direct: Option<DirectSocket>,
-    /// Home has more data than it has sent.
+    /// The stream has more readable data at home than home has sent to the node.
     pub(super) more: bool,
-    /// Home will not send its remaining data without a request.
+    /// Home has more data for this stream, but will send it only on request.
     pub(super) held: bool,
     /// The stream's readiness (`POLL*`).
     pub(super) ready: u32,
     /// Data has been written through home since home last sent the stream's full state, and may not have
     /// reached the socket yet.
     pub(super) written: bool,
-    /// Number of consecutive writes made synchronous so that home drains its queued writes.
+    /// Number of consecutive writes that waited for home just to drain its queue, so that the node could then
+    /// write to the socket directly.
     pub(super) sync_writes: u32,
-    /// Total write credit used by asynchronous writes.
+    /// Total flow-control credit consumed by writes to this stream that did not wait for home.
     pub(super) spent: u64,
     pub(super) limit: u64,
     /// Reads waiting for data that is in flight.
@@ -143,8 +144,8 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait for data in flight. Home pushes up to `LOW_WATER_BYTES`
-    /// whether or not they are read.
+    /// Returns whether a read of `size` bytes should wait for data that home is still sending. Home sends up
+    /// to `LOW_WATER_BYTES` ahead without waiting for a guest to read them.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
@@ -157,7 +158,8 @@ impl State {
         }
     }
 
-    /// Takes the parked reads that no longer need to wait.
+    /// Removes the reads that no longer need to wait for data from home, and returns the tasks that retry
+    /// them.
     pub(super) fn unpark(&mut self) -> Vec<MemoryTask> {
         if self.parked.is_empty() {
             return Vec::new();
@@ -183,7 +185,8 @@ impl State {
         }
     }
 
-    /// Records that request `id` is sent to home, which invalidates the cached state.
+    /// Records that request `id` about this stream is being sent to home, which invalidates the stream's
+    /// cached state.
     pub(super) fn begin(&mut self, id: u64) {
         self.forget();
         self.last = id;
