@@ -18,6 +18,8 @@ use super::{Resume, Thread, Tracer, siginfo};
 pub enum CaptureError {
     /// A thread has not yet stopped where its state can be saved; a retry may succeed.
     Busy(String),
+    /// The guest has to run before another attempt.
+    Later(String),
     /// The guest cannot be captured, and retrying will not help.
     Never(String),
 }
@@ -94,7 +96,10 @@ impl Tracer {
             .mount
             .guests
             .inject(pid, || afield_image::capture(&ids, sleepers));
-        let mut image = captured.map_err(|refusal| CaptureError::Never(refusal.to_string()))?;
+        let mut image = captured.map_err(|error| match error.is_temporary() {
+            true => CaptureError::Later(error.to_string()),
+            false => CaptureError::Never(error.to_string()),
+        })?;
         self.priorities.withdraw(&mut image, &process.priorities);
         let is_for_it = |signal: &Signal| {
             !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)

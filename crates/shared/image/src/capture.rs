@@ -23,8 +23,9 @@ use crate::{checks, pages, settings};
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`, which returns the barrier types that a process has registered for.
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
 
-/// Maximum number of single steps to get a thread out of the vDSO.
-const STEPS_MAX: usize = 100_000;
+/// Maximum number of single steps to get a thread out of the vDSO. A clock function starts over after each
+/// timer tick, so on a slow or busy machine no number of steps may be enough.
+const STEPS_MAX: usize = 500;
 
 /// Maximum number of injected calls per batch.
 const RECORDS: usize = 256;
@@ -129,32 +130,35 @@ fn freeze(
             blocked,
             slept_ns: sleepers.slept_ns(tid),
         });
-        if registers.system_call().is_none() {
-            let mut registers = registers;
-            for _ in 0..STEPS_MAX {
-                if !vdso.is_some_and(|vdso| (vdso.start..vdso.end).contains(&registers.rip)) {
-                    break;
-                }
-                if has_pending_trap(tid) {
-                    return Err(Error::Signalled {
-                        tid,
-                        signal: libc::SIGTRAP,
-                    });
-                }
-                ptrace::resume(tid, Resume::Step, 0).step("a step in the vDSO")?;
-                let status = ptrace::wait(tid).step("waiting for a thread")?;
-                if !libc::WIFSTOPPED(status) {
-                    return Err(Error::Ended { tid, status });
-                }
-                registers = ptrace::registers(tid).step("registers")?;
-            }
-            abort_rseq(tid, &mut registers);
-            if let Some(thread) = frozen.last_mut() {
-                thread.registers = registers;
-            }
+        if registers.system_call().is_none()
+            && let Some(thread) = frozen.last_mut()
+        {
+            leave_vdso(thread, vdso)?;
+            abort_rseq(tid, &mut thread.registers);
         }
     }
     Ok(())
+}
+
+/// Single-steps a thread until it is outside the vDSO, whose data differs on the target.
+fn leave_vdso(thread: &mut FrozenThread, vdso: Option<memory::Span>) -> Result<(), Error> {
+    let tid = thread.tid;
+    for _ in 0..STEPS_MAX {
+        if !vdso.is_some_and(|vdso| (vdso.start..vdso.end).contains(&thread.registers.instruction_pointer()))
+        {
+            return Ok(());
+        }
+        if has_pending_trap(tid) {
+            break;
+        }
+        ptrace::resume(tid, Resume::Step, 0).step("a step in the vDSO")?;
+        let status = ptrace::wait(tid).step("waiting for a thread")?;
+        if !libc::WIFSTOPPED(status) {
+            return Err(Error::Ended { tid, status });
+        }
+        thread.registers = ptrace::registers(tid).step("registers")?;
+    }
+    Err(Refusal::InVdso.into())
 }
 
 /// Redirects a thread in a restartable sequence to its abort handler, as the kernel does on preemption.

@@ -37,6 +37,9 @@ pub enum Refusal {
     /// The source kernel's vDSO functions cannot be redirected to the target's.
     #[error("its vDSO is damaged or has an unknown layout")]
     Vdso,
+    /// A thread did not leave the vDSO. It will once the process runs again.
+    #[error("a thread is inside a vDSO function")]
+    InVdso,
 }
 
 impl Refusal {
@@ -65,6 +68,13 @@ pub enum Error {
     /// The image is invalid or has another format version.
     #[error("invalid or unsupported process image: {0}")]
     Malformed(&'static str),
+}
+
+impl Error {
+    /// Whether the operation may succeed after the process has run for a moment.
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::InVdso))
+    }
 }
 
 /// Adds context to an I/O error: the name of the capture or restore step that failed.

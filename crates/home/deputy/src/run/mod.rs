@@ -55,7 +55,7 @@ pub struct Job {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// Allows [`run`] to return `AlternativeStart::Here` if the job would run better at home.
+    /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
     /// Allows `run` to return `AlternativeStart::Supervised`, which asks for an afield parent process. The
     /// job needs one to migrate home on systems where only an ancestor may `ptrace` a process.

@@ -254,6 +254,7 @@ pub(super) fn capture(
             .run(move |tracer| tracer.capture(pid, &sleepers))?
         {
             Ok(image) => return Ok(image),
+            Err(CaptureError::Later(why)) => return Err(Refusal::temporary(why)),
             Err(CaptureError::Never(why)) => return Err(Refusal::new(why)),
             Err(CaptureError::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),
             Err(CaptureError::Busy(_)) => std::thread::sleep(pause),

@@ -91,7 +91,10 @@ impl<'a> Natives<'a> {
     /// home and which the node recreates.
     fn capture(&self, process: &Process, shared: &SharedObjects) -> Result<Captured, Refusal> {
         let (pid, target) = (process.pid, self.target);
-        let mut image = process.held.image().map_err(|refusal| refusal.to_string())?;
+        let mut image = process.held.image().map_err(|error| Refusal {
+            why: error.to_string(),
+            is_temporary: error.is_temporary(),
+        })?;
         shared.locate(&mut image);
         self.aliases.carry_removed_code(pid, &mut image)?;
         let carried = shared.descriptors(pid)?;
