@@ -212,3 +212,14 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     );
     arena.expect_clean();
 }
+
+/// Root of an unprivileged user namespace may not call `setgroups`, which must not stop its file service.
+#[test]
+fn a_guest_drops_capabilities_in_a_rootless_home() {
+    let Some(mut arena) = arena(true) else { return };
+    let script =
+        "echo contents > file; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Ur sh -c '
+        afield run --stay --on node setpriv --bounding-set -sys_time cat file; afield agent stop'";
+    assert_eq!(output(&arena, script), "contents\n");
+    arena.expect_clean();
+}

@@ -115,7 +115,7 @@ impl Credentials {
 
     fn become_caller(&self, identity: &Identity) -> Result<()> {
         let change = || {
-            sys::set_thread_groups(&identity.groups)?;
+            set_groups(&identity.groups)?;
             sys::set_file_group(identity.gid)?;
             sys::set_file_user(identity.uid)?;
             if identity.uid != 0 || identity.capabilities != self.capabilities.effective() {
@@ -132,7 +132,7 @@ impl Credentials {
             sys::set_thread_capabilities(&self.capabilities)?;
             sys::set_file_user(self.uid)?;
             sys::set_file_group(self.gid)?;
-            sys::set_thread_groups(&self.groups)?;
+            set_groups(&self.groups)?;
             // Changing the fsuid also changes capabilities, so set them again.
             sys::set_thread_capabilities(&self.capabilities)
         };
@@ -141,6 +141,20 @@ impl Credentials {
             tracing::error!("the file service cannot return to its own identity: {errno}");
             std::process::abort();
         }
+    }
+}
+
+/// Sets the calling thread's supplementary groups, unless it has them already: a user namespace that was
+/// created without privilege denies `setgroups` even to its root.
+fn set_groups(groups: &[u32]) -> Result<()> {
+    let current = rustix::process::getgroups()?;
+    match current
+        .iter()
+        .map(|group| group.as_raw())
+        .eq(groups.iter().copied())
+    {
+        true => Ok(()),
+        false => sys::set_thread_groups(groups),
     }
 }
 
