@@ -85,7 +85,9 @@ impl Worker<'_> {
 
 /// A guard that locks the task queue, so that worker threads can neither start tasks nor remove finished
 /// ones.
-pub struct Hold<'a>(#[expect(dead_code, reason = "held only to keep the queue locked")] MutexGuard<'a, Queue>);
+pub struct Hold<'a>(
+    #[expect(dead_code, reason = "held only to keep the queue locked")] MutexGuard<'a, Queue>,
+);
 
 impl Workers {
     /// Locks the task queue until the guard is dropped, so that worker threads can neither start tasks nor

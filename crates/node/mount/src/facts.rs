@@ -2,7 +2,7 @@
 //!
 //! Shells query their process group, process limit and host name on every start. Only guests can change a
 //! guest's process group and session, and their calls pass through this module. Home reports all other
-//! changes before its next frame ([`Invalidations::facts`](afield_link::invalidation::Invalidations::facts)).
+//! changes before its next frame ([`Invalidations`](afield_link::invalidation::Invalidations)).
 //!
 //! Each such report, and each guest call that may change a cached value, starts a new *generation*. A result
 //! is cached only if the generation has not changed since the query was sent. A child inherits the entries

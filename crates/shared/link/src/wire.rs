@@ -581,8 +581,8 @@ pub struct DirectMessage {
 
 /// Flags that accompany the result in a [`HandleReply`].
 pub mod reply_flags {
-    /// The reply includes the object's readiness after the operation. For each [`WATCHED`] event that is not
-    /// set, [`ready`](crate::control::Node::ready) follows when it occurs.
+    /// The reply includes the object's readiness after the operation. When one of the other [`WATCHED`]
+    /// events occurs later, home calls [`ready`](crate::control::Node::ready).
     pub const READY: u32 = 1;
     /// Home's kernel raised `SIGPIPE`.
     pub const PIPE_SIGNAL: u32 = 2;

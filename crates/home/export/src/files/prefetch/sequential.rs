@@ -44,7 +44,8 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// Once this many files are prefetched at a time, merely opening a directory prefetches its first files.
+/// The number of files prefetched per batch grows while a guest reads files in directory order. From this
+/// batch size on, merely opening a directory prefetches its first files.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
