@@ -1,0 +1,52 @@
+//! Path rules and their evaluation.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// What may be done with a file. Each level includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Access {
+    /// The file appears not to exist.
+    Hidden,
+    /// A directory or symbolic link that leads to a visible file. It can be looked up and followed, and a listing has
+    /// only its visible entries. Contents and extended attributes cannot be read.
+    Traverse,
+    Read,
+    Write,
+}
+
+/// Access levels for directory trees. The rule with the longest matching path applies; other paths are hidden.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Rules(BTreeMap<PathBuf, Access>);
+
+impl Rules {
+    /// Creates rules that give every path the same access.
+    pub fn everywhere(access: Access) -> Rules {
+        Rules(BTreeMap::from([(PathBuf::from("/"), access)]))
+    }
+
+    /// Sets the access to the tree at `path`. [`Access::Traverse`] applies only to `path`, and hides what is below it.
+    pub fn set(&mut self, path: impl Into<PathBuf>, access: Access) {
+        self.0.insert(path.into(), access);
+    }
+
+    /// Returns the access that these rules give to `path`.
+    pub fn access(&self, path: &Path) -> Access {
+        match path.ancestors().find_map(|ancestor| self.0.get(ancestor)) {
+            Some(&access) if access >= Access::Read => access,
+            _ if self.within(path).any(|(_, access)| access > Access::Hidden) => Access::Traverse,
+            _ => Access::Hidden,
+        }
+    }
+
+    /// Returns the rules for `path` and for the paths below it.
+    pub fn within<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = (&'a Path, Access)> {
+        // Paths are ordered by component, so a tree is one range.
+        self.0
+            .range::<Path, _>((std::ops::Bound::Included(path), std::ops::Bound::Unbounded))
+            .map(|(rule, &access)| (rule.as_path(), access))
+            .take_while(move |(rule, _)| rule.starts_with(path))
+    }
+}
