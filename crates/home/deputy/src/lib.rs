@@ -19,6 +19,7 @@
 //! | [`terminal`] | restoring the user's terminal |
 //! | `user` | messages to the job's user |
 //! | `locks` | record locks |
+//! | `loss` | surviving the loss of the node or the agent |
 //! | `mirror` | making the guest's open files visible at home |
 //! | `forks`, `spares` | child deputies, including pre-forked ones |
 //! | [`restore`] | turning into the program when the guest migrates home |
@@ -41,6 +42,7 @@ mod forks;
 mod handles;
 mod high_fds;
 mod locks;
+mod loss;
 mod main_loop;
 mod mirror;
 mod operations;
@@ -76,6 +78,7 @@ use zerocopy::IntoBytes;
 pub use handles::Handles;
 pub use high_fds::move_to_high_fd;
 use locks::LockFiles;
+pub use loss::Loss;
 pub use main_loop::MainLoop;
 use readiness::{Readiness, ReadinessSample};
 use signals::{Dispositions, SignalDescriptor};

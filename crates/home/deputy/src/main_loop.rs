@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::mirror::Mirror;
 use crate::restore::Restore;
-use crate::{Deputy, terminal};
+use crate::{Deputy, Loss, terminal};
 
 /// State owned by the deputy's main thread.
 #[derive(Debug)]
@@ -38,6 +38,8 @@ pub(crate) enum Next {
     Same,
     /// Continue as a newly forked child deputy.
     Child(Arc<Deputy>, Box<MainLoop>),
+    /// Stop serving, because the guest is lost for the given reason.
+    Lost(String),
 }
 
 impl MainLoop {
@@ -63,10 +65,12 @@ impl MainLoop {
     }
 
     /// Runs the main loop until the guest terminates, which also terminates this process.
-    pub fn serve(mut self, mut deputy: Arc<Deputy>) -> ! {
+    /// Returns only in the deputy of a job's first process, if its node or the agent is lost.
+    pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
         loop {
             match self.step(&deputy) {
                 Ok(Next::Same) => {}
+                Ok(Next::Lost(why)) => return Loss::new(deputy, why),
                 Ok(Next::Child(child, lead)) => {
                     // Leak the state copied from the parent: its destructors must not close descriptors here.
                     std::mem::forget(std::mem::replace(&mut deputy, child));
@@ -81,8 +85,7 @@ impl MainLoop {
                         let name = deputy.root.as_ref().map_or("job", |root| &root.name);
                         format!("{why}; {name} ({}) cannot continue", deputy.pid)
                     });
-                    deputy.report_fatal(&text);
-                    process::exit(EXIT_OWN_FAILURE.into());
+                    return Loss::new(deputy, text);
                 }
             }
         }
@@ -293,10 +296,7 @@ impl MainLoop {
             }
             ToDeputy::Notice(text) => deputy.print_to_user(&text),
             ToDeputy::TerminalNotice(text) => terminal::print(&text),
-            ToDeputy::SessionEnded(text) => {
-                deputy.report_fatal(&text);
-                process::exit(EXIT_OWN_FAILURE.into());
-            }
+            ToDeputy::SessionEnded(text) => return Ok(Next::Lost(text)),
             ToDeputy::Begin
             | ToDeputy::Copying { .. }
             | ToDeputy::Accepted { .. }

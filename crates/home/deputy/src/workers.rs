@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLockReadGuard};
+use std::time::{Duration, Instant};
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::process;
@@ -94,6 +95,21 @@ impl Workers {
     /// remove finished ones.
     pub fn hold(&self) -> Hold<'_> {
         Hold(lock(&self.queue))
+    }
+
+    /// Interrupts all requests. Returns whether they ended within `timeout`.
+    pub fn cancel_all(&self, timeout: Duration) -> bool {
+        for task in &lock(&self.queue).tasks {
+            task.flag.interrupt(task.tid);
+        }
+        let deadline = Instant::now() + timeout;
+        while !lock(&self.queue).tasks.is_empty() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        true
     }
 }
 

@@ -534,7 +534,8 @@ impl RootDeputySetup {
         deputy.report_inherited();
         let mut lead = MainLoop::new(self.incoming);
         lead.set_title(&deputy, &self.title.name, &self.title.arguments);
-        lead.serve(deputy)
+        let loss = lead.serve(deputy);
+        loss.fail()
     }
 }
 

@@ -67,7 +67,7 @@ extern "C" fn become_deputy() {
         terminal: None,
         dump_directory: Arc::new("/tmp".into()),
     });
-    MainLoop::new(incoming).serve(deputy.unwrap())
+    MainLoop::new(incoming).serve(deputy.unwrap()).fail()
 }
 
 /// The agent's side of the connection to a deputy under test.

@@ -1,0 +1,41 @@
+//! The state of a deputy that has lost its guest, because the node or the agent is gone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use rustix::net::Shutdown;
+
+use crate::Deputy;
+
+/// Maximum time to wait for the lost guest's interrupted calls to return.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The deputy of a job's first process, after the loss of its guest. It still has its pid, parent and open
+/// files, and blocks all signals, so the job can start again in it.
+#[derive(Debug)]
+pub struct Loss {
+    pub(crate) deputy: Arc<Deputy>,
+    /// What was lost, worded for the user.
+    pub(crate) why: String,
+}
+
+impl Loss {
+    /// Disconnects `deputy` from the agent and ends the calls that it is executing. Exits if that fails, or
+    /// if the deputy is not that of a job's first process.
+    pub(crate) fn new(deputy: Arc<Deputy>, why: String) -> Self {
+        // This also unblocks workers that are sending a reply.
+        let _ = rustix::net::shutdown(&deputy.channel, Shutdown::Both);
+        let loss = Self { deputy, why };
+        if !loss.deputy.workers.cancel_all(CANCEL_TIMEOUT) || loss.deputy.root.is_none() {
+            loss.fail();
+        }
+        loss
+    }
+
+    /// Restores the terminal, prints what was lost and exits with status 125.
+    pub fn fail(self) -> ! {
+        self.deputy.report_fatal(&self.why);
+        process::exit(EXIT_OWN_FAILURE.into())
+    }
+}
