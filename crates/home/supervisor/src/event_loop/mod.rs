@@ -3,8 +3,11 @@
 //! The caller is blocked during placement and most programs are short, so non-essential work is deferred
 //! until a program has run for a while ([`programs`](super::programs)).
 
+mod exec;
+mod updates;
+
 use std::collections::HashMap;
-use std::ffi::{CString, OsStr};
+use std::ffi::CString;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -12,38 +15,29 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::process;
-use afield_proto::messages::{RemoteUsage, ToSupervisor};
-use afield_sched::{Program, Ticket};
+use afield_proto::messages::RemoteUsage;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::accounting::Accounting;
 use crate::agent::Connection;
 use crate::balance::Balance;
 use crate::caller::{self, ProcessContext};
 use crate::lending::Loan;
-use crate::order::{Dispatch, SUBCOMMAND};
+use crate::order::Dispatch;
 use crate::placing::Placer;
 use crate::programs::Programs;
-use crate::redirect::{self, Undo};
+use crate::redirect::Undo;
 use crate::returned::ReturnChannel;
-use crate::servers::Tool;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
-use crate::sys::{self, Notification, WaitEvent};
+use crate::sys::{self, WaitEvent};
 use crate::{HomeStart, Spread, local_starts};
 
 /// Maximum number of epoll events handled at once.
 const EVENTS: usize = 64;
 
-/// Maximum number of buffered usage reports for remote programs whose exit has not been seen yet.
-const USED_MAX: usize = 16 << 10;
-
 /// Maximum time to keep tracing a process whose `execve` has not completed.
 const EXECUTE_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// Interval between attempts to connect to the agent.
-const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 // Epoll tokens. Process exits use the pid as their token.
 const SIGNALS: u64 = 1 << 32;
@@ -435,144 +429,6 @@ impl Supervisor {
         Ok(ended)
     }
 
-    /// Handles one `execve` notification from a seccomp listener.
-    fn handle_notification(&mut self, listener: usize) -> io::Result<()> {
-        let call = match sys::receive(self.listeners[listener].file.as_fd()) {
-            Ok(call) => call,
-            // The caller is no longer waiting.
-            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EINTR)) => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        match i64::from(call.call) {
-            libc::SYS_execve | libc::SYS_execveat => self.handle_exec(&call),
-            _ => self.account(&call),
-        }
-        sys::continue_call(self.listeners[listener].file.as_fd(), call.id);
-        Ok(())
-    }
-
-    /// Handles an intercepted `wait4` or `getrusage`, so that its result includes the resources that children
-    /// used on nodes.
-    fn account(&mut self, call: &Notification) {
-        // Deputies do their own accounting.
-        if std::fs::metadata(format!("/proc/{}/exe", call.thread))
-            .is_ok_and(|file| !self.context.is_own_program(&file))
-        {
-            self.handle_agent_messages();
-            self.accounting.intercept(call);
-        }
-    }
-
-    fn handle_exec(&mut self, call: &Notification) {
-        let Some((path, program, file)) = caller::program(call) else {
-            return;
-        };
-        // Ignore afield itself: a migrating process executes it to become a deputy.
-        if self.context.is_own_program(&file) {
-            return;
-        }
-        if !self.warned_setuid
-            && caller::gains_privilege(&file)
-            && sys::is_without_new_privileges(call.thread)
-        {
-            self.warned_setuid = true;
-            self.print(&format!(
-                "{}: programs that change the user do not work below `run --spread`; run it before or after",
-                String::from_utf8_lossy(&path)
-            ));
-        }
-        let process = Pid::from_raw(call.thread as i32);
-        let (process, end) = match process.map(|pid| pidfd_open(pid, PidfdFlags::empty())) {
-            Some(Ok(end)) => (call.thread, end),
-            _ => {
-                // The caller is not its process's main thread.
-                let Some(process) = caller::process_of(call.thread) else {
-                    return;
-                };
-                let Some(Ok(end)) =
-                    Pid::from_raw(process as i32).map(|pid| pidfd_open(pid, PidfdFlags::empty()))
-                else {
-                    return;
-                };
-                (process, end)
-            }
-        };
-        let came_back = i64::from(call.call) == libc::SYS_execve && call.arguments[3] == !self.bypass_token;
-        if self.balance.brings_home(process) {
-            return;
-        }
-        if came_back {
-            self.handle_fallback(process, call);
-            return;
-        }
-        self.finish_unsampled();
-        let before = self.finish(process);
-        self.programs += 1;
-        if !self.running.has_capacity() {
-            return;
-        }
-        let (ticket, node) = self.place((path, program), process, call.thread);
-        if self.running.begin(process, (ticket, node), before, end).is_err() {
-            self.placing.forget(ticket);
-        }
-    }
-
-    /// Chooses the machine for a program that is about to be executed. If that is a node, starts tracing the
-    /// calling thread in order to send the program there.
-    fn place(
-        &mut self,
-        (path, program): (Vec<u8>, Program),
-        process: u32,
-        thread: u32,
-    ) -> (Ticket, Option<usize>) {
-        self.placing.sample_home_load(|| self.running.computing_here());
-        let tool = Tool::of_client(program.name()).filter(|_| self.shares_servers());
-        if let Some(tool) = tool.filter(|tool| !self.checked_tools.contains(&tool.name)) {
-            self.checked_tools.push(tool.name);
-            if let Some(advice) = tool.advice() {
-                self.print(&advice);
-            }
-        }
-        let (ticket, node) = self.placing.place(program);
-        // A client on a node would start its server there.
-        let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
-        if stays && node.is_some() {
-            self.placing.stayed(ticket);
-        }
-        let Some(node) = node.filter(|_| !stays) else {
-            // The thread may still be traced from an earlier `execve` that failed.
-            if let Some(traced) = self.traced.get_mut(&thread) {
-                traced.step = Step::Detaching;
-            }
-            return (ticket, None);
-        };
-        // A process that already has another tracer stays at home.
-        if self.context.matches(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok()) {
-            let traced = Traced {
-                step: Step::Executing(path),
-                node,
-                since: Instant::now(),
-            };
-            self.traced.insert(thread, traced);
-            return (ticket, Some(node));
-        }
-        self.placing.stayed(ticket);
-        (ticket, None)
-    }
-
-    /// Handles a program that failed to start on its node and falls back to home.
-    fn handle_fallback(&mut self, process: u32, call: &Notification) {
-        let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
-        let Some(running) = self.running.get_mut(process) else {
-            return;
-        };
-        if let Some(node) = running.node.take() {
-            self.placing.stayed(running.ticket);
-            self.placing.refused(node);
-            self.warn_unusable(node, &String::from_utf8_lossy(&why));
-        }
-    }
-
     /// Warns the user once that a node is unusable.
     fn warn_unusable(&mut self, node: usize, why: &str) {
         if let Some(node) = self.nodes.get_mut(node)
@@ -741,90 +597,6 @@ impl Supervisor {
         }
     }
 
-    /// Handles a ptrace stop.
-    fn handle_ptrace_stop(&mut self, pid: u32, status: i32) {
-        let Some(traced) = self.traced.get_mut(&pid) else {
-            return;
-        };
-        let signal = libc::WSTOPSIG(status);
-        let outcome = match (status >> 16, &traced.step) {
-            (libc::PTRACE_EVENT_EXEC, Step::Redirected(_)) => {
-                if let Some(node) = self.nodes.get_mut(traced.node) {
-                    node.programs += 1;
-                }
-                self.traced.remove(&pid);
-                sys::detach(pid, 0)
-            }
-            (libc::PTRACE_EVENT_EXEC, Step::Executing(given)) => {
-                let given = given.clone();
-                self.redirect(pid, &given)
-            }
-            (libc::PTRACE_EVENT_EXEC, Step::Detaching | Step::GrantingPtrace) => {
-                self.traced.remove(&pid);
-                sys::detach(pid, 0)
-            }
-            (sys::EVENT_STOP, _) if signal != libc::SIGTRAP => sys::listen(pid),
-            (sys::EVENT_STOP, Step::Detaching) => {
-                self.traced.remove(&pid);
-                sys::detach(pid, 0)
-            }
-            (sys::EVENT_STOP, Step::GrantingPtrace) => {
-                let signal = self.allow_agent(pid);
-                self.traced.remove(&pid);
-                let outcome = sys::detach(pid, signal);
-                self.resume_pending_move();
-                outcome
-            }
-            (0, Step::Redirected(undo)) if signal == libc::SIGTRAP => {
-                let outcome = redirect::restore(pid, undo).and_then(|()| sys::detach(pid, 0));
-                self.traced.remove(&pid);
-                self.mark_at_home(pid);
-                outcome
-            }
-            // This signal stop cancelled the pending `PTRACE_INTERRUPT`.
-            (0, Step::GrantingPtrace) => sys::interrupt(pid).and_then(|()| sys::resume(pid, signal)),
-            (0, _) => sys::resume(pid, signal),
-            _ => sys::resume(pid, 0),
-        };
-        if outcome.is_err() {
-            // The tracee was killed, and its exit will be reported next.
-            let _ = sys::detach(pid, 0);
-        }
-    }
-
-    /// Makes a process stopped at its exec event execute afield instead, which then starts the program on a
-    /// node.
-    fn redirect(&mut self, pid: u32, given: &[u8]) -> io::Result<()> {
-        let Some(traced) = self.traced.get_mut(&pid) else {
-            return Ok(());
-        };
-        let order = self.nodes.get(traced.node).map(|node| node.order.clone());
-        // Prefer the path that the process passed, since it determines the command name (`python3` is a
-        // symlink). For a script, only `exe` names the interpreter.
-        let link = |name| std::fs::read_link(format!("/proc/{pid}/{name}")).ok();
-        let given = link("cwd").map(|directory| directory.join(OsStr::from_bytes(given)));
-        let path = [given, link("exe")]
-            .into_iter()
-            .flatten()
-            .find(|path| is_file_of(path, pid))
-            .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
-        if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(SUBCOMMAND))
-            && !super::ties::must_stay(pid)
-            && let Ok(undo) = redirect::redirect(
-                pid,
-                &self.program,
-                &[c"afield".to_owned(), word, order, path],
-                self.bypass_token,
-            )
-        {
-            traced.step = Step::Redirected(Box::new(undo));
-            return sys::resume(pid, 0);
-        }
-        self.traced.remove(&pid);
-        self.mark_at_home(pid);
-        sys::detach(pid, 0)
-    }
-
     /// Records that a program assigned to a node now runs at home.
     fn mark_at_home(&mut self, process: u32) {
         if let Some(running) = self.running.get_mut(process)
@@ -833,94 +605,4 @@ impl Supervisor {
             self.placing.stayed(running.ticket);
         }
     }
-
-    /// Connects to the agent unless that has already been attempted.
-    pub(crate) fn connect_first(&mut self) {
-        if self.agent.is_none() && self.agent_next.is_none() {
-            self.connected(Connection::open(&self.spread));
-        }
-    }
-
-    /// Handles the result of an attempt to connect to the agent.
-    fn connected(&mut self, agent: Result<Connection, String>) {
-        self.agent_next = None;
-        match agent {
-            Ok(agent) => match self.wait_for(agent.as_fd(), AGENT) {
-                Ok(()) => {
-                    self.agent = Some(agent);
-                    self.warned_no_agent = false;
-                    // Messages may already have been buffered along with the greeting.
-                    self.handle_agent_messages();
-                }
-                Err(error) => self.without_agent(&error.to_string()),
-            },
-            Err(why) => self.without_agent(&why),
-        }
-    }
-
-    fn without_agent(&mut self, why: &str) {
-        self.agent = None;
-        self.agent_next = Some(Instant::now() + AGENT_PAUSE);
-        for node in 0..self.nodes.len() {
-            self.placing.node(node, None);
-        }
-        if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
-            self.print(&format!("agent: {why}; programs run here meanwhile"));
-        }
-    }
-
-    /// Handles the agent's pending updates on nodes and remote programs.
-    fn handle_agent_messages(&mut self) {
-        while let Some(agent) = &mut self.agent {
-            match agent.next() {
-                Ok(Some(ToSupervisor::Node { index, state })) => {
-                    let index = index as usize;
-                    self.placing.node(index, state.as_ref().ok().copied());
-                    match state {
-                        Ok(_) => {
-                            if let Some(node) = self.nodes.get_mut(index) {
-                                node.warned = false;
-                            }
-                        }
-                        Err(why) => self.warn_unusable(index, &why),
-                    }
-                }
-                Ok(Some(ToSupervisor::CpuTimes(all))) => {
-                    for (process, cpu) in all {
-                        if let Some(running) = self.running.get(process)
-                            && running.node.is_some()
-                        {
-                            self.placing.record_progress(running.ticket, cpu, false);
-                        }
-                    }
-                }
-                Ok(Some(ToSupervisor::Returned(process))) => self.mark_at_home(process),
-                Ok(Some(ToSupervisor::MissingInstruction(process))) => {
-                    if let Some(running) = self.running.get(process) {
-                        self.placing.missed_instruction(running.ticket);
-                    }
-                }
-                Ok(Some(ToSupervisor::Charge { lineage, usage })) => self.accounting.charge(&lineage, &usage),
-                Ok(Some(ToSupervisor::Shares(process))) => {
-                    if let Some(running) = self.running.get(process) {
-                        self.placing.shares(running.ticket);
-                    }
-                }
-                Ok(Some(ToSupervisor::Used(used))) => {
-                    if self.used.len() < USED_MAX {
-                        self.used.insert(used.pid, used);
-                    }
-                }
-                Ok(None) => return,
-                Err(error) => self.without_agent(&error.to_string()),
-            }
-        }
-    }
-}
-
-/// Returns whether `path` refers to the executable of process `pid`.
-fn is_file_of(path: &std::path::Path, pid: u32) -> bool {
-    let executed = rustix::fs::stat(format!("/proc/{pid}/exe"));
-    let found = rustix::fs::stat(path);
-    matches!((executed, found), (Ok(one), Ok(other)) if (one.st_dev, one.st_ino) == (other.st_dev, other.st_ino))
 }

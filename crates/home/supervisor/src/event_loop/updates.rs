@@ -1,0 +1,99 @@
+//! Maintains the connection to the agent, and applies its updates on nodes and remote programs.
+
+use std::time::{Duration, Instant};
+
+use afield_proto::messages::ToSupervisor;
+
+use super::{AGENT, Supervisor};
+use crate::agent::Connection;
+
+/// Maximum number of buffered usage reports for remote programs whose exit has not been seen yet.
+const USED_MAX: usize = 16 << 10;
+
+/// Interval between attempts to connect to the agent.
+const AGENT_PAUSE: Duration = Duration::from_secs(2);
+
+impl Supervisor {
+    /// Connects to the agent unless that has already been attempted.
+    pub(crate) fn connect_first(&mut self) {
+        if self.agent.is_none() && self.agent_next.is_none() {
+            self.connected(Connection::open(&self.spread));
+        }
+    }
+
+    /// Handles the result of an attempt to connect to the agent.
+    pub(super) fn connected(&mut self, agent: Result<Connection, String>) {
+        self.agent_next = None;
+        match agent {
+            Ok(agent) => match self.wait_for(agent.as_fd(), AGENT) {
+                Ok(()) => {
+                    self.agent = Some(agent);
+                    self.warned_no_agent = false;
+                    // Messages may already have been buffered along with the greeting.
+                    self.handle_agent_messages();
+                }
+                Err(error) => self.without_agent(&error.to_string()),
+            },
+            Err(why) => self.without_agent(&why),
+        }
+    }
+
+    fn without_agent(&mut self, why: &str) {
+        self.agent = None;
+        self.agent_next = Some(Instant::now() + AGENT_PAUSE);
+        for node in 0..self.nodes.len() {
+            self.placing.node(node, None);
+        }
+        if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
+            self.print(&format!("agent: {why}; programs run here meanwhile"));
+        }
+    }
+
+    /// Handles the agent's pending updates on nodes and remote programs.
+    pub(super) fn handle_agent_messages(&mut self) {
+        while let Some(agent) = &mut self.agent {
+            match agent.next() {
+                Ok(Some(ToSupervisor::Node { index, state })) => {
+                    let index = index as usize;
+                    self.placing.node(index, state.as_ref().ok().copied());
+                    match state {
+                        Ok(_) => {
+                            if let Some(node) = self.nodes.get_mut(index) {
+                                node.warned = false;
+                            }
+                        }
+                        Err(why) => self.warn_unusable(index, &why),
+                    }
+                }
+                Ok(Some(ToSupervisor::CpuTimes(all))) => {
+                    for (process, cpu) in all {
+                        if let Some(running) = self.running.get(process)
+                            && running.node.is_some()
+                        {
+                            self.placing.record_progress(running.ticket, cpu, false);
+                        }
+                    }
+                }
+                Ok(Some(ToSupervisor::Returned(process))) => self.mark_at_home(process),
+                Ok(Some(ToSupervisor::MissingInstruction(process))) => {
+                    if let Some(running) = self.running.get(process) {
+                        self.placing.missed_instruction(running.ticket);
+                    }
+                }
+                Ok(Some(ToSupervisor::Charge { lineage, usage })) => self.accounting.charge(&lineage, &usage),
+                Ok(Some(ToSupervisor::Shares(process))) => {
+                    if let Some(running) = self.running.get(process) {
+                        self.placing.shares(running.ticket);
+                    }
+                }
+                Ok(Some(ToSupervisor::Used(used))) => {
+                    if self.used.len() < USED_MAX {
+                        self.used.insert(used.pid, used);
+                    }
+                }
+                Ok(None) => return,
+                Err(error) => self.without_agent(&error.to_string()),
+            }
+        }
+    }
+}

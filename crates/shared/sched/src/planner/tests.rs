@@ -1,0 +1,273 @@
+use super::*;
+
+fn load(cpus: u32, busy: f64) -> Load {
+    Load {
+        cpus,
+        busy,
+        memory_free: 8 << 30,
+        speed: 1.0,
+        cpu_fraction: 1.0,
+        round_trip: Duration::ZERO,
+        rate: None,
+        closed: false,
+    }
+}
+
+fn program(line: &str) -> Program {
+    let words: Vec<&str> = line.split(' ').collect();
+    Program::new(words[0].as_bytes(), &words)
+}
+
+fn run(milliseconds: u64) -> RunUsage {
+    RunUsage {
+        cpu: Duration::from_millis(milliseconds),
+        memory: 100 << 20,
+        home: None,
+    }
+}
+
+/// Creates a planner with two profiled programs, a two-CPU home, and a four-CPU node 1 ms away.
+fn planner(pins: Pins) -> (Planner, NodeId) {
+    let mut profiles = Profiles::default();
+    profiles.learn(&program("compiler a"), &run(2000));
+    profiles.learn(&program("sed s/a/b/"), &run(5));
+    let mut planner = Planner::new(load(2, 0.0), profiles, pins, 1);
+    let node = planner.node("node");
+    assert_eq!(planner.node("node"), node);
+    let far = Load {
+        round_trip: Duration::from_millis(1),
+        ..load(4, 0.0)
+    };
+    planner.record_load(Site::Node(node), far, Duration::ZERO);
+    (planner, node)
+}
+
+#[test]
+fn compilers_go_and_short_programs_stay() {
+    let (mut planner, node) = planner(Pins::default());
+    let sites: Vec<Site> = (0..8)
+        .map(|_| planner.place(program("compiler b"), Duration::ZERO).site)
+        .collect();
+    let there = sites.iter().filter(|site| **site == Site::Node(node)).count();
+    assert_eq!(
+        (sites[..2].to_vec(), there),
+        (vec![Site::Home; 2], 4),
+        "{sites:?}"
+    );
+    for _ in 0..2 {
+        assert_eq!(
+            planner.place(program("sed s/c/d/"), Duration::ZERO).site,
+            Site::Home
+        );
+    }
+}
+
+#[test]
+fn unknown_programs_stay_until_home_is_full_of_them() {
+    let (mut planner, _) = planner(Pins::default());
+    let mut place = |line: &str| planner.place(program(line), Duration::ZERO);
+    let first: Vec<Placement> = (0..4).map(|_| place("new x")).collect();
+    assert!(
+        first.iter().all(|placement| placement.site == Site::Home),
+        "{first:?}"
+    );
+    let next: Vec<Site> = (0..20).map(|_| place("new x").site).collect();
+    assert!(next.iter().any(|site| *site != Site::Home));
+}
+
+#[test]
+fn a_build_tool_stays_where_its_programs_are_placed() {
+    let (mut planner, node) = planner(Pins::default());
+    planner.record_load(Site::Home, load(2, 60.0), Duration::ZERO);
+    let place = |planner: &mut Planner| planner.place(program("make all"), Duration::ZERO);
+    let first = place(&mut planner);
+    assert_eq!(first.site, Site::Node(node));
+    planner.stayed(first.ticket);
+    planner.executes(first.ticket);
+    planner.ended(first.ticket, &run(20), Duration::from_secs(1));
+    let next = place(&mut planner);
+    assert_eq!((next.site, next.why), (Site::Home, PlacementReason::Executes));
+}
+
+#[test]
+fn waiting_parent_uses_no_cpu() {
+    let (mut planner, node) = planner(Pins::default());
+    let tools: Vec<Placement> = (0..2)
+        .map(|_| planner.place(program("compiler a"), Duration::ZERO))
+        .collect();
+    for tool in &tools {
+        assert_eq!(tool.site, Site::Home);
+        planner.record_progress(
+            tool.ticket,
+            Duration::from_millis(1),
+            false,
+            Duration::from_millis(500),
+        );
+    }
+    let now = Duration::from_millis(500);
+    assert_eq!(planner.place(program("compiler b"), now).site, Site::Home);
+    for tool in &tools {
+        planner.record_progress(
+            tool.ticket,
+            Duration::from_millis(500),
+            false,
+            Duration::from_secs(1),
+        );
+    }
+    let next = planner.place(program("compiler b"), Duration::from_secs(1));
+    assert_eq!(next.site, Site::Node(node));
+}
+
+#[test]
+fn a_slow_node_is_used_when_home_is_full() {
+    let (mut planner, node) = planner(Pins::default());
+    let slow = Load {
+        cpu_fraction: 0.3,
+        ..load(4, 0.0)
+    };
+    planner.record_load(Site::Node(node), slow, Duration::ZERO);
+    let at_home: Vec<Ticket> = (0..4)
+        .map(|_| planner.place(program("compiler a"), Duration::ZERO).ticket)
+        .collect();
+    at_home.iter().for_each(|&ticket| planner.stayed(ticket));
+    // Untracked work uses a fifth of both CPUs.
+    for second in 1..=5 {
+        for &ticket in &at_home {
+            let cpu = Duration::from_millis(400 * second);
+            planner.record_progress(ticket, cpu, false, Duration::from_secs(second));
+        }
+    }
+    let next = planner.place(program("compiler b"), Duration::from_secs(5));
+    assert_eq!(next.site, Site::Node(node), "{}", next.why);
+}
+
+/// An out-of-range value in a node's load report must not break the planner.
+#[test]
+fn invalid_cpu_fraction_is_tolerated() {
+    for part in [f64::NAN, 0.0, -1.0, f64::INFINITY] {
+        let (mut planner, node) = planner(Pins {
+            go: vec!["compiler".into()],
+            ..Pins::default()
+        });
+        let odd = Load {
+            cpu_fraction: part,
+            ..load(4, 0.0)
+        };
+        for second in 0..3 {
+            let now = Duration::from_secs(second);
+            planner.record_load(Site::Node(node), odd, now);
+            let placement = planner.place(program("compiler a"), now);
+            assert_eq!(placement.site, Site::Node(node));
+            let run = RunUsage {
+                cpu: Duration::ZERO,
+                memory: 0,
+                home: Some((3, 1000)),
+            };
+            planner.ended(placement.ticket, &run, now);
+        }
+    }
+}
+
+#[test]
+fn slot_is_freed_on_program_exit() {
+    let (mut planner, node) = planner(Pins {
+        go: vec!["compiler".to_owned()],
+        ..Pins::default()
+    });
+    let placed: Vec<Placement> = (0..5)
+        .map(|_| planner.place(program("/usr/bin/compiler b"), Duration::ZERO))
+        .collect();
+    assert_eq!(
+        (placed[3].site, placed[3].why),
+        (Site::Node(node), PlacementReason::Pinned)
+    );
+    assert_eq!(
+        (placed[4].site, placed[4].why),
+        (Site::Home, PlacementReason::NoCapacity)
+    );
+    assert_eq!(planner.free_cpus(Duration::ZERO), 0);
+    planner.ended(placed[0].ticket, &run(100), Duration::from_millis(120));
+    planner.ended(placed[0].ticket, &run(100), Duration::from_millis(120));
+    assert_eq!(planner.free_cpus(Duration::from_millis(120)), 1);
+    planner.stayed(placed[1].ticket);
+    planner.forget(placed[2].ticket);
+    assert_eq!(planner.free_cpus(Duration::from_millis(120)), 3);
+}
+
+#[test]
+fn nodes_that_are_full_closed_lost_or_short_of_memory_get_nothing() {
+    let stay = Pins {
+        stay: vec!["compiler".to_owned()],
+        ..Pins::default()
+    };
+    let go = Pins {
+        go: vec!["compiler".to_owned()],
+        ..Pins::default()
+    };
+    let place = |planner: &mut Planner| planner.place(program("compiler b"), Duration::ZERO).site;
+    let (mut pinned, _) = planner(stay);
+    assert_eq!(place(&mut pinned), Site::Home);
+    let reports = [
+        load(4, 3.7),
+        Load {
+            closed: true,
+            ..load(4, 0.0)
+        },
+        Load {
+            memory_free: 50 << 20,
+            ..load(4, 0.0)
+        },
+    ];
+    for report in reports {
+        let (mut planner, node) = planner(go.clone());
+        planner.record_load(Site::Node(node), report, Duration::ZERO);
+        assert_eq!(place(&mut planner), Site::Home, "{report:?}");
+    }
+    let (mut planner, node) = planner(go);
+    planner.mark_unreachable(node, Duration::ZERO);
+    assert_eq!(place(&mut planner), Site::Home);
+    assert_eq!(planner.nodes_to_query(Duration::from_millis(999)), []);
+    assert_eq!(planner.nodes_to_query(Duration::from_secs(1)), [node]);
+}
+
+#[test]
+fn a_chatty_program_comes_home_and_gets_another_try() {
+    let (mut planner, node) = planner(Pins::default());
+    planner.record_load(Site::Home, load(2, 3.0), Duration::ZERO);
+    let first = planner.place(program("compiler b"), Duration::ZERO);
+    assert_eq!(first.site, Site::Node(node));
+    let chatty = RunUsage {
+        home: Some((20_000, 0)),
+        ..run(2000)
+    };
+    planner.ended(first.ticket, &chatty, Duration::from_secs(22));
+    let mut home = 0;
+    loop {
+        planner.record_load(Site::Home, load(2, 3.0), Duration::ZERO);
+        let next = planner.place(program("compiler b"), Duration::ZERO);
+        if next.site != Site::Home {
+            break;
+        }
+        home += 1;
+        planner.ended(next.ticket, &run(2000), Duration::ZERO);
+    }
+    assert!((20..200).contains(&home), "{home}");
+}
+
+#[test]
+fn of_many_nodes_a_random_few_are_asked() {
+    let mut planner = Planner::new(load(1, 0.0), Profiles::default(), Pins::default(), 7);
+    let all: Vec<NodeId> = (0..100)
+        .map(|number| planner.node(&format!("n{number}")))
+        .collect();
+    let mut asked = Vec::new();
+    while asked.len() < all.len() {
+        let next = planner.nodes_to_query(Duration::ZERO);
+        assert!((1..=QUERIES_MAX).contains(&next.len()));
+        asked.extend(next);
+    }
+    assert_ne!(asked, all);
+    asked.sort_unstable();
+    assert_eq!(asked, all);
+    assert_eq!(planner.nodes_to_query(Duration::from_secs(9)), []);
+}
