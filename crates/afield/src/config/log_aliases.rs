@@ -11,6 +11,7 @@ const ALIASES: &[(&str, &[&str])] = &[
             "afield_agent",
             "afield_deputy",
             "afield_dial",
+            "afield_hub",
             "afield_proto",
             "afield_streams",
             "afield_supervisor",
@@ -18,7 +19,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ),
     (
         "afield_home::agent",
-        &["afield_agent", "afield_dial", "afield_streams"],
+        &["afield_agent", "afield_dial", "afield_hub", "afield_streams"],
     ),
     (
         "afield_home::agent::requests",
@@ -60,7 +61,12 @@ mod tests {
             ("afield_home=debug", "afield_home_sys::process", true),
             ("afield_home=debug", "afield_export::files", false),
             ("afield_home::agent=off,afield_home=debug", "afield_agent", false),
-            ("afield_dial=off,afield_home=debug", "afield_dial", false),
+            (
+                "afield_dial=off,afield_home=debug",
+                "afield_dial",
+                "afield_hub",
+                false,
+            ),
             ("debug,afield_home=off", "afield_link", true),
         ] {
             let enabled = log_filter(filter).unwrap().would_enable(target, &Level::DEBUG);

@@ -55,6 +55,7 @@ use afield_export::coherence::Coherence;
 use afield_export::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::{lock, spawn};
 use afield_home_sys::{daemon, interrupt, signals};
+use afield_hub::{CoordinationUsage, Journal, Service};
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
 use afield_proto::messages::SANDBOXES_MAX;
@@ -65,7 +66,6 @@ use afield_sched::Pins;
 use thiserror::Error;
 
 use connect::instances::Instances;
-use coordination::{CoordinationUsage, Journal, Service};
 use migration::vacate::KnownNodes;
 use migration::{cpu, returned};
 use placement::{queue, spread};
@@ -282,8 +282,13 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     {
         tracing::warn!("{}: {error}", asked.display());
     }
-    let coordination =
-        Service::new(&agent, &agent.options.state).map_err(failed("the socket for locks, mail and names"))?;
+    let coordination = Service::new(
+        &(Arc::clone(&agent) as _),
+        &agent.options.state,
+        Arc::clone(&agent.journal),
+        Arc::clone(&agent.coordination_usage),
+    )
+    .map_err(failed("the socket for locks, mail and names"))?;
     spawn("coordination", move || coordination.serve()).map_err(failed("thread"))?;
     watch_signals(end_signals, events).map_err(failed("signals"))?;
     let acceptor = Arc::clone(&agent);
@@ -292,7 +297,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     tracing::info!(directory = %runtime.path().display(), "agent ready");
     let (mut nodes, presence) = agent.run_main_loop(&received, presence);
     presence.leave();
-    coordination::remove_sockets(agent.options.runtime.path());
+    afield_hub::remove_sockets(agent.options.runtime.path());
     // Unblock threads that wait for the main thread to start a process.
     drop(received);
     agent.logins.stop();

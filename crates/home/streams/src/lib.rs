@@ -1,9 +1,10 @@
-//! Read-ahead and write-behind for one socket, pipe, terminal or file that a guest uses.
+//! Read-ahead and write-behind for the sockets, pipes, terminals and files that guests use.
 //!
-//! [`flow`] holds the state of a stream. The agent owns a session's streams and polls their descriptors.
+//! [`flow`] holds the state of one stream, and [`table`] all streams of one node.
 
 pub mod backlog;
 pub mod flow;
 pub mod input;
 pub mod output;
 pub mod readers;
+pub mod table;

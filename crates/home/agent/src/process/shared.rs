@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 
 use afield_home_sys::thread::lock;
 use afield_proto::messages::ToDeputy;
+use afield_streams::table::Holder;
 
 use super::deputies::DeputyEntry;
-use crate::session::streams::Holder;
 use crate::session::{Outstanding, Session, SessionError};
 
 /// Maximum number of descriptors that home keeps open because one node's guests have passed them to each

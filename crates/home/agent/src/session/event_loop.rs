@@ -12,9 +12,9 @@ use afield_proto::channel::{ChannelError, Received};
 use afield_proto::messages::{FromDeputy, ToDeputy};
 use afield_proto::trips::Operation;
 use afield_rpc::CallError;
+use afield_streams::table::canonical;
 
 use super::requests::changes_rights;
-use super::streams::canonical;
 use super::{Outstanding, Ready, Session, SessionError};
 use crate::process::deputies::DeputyEntry;
 
@@ -251,7 +251,7 @@ impl Session {
                 self.streams.connected(pid, handle, local.map(canonical), own);
             }
             FromDeputy::Inherited { handle } => self.streams.inherited(pid, handle),
-            FromDeputy::Done => self.streams.confirm(deputy),
+            FromDeputy::Done => self.streams.confirm(deputy.pid, deputy.confirm()),
             FromDeputy::Locked(result) => self.finish_lock(id, result)?,
             FromDeputy::Unlocked => self.finish_unlock(id)?,
             FromDeputy::RequestPathFd { node } => {

@@ -15,7 +15,7 @@ mod pending;
 mod poller;
 pub(crate) mod requests;
 mod server;
-pub(crate) mod streams;
+mod streams;
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
@@ -28,6 +28,7 @@ use afield_export::coherence::Coherence;
 use afield_export::files::prefetch::PrefetchBudget;
 use afield_export::files::{FileService, status_reply};
 use afield_home_sys::thread::lock;
+use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
@@ -41,6 +42,7 @@ use afield_proto::reports::{Link, Process, State, Transport};
 use afield_proto::runtime::RuntimeDir;
 use afield_rpc::endpoint::{Endpoint, ReceiveError, Remote};
 use afield_rpc::{BindError, CallError, DispatchError};
+use afield_streams::table::Streams;
 use thiserror::Error;
 use zerocopy::IntoBytes;
 
@@ -55,7 +57,6 @@ use self::poller::Poller;
 pub use self::poller::Ready;
 use crate::Agent;
 use crate::connect::reachability::Reachability;
-use crate::coordination::Journal;
 use crate::files::unlocks::Unlocks;
 use crate::files::write_protection::ProtectedPrograms;
 use crate::migration::memory::ReceivedChunks;
@@ -66,7 +67,7 @@ use crate::process::placeholders::Placeholders;
 use crate::process::shared::SharedObjects;
 use crate::process::spares::Spares;
 use crate::stats::explain::{EndedJobs, Job};
-use streams::{LinkPiggyback, Streams};
+use streams::LinkPiggyback;
 
 /// The reason why a session ended.
 #[derive(Debug, Error)]

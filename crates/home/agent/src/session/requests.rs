@@ -9,6 +9,7 @@ use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_export::files::{FileService, is_record_lock};
 use afield_home_sys::thread::lock;
+use afield_hub::{CircuitEvent, CircuitMessage};
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::message::{self, PassedDescriptor};
@@ -17,14 +18,13 @@ use afield_link::wire::{self, CallHeader, DirectMessage, HandleHeader, HandleOp,
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::{Cause, Operation};
 use afield_streams::backlog::Disposition;
+use afield_streams::table::{Cancelled, Exit};
 use rustix::process::Pid;
 use tracing::debug;
 use zerocopy::FromBytes;
 
 use super::server::Server;
-use super::streams::{Cancelled, Exit};
 use super::{Outstanding, Session, SessionError};
-use crate::coordination::{CircuitEvent, CircuitMessage};
 use crate::files::record_locks::PendingLock;
 use crate::migration::home_calls;
 use crate::process::deputies::DeputyEntry;
@@ -288,7 +288,10 @@ impl Session {
                 let writer = self.deputy(header.pid.get());
                 // A process that sees this output may check the effects of the guest's earlier operations.
                 if let Some(writer) = &writer
-                    && self.streams.awaits(handle, writer)
+                    && let Some(order) = self
+                        .streams
+                        .awaits(handle, writer.pid, || writer.last_unconfirmed())
+                    && writer.request_confirmation(order)
                 {
                     self.send_message(writer, handle, &ToDeputy::Barrier, None)?;
                 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
+use afield_hub::{CircuitEvent, CircuitMessage};
 use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
     NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM,
@@ -11,11 +12,10 @@ use afield_link::wire::{self, SpawnError, Usage};
 use afield_proto::messages::ToDeputy;
 use afield_proto::trips::Operation;
 use afield_rpc::{Answer, CallError};
+use afield_streams::table::{Exit, Holder};
 
 use super::requests::join_arguments;
-use super::streams::{Exit, Holder};
 use super::{Outstanding, Session, SessionError};
-use crate::coordination::{CircuitEvent, CircuitMessage};
 use crate::process::deputies::DeputyEntry;
 
 /// Implements the `Home` RPC interface for one session.

@@ -245,7 +245,10 @@ impl InboundMigration<'_> {
                 }
                 FromDeputy::EventsFlushed => self.deputy.events_forwarded(),
                 FromDeputy::EpollCreated => self.deputy.set_watching(descriptor),
-                FromDeputy::Done => self.source.streams.confirm(&self.deputy),
+                FromDeputy::Done => self
+                    .source
+                    .streams
+                    .confirm(self.deputy.pid, self.deputy.confirm()),
                 message => {
                     if let Some(news) = &mut lock(&self.deputy.status).buffered_messages {
                         let _ = news.keep(message);

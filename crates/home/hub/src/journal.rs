@@ -42,7 +42,7 @@ struct Queue {
 /// The input queue of the thread that serves locks and mailboxes, with an eventfd that is readable while the
 /// queue is not empty.
 #[derive(Debug)]
-pub(crate) struct Journal {
+pub struct Journal {
     queue: Mutex<Queue>,
     wake: OwnedFd,
 }

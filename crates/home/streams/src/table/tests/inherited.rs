@@ -4,10 +4,8 @@ use std::io::{PipeReader, PipeWriter, pipe};
 
 use afield_link::streams::OUTPUT;
 use afield_link::wire::Usage;
-use afield_proto::channel::Incoming;
 
 use super::*;
-use crate::stats::explain::Job;
 
 /// Registers an inherited file, whose state is pushed to the node from its first use.
 fn begin(streams: &Streams, file: OwnedFd) {
@@ -111,18 +109,9 @@ fn output_waits_for_pending_deputy_operations() {
     let (mut reader, writer) = output(&streams);
     drop(writer);
     stream_updates(&streams);
-    let (channel, _deputy) = std::os::unix::net::UnixStream::pair().unwrap();
-    let deputy = DeputyEntry::new(
-        PID,
-        Job::new(PID, None),
-        None,
-        channel.into(),
-        Incoming::default(),
-    );
-    assert!(!streams.awaits(HANDLE, &deputy));
-    for text in ["first ", "second ", "last"] {
-        deputy.send_message(0, &ToDeputy::Reap { pid: 1 }, None).unwrap();
-        assert!(streams.awaits(HANDLE, &deputy) && !streams.awaits(HANDLE, &deputy));
+    assert_eq!(streams.awaits(HANDLE, PID, || None), None);
+    for (order, text) in (1..).zip(["first ", "second ", "last"]) {
+        assert_eq!(streams.awaits(HANDLE, PID, || Some(order)), Some(order));
         streams.append(HANDLE, Some(PID), text.as_bytes()).unwrap();
         stream_updates(&streams);
         assert!(!is_clear(&streams));
@@ -133,7 +122,7 @@ fn output_waits_for_pending_deputy_operations() {
             streams.answered(71);
         }
         match text {
-            "first " => streams.confirm(&deputy),
+            "first " => streams.confirm(PID, Some(order)),
             // The deputy may itself be waiting for this exit.
             "second " => assert!(!streams.defer_exit(exit())),
             _ => streams.left(PID),

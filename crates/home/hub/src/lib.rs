@@ -1,7 +1,7 @@
 //! The coordination service: locks, mailboxes and names for this home's programs, wherever they run.
 //!
 //! Clients connect to sockets in the agent's runtime directory: either `hub.sock`, which speaks the hub
-//! protocol, or the sockets of an opened mailbox ([`mail_sockets`]), where each packet is a message. One
+//! protocol, or the sockets of an opened mailbox (`mail_sockets`), where each packet is a message. One
 //! thread owns all connections and the hub, the state machine that makes all decisions
 //! ([`afield_coordination::hub`]).
 //!
@@ -9,6 +9,7 @@
 //! unreachable. Once a second, the thread therefore checks which clients are guests whose link is down, and
 //! reports them to the hub.
 
+mod agent;
 mod cached_locks;
 mod circuits;
 mod client;
@@ -24,7 +25,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use afield_coordination::Connection;
 use afield_coordination::events::Kind;
@@ -36,13 +37,12 @@ use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
-use crate::session::Session;
-use crate::{Agent, now_ms};
+pub use agent::{Agent, Session};
 use cached_locks::CachedLocks;
 use circuits::Circuits;
-pub(super) use circuits::{CircuitEvent, CircuitMessage};
+pub use circuits::{CircuitEvent, CircuitMessage};
 use client::{Client, ReplyOutcome, Role};
-pub(super) use journal::Journal;
+pub use journal::Journal;
 use journal::JournalEntry;
 use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
@@ -77,7 +77,7 @@ const FIRST_NUMBER: u64 = 2;
 
 /// The current use of locks, mailboxes and service names, published for other threads.
 #[derive(Debug, Default)]
-pub(crate) struct CoordinationUsage {
+pub struct CoordinationUsage {
     /// The service has clients or stored messages, so the agent is not idle.
     pub in_use: AtomicBool,
     /// Total number of held locks, published services and stored messages.
@@ -85,8 +85,8 @@ pub(crate) struct CoordinationUsage {
 }
 
 /// State of the coordination thread.
-pub(crate) struct Service {
-    agent: Weak<Agent>,
+pub struct Service {
+    agent: Weak<dyn Agent>,
     hub: Hub,
     epoll: OwnedFd,
     listener: OwnedFd,
@@ -113,7 +113,7 @@ pub(crate) struct Service {
 
 /// Removes the lock and mailbox sockets at exit, along with the file by which the next daemon would detect a
 /// crash.
-pub(crate) fn remove_sockets(runtime: &Path) {
+pub fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
     let _ = std::fs::remove_file(runtime.join(MARKER_FILE));
@@ -146,11 +146,16 @@ fn listen(path: &Path) -> io::Result<OwnedFd> {
 impl Service {
     /// Creates the service and starts listening. `state` is the directory for data that must survive a
     /// reboot.
-    pub fn new(agent: &Arc<Agent>, state: &Path) -> io::Result<Self> {
+    pub fn new(
+        agent: &Arc<dyn Agent>,
+        state: &Path,
+        journal: Arc<Journal>,
+        usage: Arc<CoordinationUsage>,
+    ) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let runtime = agent.options.runtime.path();
+        let runtime = agent.runtime();
         let listener = listen(&runtime.join(SOCKET))?;
-        let journal = Arc::clone(&agent.journal);
+
         let add = |descriptor: &dyn AsFd, number| {
             let data = epoll::EventData::new_u64(number);
             epoll::add(&epoll, descriptor.as_fd(), data, epoll::EventFlags::IN)
@@ -167,7 +172,7 @@ impl Service {
             listener,
             mail: MailSockets::new(runtime),
             journal,
-            holdings: Arc::clone(&agent.coordination_usage),
+            holdings: usage,
             tokens: Tokens::new(state),
             cached_locks: CachedLocks::default(),
             clients: HashMap::new(),
@@ -249,7 +254,7 @@ impl Service {
     fn now(&self) -> Now {
         Now {
             time: self.started.elapsed(),
-            wall_ms: now_ms(),
+            wall_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         }
     }
 
@@ -414,8 +419,8 @@ impl Service {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();
         };
-        let identity = Identity::load_or_make(&agent.options.key).map_err(|error| error.to_string());
-        let runtime = agent.options.runtime.path().to_owned();
+        let identity = Identity::load_or_make(agent.key_file()).map_err(|error| error.to_string());
+        let runtime = agent.runtime().to_owned();
         let kept = identity.and_then(|identity| {
             self.cached_locks
                 .start_caching(Line::new(line), runtime, identity)
@@ -465,13 +470,14 @@ impl Service {
         };
         let sessions = agent.sessions();
         for (number, client) in &mut self.clients {
-            if let Some(session) = sessions
-                .iter()
-                .find(|session| session.deputy(client.pid).is_some())
-            {
-                client.session = Arc::downgrade(session);
+            if let Some(session) = sessions.iter().find(|session| session.has_guest(client.pid)) {
+                client.session = Some(Arc::downgrade(session));
             }
-            let is_lost = client.session.upgrade().is_some_and(|session| is_down(&session));
+            let is_lost = client
+                .session
+                .as_ref()
+                .and_then(Weak::upgrade)
+                .is_some_and(|session| session.is_down());
             if is_lost != std::mem::replace(&mut client.is_unreachable, is_lost) {
                 let connection = Connection(*number);
                 match is_lost {
@@ -490,9 +496,4 @@ impl Service {
             }
         }
     }
-}
-
-fn is_down(session: &Session) -> bool {
-    let transport = session.link().transport;
-    transport.is_some_and(|transport| transport.down.is_some())
 }

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use afield_link::wire::presentable;
 
-use super::super::migration::flatten_reply;
-use super::super::session::Session;
+use super::Session;
 use super::{CircuitEvent, CircuitMessage};
 
 /// Retry delay after two nodes failed to connect to each other.
@@ -29,7 +28,7 @@ enum State {
 #[derive(Debug)]
 struct PeerRoute {
     number: u64,
-    ends: [Weak<Session>; 2],
+    ends: [Weak<dyn Session>; 2],
     state: State,
 }
 
@@ -43,11 +42,11 @@ pub(super) struct PeerRoutes {
 impl PeerRoutes {
     /// Returns the number of the open connection between two sessions' nodes, or 0 if the sessions are the
     /// same. If there is none, returns `None` and starts connecting unless a retry delay applies.
-    pub fn between(&mut self, one: &Arc<Session>, other: &Arc<Session>) -> Option<u64> {
+    pub fn between(&mut self, one: &Arc<dyn Session>, other: &Arc<dyn Session>) -> Option<u64> {
         if Arc::ptr_eq(one, other) {
             return Some(0);
         }
-        let is_there = |end: &Weak<Session>| end.upgrade().is_some_and(|session| !session.is_over());
+        let is_there = |end: &Weak<dyn Session>| end.upgrade().is_some_and(|session| !session.is_over());
         self.all.retain(|way| way.ends.iter().all(is_there));
         let both = [one, other].map(Arc::downgrade);
         let is_between = |way: &PeerRoute| {
@@ -65,13 +64,14 @@ impl PeerRoutes {
         self.last += 1;
         let (number, one, other) = (self.last, Arc::clone(one), Arc::clone(other));
         let made = std::thread::Builder::new().spawn(move || {
-            let joined = connect_nodes(number, &one, &other).or_else(|_| connect_nodes(number, &other, &one));
+            let joined =
+                connect_nodes(number, &*one, &*other).or_else(|_| connect_nodes(number, &*other, &*one));
             let message = CircuitMessage {
-                session: one.number,
+                session: one.number(),
                 end: number,
                 event: CircuitEvent::PeerConnected(joined),
             };
-            one.journal.push_message(message);
+            one.journal().push_message(message);
         });
         if made.is_ok() {
             self.all.push(PeerRoute {
@@ -84,17 +84,21 @@ impl PeerRoutes {
     }
 
     /// Looks up a node-to-node connection of `session`. Also returns both node names and the peer session.
-    fn find(&mut self, number: u64, session: u64) -> Option<(&mut PeerRoute, [String; 2], Weak<Session>)> {
+    fn find(
+        &mut self,
+        number: u64,
+        session: u64,
+    ) -> Option<(&mut PeerRoute, [String; 2], Weak<dyn Session>)> {
         let way = self.all.iter_mut().find(|way| way.number == number)?;
         let [one, other] = [0, 1].map(|index: usize| way.ends[index].upgrade());
         let (one, other) = (one?, other?);
         let beyond = match session {
-            number if number == one.number => &other,
-            number if number == other.number => &one,
+            number if number == one.number() => &other,
+            number if number == other.number() => &one,
             _ => return None,
         };
         let beyond = Arc::downgrade(beyond);
-        Some((way, [one.name.clone(), other.name.clone()], beyond))
+        Some((way, [one.name().to_owned(), other.name().to_owned()], beyond))
     }
 
     /// Records the result of connecting two nodes and returns a log message.
@@ -121,15 +125,22 @@ impl PeerRoutes {
     }
 
     /// Returns the session at the other end of a node-to-node connection.
-    pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<Session>> {
+    pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<dyn Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }
 }
 
 /// Makes the node of `from` connect to the node of `to`.
-fn connect_nodes(number: u64, from: &Session, to: &Session) -> Result<(), String> {
-    let key = flatten_reply(&from.name, from.node.introduce())?;
-    let (at, other) = flatten_reply(&to.name, to.node.listen(number, key))?;
-    let reached = flatten_reply(&from.name, from.node.reach(number, at, other));
-    reached.map_err(|why| presentable(&why))
+fn connect_nodes(number: u64, from: &dyn Session, to: &dyn Session) -> Result<(), String> {
+    let key = flatten_reply(from, from.node().introduce())?;
+    let (at, other) = flatten_reply(to, to.node().listen(number, key))?;
+    flatten_reply(from, from.node().reach(number, at, other))
+}
+
+fn flatten_reply<T>(
+    session: &dyn Session,
+    reply: Result<Result<T, String>, afield_rpc::CallError>,
+) -> Result<T, String> {
+    let reply = reply.map_err(|error| format!("node {}: {error}", session.name()))?;
+    reply.map_err(|why| presentable(&why))
 }

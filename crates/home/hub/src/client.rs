@@ -11,7 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
-use super::super::session::Session;
+use super::Session;
 use super::circuits::MESSAGES_MIN;
 
 /// Maximum number of bytes queued for a client that is not reading.
@@ -66,7 +66,7 @@ pub(super) struct Client {
     /// bypassing home.
     pub messages_min: u64,
     /// The session with the node that last served this mailbox connection in place of home.
-    pub lent_to: Weak<Session>,
+    pub lent_to: Option<Weak<dyn Session>>,
     /// Whether to skip sending the next mailbox message, because the client has already received it directly
     /// from its node.
     pub skip_next: bool,
@@ -75,7 +75,7 @@ pub(super) struct Client {
     /// Undelivered messages that the client wrote while its node served this connection in place of home.
     packets: VecDeque<Vec<u8>>,
     /// The session of the node where the client runs, if it is a guest.
-    pub session: Weak<Session>,
+    pub session: Option<Weak<dyn Session>>,
     /// The client's node is unreachable.
     pub is_unreachable: bool,
     assembler: Assembler,
@@ -102,11 +102,11 @@ impl Client {
             mailbox,
             messages: 0,
             messages_min: MESSAGES_MIN,
-            lent_to: Weak::new(),
+            lent_to: None,
             skip_next: false,
             postponed: None,
             packets: VecDeque::new(),
-            session: Weak::new(),
+            session: None,
             is_unreachable: false,
             assembler: Assembler::default(),
             pending: VecDeque::new(),
@@ -125,8 +125,9 @@ impl Client {
 
     /// Returns whether the client has changed nodes: its mailbox connection was last handed over to a node
     /// other than that of `session`.
-    pub fn has_moved_to(&self, session: &Arc<Session>) -> bool {
-        self.lent_to.strong_count() > 0 && !self.lent_to.ptr_eq(&Arc::downgrade(session))
+    pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
+        let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
+        lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
     }
 
     /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.

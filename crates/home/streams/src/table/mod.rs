@@ -59,20 +59,23 @@ use std::sync::{Arc, Mutex, Weak};
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::thread::lock;
 use afield_link::fd_channel::FdChannel;
-use afield_link::piggyback::{Piggyback, PiggybackFrames as Going};
 use afield_link::streams;
-use afield_proto::messages::ToDeputy;
-use afield_streams::flow::{CreditExceeded, Flow, Guests, UpdateBuffer, unknown};
-use afield_streams::input::{self, Input};
-use afield_streams::output::{self, Output};
-use afield_streams::readers::{self, OtherReaders};
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tracing::{debug, warn};
 
-pub(super) use self::passing::{Cancelled, Exit};
-use super::{Outstanding, Session, SessionError};
-use crate::process::deputies::DeputyEntry;
-use crate::process::facts::Facts;
+pub use self::passing::{Cancelled, Exit};
+use crate::flow::{CreditExceeded, Flow, Guests, UpdateBuffer, unknown};
+use crate::input::{self, Input};
+use crate::output::{self, Output};
+use crate::readers::OtherReaders;
+
+/// The process at home that holds a guest's descriptors and receives its signals.
+pub trait Deputy: Send + Sync {
+    fn pid(&self) -> u32;
+    fn parent(&self) -> Option<u32>;
+    /// Returns whether a signal or readiness event has yet to be forwarded to the guest.
+    fn has_pending_events(&self) -> bool;
+}
 
 /// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
 /// a cost.
@@ -96,7 +99,7 @@ const EVENTS: usize = 64;
 
 /// A user of a stream that keeps it open: a guest, a child that is being forked, or the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Holder {
+pub enum Holder {
     /// The guest with this pid.
     Guest(u32),
     /// The future child of the pending fork request with this id.
@@ -147,7 +150,7 @@ struct StreamTable {
     /// Handles of the connections with read-ahead, by peer address.
     peers: HashMap<SocketAddr, Vec<u64>>,
     /// The guests' deputies, by pid.
-    deputies: HashMap<u32, Weak<DeputyEntry>>,
+    deputies: HashMap<u32, Weak<dyn Deputy>>,
     /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
     dirty: HashMap<u64, bool>,
     /// Closed streams that the node may still believe it can write to without waiting, as pairs of handle and
@@ -166,7 +169,7 @@ struct StreamTable {
 
 /// Read-ahead and write-behind state for the streams of a session's guests.
 #[derive(Debug)]
-pub(crate) struct Streams {
+pub struct Streams {
     table: Mutex<StreamTable>,
     entries: AtomicUsize,
     flows: AtomicUsize,
@@ -305,9 +308,9 @@ impl Streams {
 
     /// Registers a guest's deputy, so that it can be checked for pending signals before stream data is sent
     /// to the node.
-    pub fn joined(&self, deputy: &Arc<DeputyEntry>) {
+    pub fn joined(&self, deputy: &Arc<impl Deputy + 'static>) {
         let deputies = &mut lock(&self.table).deputies;
-        deputies.insert(deputy.pid, Arc::downgrade(deputy));
+        deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
     }
 
     /// Drops all stream references of a guest that has exited or migrated away.
@@ -446,7 +449,7 @@ impl Streams {
 
     /// Starts read-ahead and write-behind on `file`, a stream descriptor that the agent received from a
     /// deputy. `course` is the connection's state when the deputy stopped watching it.
-    fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
+    pub fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
             .flatten()
@@ -536,7 +539,7 @@ impl Streams {
 
     /// Records which other processes at home could read a pipe that guests read. Read-ahead cannot start
     /// until this is known.
-    fn set_other_readers(&self, handle: u64, others: OtherReaders) {
+    pub fn set_other_readers(&self, handle: u64, others: OtherReaders) {
         let mut known = lock(&self.table);
         let known = &mut *known;
         if let Some(entry) = known.entries.get_mut(&handle).filter(|entry| entry.own)
@@ -596,35 +599,33 @@ impl Streams {
     }
 
     /// Delays a guest's write to a pipe or terminal until its deputy, `writer`, has executed the agent's
-    /// earlier commands. Returns `true` if the caller must ask the deputy to confirm that. Writes to regular
-    /// files are not delayed, since other guests may read them by name.
-    pub fn awaits(&self, handle: u64, writer: &DeputyEntry) -> bool {
+    /// earlier commands. Returns the number of the command that the deputy must confirm, if any. Writes to
+    /// regular files are not delayed, since other guests may read them by name.
+    pub fn awaits(
+        &self,
+        handle: u64,
+        writer: u32,
+        last_unconfirmed: impl FnOnce() -> Option<u64>,
+    ) -> Option<u64> {
         let mut known = lock(&self.table);
         let flow = known
             .entries
             .get_mut(&handle)
             .and_then(|entry| entry.flow.as_mut());
         let has_reader = |flow: &Flow| flow.output.as_ref().is_some_and(Output::is_pollable);
-        let Some((flow, order)) = flow
-            .filter(|flow| has_reader(flow))
-            .zip(writer.last_unconfirmed())
-        else {
-            return false;
-        };
-        let awaited = (writer.pid, order);
+        // Read under the lock, so that a concurrent confirmation cannot miss the new entry.
+        let (flow, order) = flow.filter(|flow| has_reader(flow)).zip(last_unconfirmed())?;
+        let awaited = (writer, order);
         if !flow.awaited.contains(&awaited) {
             flow.awaited.push(awaited);
         }
-        writer.request_confirmation(order)
+        Some(order)
     }
 
     /// Handles a deputy's confirmation that it has executed the agent's earlier commands. Buffered guest
     /// output that had to follow those commands may now be written.
-    pub fn confirm(&self, deputy: &DeputyEntry) {
-        if let Some(last) = deputy.confirm() {
-            let is_left = |(pid, order): &(u32, u64)| *pid != deputy.pid || *order > last;
-            self.retain_awaited(is_left);
-        }
+    pub fn confirm(&self, deputy: u32, last: Option<u64>) {
+        self.retain_awaited(|&(pid, order)| pid != deputy || Some(order) > last);
     }
 
     /// Writes or buffers data from the guest `writer`, whose write the node has already acknowledged. Returns
@@ -697,7 +698,7 @@ impl Streams {
     }
 
     /// Appends pending stream updates for the node to `payload`.
-    fn write_updates(&self, payload: &mut Vec<u8>) {
+    pub fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -763,7 +764,7 @@ impl Streams {
     }
 
     /// Wakes the session's event loop to process streams.
-    fn wake_event_loop(&self) {
+    pub fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
@@ -831,91 +832,6 @@ fn release(locals: &mut HashMap<SocketAddr, u32>, local: SocketAddr) {
 }
 
 /// Normalizes an IPv4-mapped IPv6 address to IPv4, so that equal endpoints compare equal.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
+pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
-/// The hook that supplies invalidations and stream updates before each frame on the link.
-#[derive(Debug)]
-pub(crate) struct LinkPiggyback {
-    pub facts: Arc<Facts>,
-    pub files: Option<Arc<dyn Piggyback>>,
-    pub streams: Arc<Streams>,
-}
-
-impl Piggyback for LinkPiggyback {
-    fn piggyback(&self, about: Option<u64>, news: &mut Going) {
-        // Stream data may refer to a change, so changes are collected after it and sent before it.
-        self.streams.write_updates(&mut news.streams);
-        self.facts.piggyback(&mut news.changes);
-        if let Some(files) = &self.files {
-            files.piggyback(about, news);
-        }
-    }
-}
-
-impl Session {
-    /// Requests a stream's descriptor from a deputy, to start read-ahead and write-behind.
-    pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
-        let id = self
-            .pending
-            .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
-        self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
-    }
-
-    /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
-    pub(crate) fn begin_stream(
-        &self,
-        deputy: &Arc<DeputyEntry>,
-        id: u64,
-        course: ConnectionSnapshot,
-        file: Option<OwnedFd>,
-    ) -> Result<(), SessionError> {
-        let handle = self.pending.with(id, |what| match what {
-            Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
-            _ => None,
-        });
-        let (Some(handle), Some(file)) = (handle, file) else {
-            warn!(
-                pid = deputy.pid,
-                id, "a deputy shared an object that was not requested"
-            );
-            return Ok(());
-        };
-        self.pending.remove(id);
-        let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
-        self.streams.begin(handle, file, course);
-        let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));
-        if let Some(Err(error)) = looked {
-            debug!(handle, "a pipe is not read ahead: {error}");
-        }
-        self.send_stream_updates()
-    }
-
-    /// Checks in the background whether any process other than this session's guests may read a pipe.
-    /// afield's own helper processes never do.
-    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
-        let streams = Arc::clone(&self.streams);
-        let agent = self.agent.get().and_then(Weak::upgrade);
-        let inspect = move || {
-            let guests = streams.guests_of(handle);
-            let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
-            let is_deputy = |pid: u32| sessions.iter().any(|session| session.deputy(pid).is_some());
-            let is_own = |pid: u32| readers::is_afield(pid) && !is_deputy(pid);
-            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
-                Some(others) => streams.set_other_readers(handle, others),
-                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
-            }
-        };
-        let thread = std::thread::Builder::new().name("readers".to_owned());
-        thread.spawn(inspect).map(drop)
-    }
-
-    /// Sends pending stream updates to the node.
-    pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
-        if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
-            self.streams.wake_event_loop();
-        }
-        Ok(())
-    }
 }

@@ -32,11 +32,11 @@ use afield_link::control::MailSocket;
 use afield_link::wire;
 use afield_rpc::CallError;
 
-use super::super::session::Session;
+use super::Service;
+use super::Session;
 use super::client::{Client, Role};
 use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
-use super::{Service, is_down};
 
 /// Number of messages through home after which the nodes deliver a mailbox's messages directly. The threshold
 /// doubles each time home takes the mailbox back, unless a client has migrated.
@@ -53,7 +53,7 @@ const MARKS_MAX: usize = 4096;
 /// A node's message about a mailbox connection that it serves in place of home, or about its direct
 /// connection to another node.
 #[derive(Debug)]
-pub(crate) struct CircuitMessage {
+pub struct CircuitMessage {
     /// Number of the sending node's session.
     pub session: u64,
     /// The connection that the message is about. For a node-to-node connection, this is its number. For a
@@ -64,7 +64,7 @@ pub(crate) struct CircuitMessage {
 }
 
 #[derive(Debug)]
-pub(crate) enum CircuitEvent {
+pub enum CircuitEvent {
     /// The node has taken over the mailbox connection; no more messages reach home on it.
     Lent,
     /// The node can no longer serve the mailbox connection and asks home to take it back.
@@ -83,12 +83,12 @@ pub(crate) enum CircuitEvent {
 }
 
 /// A deferred call that sends a message to a node.
-type NodeCall = Box<dyn FnOnce(&Session) -> Result<(), CallError> + Send>;
+type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 
 /// Outgoing messages for one session. A dedicated thread sends them, so that a congested link does not delay
 /// other nodes.
 struct SendQueue {
-    session: Weak<Session>,
+    session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
     /// Number of sequence numbers queued for relaying to the node, which uses them to order node-to-node
     /// messages. Only these are limited; there are just a few other messages per mailbox.
@@ -96,7 +96,7 @@ struct SendQueue {
 }
 
 impl SendQueue {
-    fn start(session: &Weak<Session>) -> Self {
+    fn start(session: &Weak<dyn Session>) -> Self {
         let (queue, orders) = channel::<NodeCall>();
         let receiver = Weak::clone(session);
         let work = move || orders.into_iter().for_each(|order| send(&receiver, order));
@@ -117,9 +117,9 @@ impl SendQueue {
     }
 }
 
-fn send(session: &Weak<Session>, order: NodeCall) {
+fn send(session: &Weak<dyn Session>, order: NodeCall) {
     // An error means that the link, and so the session, has ended. `advance_circuits` detects that.
-    let _ = session.upgrade().map(|session| order(&session));
+    let _ = session.upgrade().map(|session| order(&*session));
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +141,7 @@ enum Stage {
 #[derive(Debug)]
 struct LentEndpoint {
     client: u64,
-    session: Weak<Session>,
+    session: Weak<dyn Session>,
     returned: Option<EndpointState>,
 }
 
@@ -170,7 +170,7 @@ pub(super) struct Circuits {
 
 impl Circuits {
     /// Calls `add` with a session's outgoing queue, creating the queue if necessary.
-    fn with_send_queue(&self, session: &Weak<Session>, add: impl FnOnce(&SendQueue)) {
+    fn with_send_queue(&self, session: &Weak<dyn Session>, add: impl FnOnce(&SendQueue)) {
         let mut all = self.send_queues.borrow_mut();
         all.retain(|orders| orders.session.strong_count() > 0);
         let is_its = |orders: &SendQueue| orders.session.ptr_eq(session);
@@ -183,8 +183,8 @@ impl Circuits {
 
     fn enqueue(
         &self,
-        session: &Weak<Session>,
-        order: impl FnOnce(&Session) -> Result<(), CallError> + Send + 'static,
+        session: &Weak<dyn Session>,
+        order: impl FnOnce(&dyn Session) -> Result<(), CallError> + Send + 'static,
     ) {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
@@ -192,7 +192,7 @@ impl Circuits {
     /// Relays the sequence number `mark` to a node, which holds back its peer node's direct messages until
     /// that number arrives. If the peer sends numbers faster than they can be relayed, some are dropped, and
     /// the peer's messages are lost with them.
-    fn mark(&self, session: &Weak<Session>, way: u64, mark: u64) {
+    fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
             if waiting.load(Ordering::Relaxed) >= MARKS_MAX {
@@ -201,7 +201,7 @@ impl Circuits {
             waiting.fetch_add(1, Ordering::Relaxed);
             orders.add(Box::new(move |session| {
                 waiting.fetch_sub(1, Ordering::Relaxed);
-                session.node.mark(way, mark)
+                session.node().mark(way, mark)
             }));
         });
     }
@@ -227,7 +227,7 @@ impl Circuits {
             circuit.stage = Stage::Ending(Instant::now());
             let first = 2 * circuit.number;
             for (end, lent) in (first..).zip(&self.all[place].ends) {
-                self.enqueue(&lent.session, move |session| session.node.recall(end));
+                self.enqueue(&lent.session, move |session| session.node().recall(end));
             }
         }
         is_any
@@ -309,14 +309,14 @@ impl Service {
         );
         let agent = self.agent.upgrade()?;
         let sessions = agent.sessions();
-        let of = |pid| sessions.iter().find(|session| session.deputy(pid).is_some());
+        let of = |pid| sessions.iter().find(|session| session.has_guest(pid));
         let (near, far) = (of(other.pid)?, of(pid)?);
         // After a migration, ignore the threshold: the recall was not caused by other clients.
         let has_moved = other.has_moved_to(near) || self.clients.get(&back)?.has_moved_to(far);
         if !is_due && !has_moved {
             return None;
         }
-        let can = |session: &Session| session.embedded_pid.is_none() && !is_down(session);
+        let can = |session: &Arc<dyn Session>| !session.is_embedded() && !session.is_down();
         if !is_pair || !can(near) || !can(far) {
             return None;
         }
@@ -343,7 +343,7 @@ impl Service {
         for (number, session) in [(front, near), (back, far)] {
             if let Some(client) = self.clients.get_mut(&number) {
                 client.messages_min = 2 * client.messages;
-                client.lent_to = Arc::downgrade(session);
+                client.lent_to = Some(Arc::downgrade(session));
             }
         }
         Some(())
@@ -363,8 +363,9 @@ impl Service {
             messages: client.messages / 2,
         };
         let (end, way) = (2 * circuit.number + index as u64, circuit.route);
-        self.circuits
-            .enqueue(&lent.session, move |session| session.node.lend(end, socket, way));
+        self.circuits.enqueue(&lent.session, move |session| {
+            session.node().lend(end, socket, way)
+        });
     }
 
     /// Handles a node's message about a mailbox that bypasses home, or about a node-to-node connection.
@@ -392,7 +393,7 @@ impl Service {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &LentEndpoint| {
             let session = lent.session.upgrade();
-            session.is_some_and(|session| session.number == message.session)
+            session.is_some_and(|session| session.number() == message.session)
         };
         let of_number = |circuit: &Circuit| circuit.number == message.end / 2;
         let found = self
@@ -494,7 +495,7 @@ impl Service {
         }
         for (end, lent) in (2 * circuit.number..).zip(&circuit.ends) {
             self.circuits
-                .enqueue(&lent.session, move |session| session.node.restore(end));
+                .enqueue(&lent.session, move |session| session.node().restore(end));
         }
         if back.returned.as_ref().is_some_and(|back| back.read > 0) {
             let text = format!("messages of {} are routed through home again", circuit.mailbox);

@@ -8,13 +8,13 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 
+use crate::backlog::Disposition;
 use afield_home_sys::stream::ready_for;
 use afield_link::fd_channel::DescriptorId;
 use afield_link::streams::{
     DIRECT, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, StreamUpdate, UNKNOWN, WINDOW_BYTES, cost, decode,
 };
 use afield_link::wire::{HandleHeader, HandleOp};
-use afield_streams::backlog::Disposition;
 use rustix::event::{PollFd, PollFlags, poll};
 use zerocopy::IntoBytes;
 

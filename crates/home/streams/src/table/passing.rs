@@ -4,24 +4,22 @@
 //! deferred until that backlog has drained. All other requests proceed, since the guest may need to read
 //! before its peer does.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::streams::{order_of, order_of_call};
-use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, HandleReply, Usage, reply_flags};
-use afield_streams::backlog::{DeferredFrame, Disposition, Request};
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, Usage};
 use rustix::net::Shutdown;
-use zerocopy::IntoBytes;
 
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
-use crate::session::{Session, SessionError};
+use crate::backlog::{DeferredFrame, Disposition, Request};
 
 /// The state of a stream request when its guest cancelled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cancelled {
+pub enum Cancelled {
     /// The request was still queued behind buffered writes, and has been removed from the queue.
     Deferred(Kind),
     /// The request is being forwarded to the deputy right now.
@@ -30,7 +28,7 @@ pub(crate) enum Cancelled {
 
 /// A guest's exit status and resource usage.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Exit {
+pub struct Exit {
     pub pid: u32,
     pub status: i32,
     pub usage: Usage,
@@ -286,7 +284,7 @@ impl Streams {
                 .is_some_and(|deputy| deputy.strong_count() > 0)
         };
         let deputy = known.deputies.get(&exit.pid).and_then(Weak::upgrade);
-        if let Some(parent) = deputy.and_then(|deputy| deputy.parent).filter(is_guest) {
+        if let Some(parent) = deputy.and_then(|deputy| deputy.parent()).filter(is_guest) {
             let flows = known.entries.values_mut().filter_map(|entry| entry.flow.as_mut());
             for flow in flows.filter(|flow| flow.writers.contains(&exit.pid)) {
                 flow.writers.insert(parent);
@@ -303,7 +301,7 @@ impl Streams {
     }
 
     /// Removes and returns the guest exits that were delayed for buffered output and can now proceed.
-    pub(super) fn free_exits(&self) -> Vec<Exit> {
+    pub fn free_exits(&self) -> Vec<Exit> {
         let mut known = lock(&self.table);
         let exits = std::mem::take(&mut known.exits);
         let (waiting, free) = exits.into_iter().partition(|exit| known.owes_output(exit.pid));
@@ -313,7 +311,7 @@ impl Streams {
 
     /// Returns the next deferred request whose stream's buffered writes have drained. The caller must forward
     /// it to the deputy before calling again.
-    pub(super) fn next_free(&self) -> Option<DeferredFrame> {
+    pub fn next_free(&self) -> Option<DeferredFrame> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);
         known.passing = next.as_ref().map(|next| (next.id, false));
@@ -339,53 +337,7 @@ impl Streams {
     }
 
     /// Returns whether the guest cancelled a deferred request while it was being forwarded.
-    fn was_cancelled(&self, id: u64) -> bool {
+    pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
-    }
-}
-
-impl Session {
-    /// Sends pending read-ahead and write-behind updates to the node, then processes the requests and guest
-    /// exits that no longer wait for buffered writes.
-    pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
-        self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
-        while let Some(waiting) = self.streams.next_free() {
-            let id = waiting.id;
-            self.pass_on(waiting.kind, id, waiting.payload)?;
-            if self.streams.was_cancelled(id) {
-                self.cancel(id)?;
-            }
-        }
-        for exit in self.streams.free_exits() {
-            self.exit(exit)?;
-        }
-        Ok(())
-    }
-
-    /// Completes a guest's `shutdown` of a connection that still has buffered data, failing the writes queued
-    /// behind that data.
-    pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
-        for writer in writers {
-            self.break_pipe(writer.id, &writer.payload)?;
-        }
-        self.fail_call(id, 0)
-    }
-
-    /// Fails a write to a shut-down connection with `EPIPE`.
-    pub(crate) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
-        let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
-        let is_quiet = header.op.get() == HandleOp::Send as u32
-            && header.argument.get() & libc::MSG_NOSIGNAL as u64 != 0;
-        let signal = reply_flags::PIPE_SIGNAL | reply_flags::SOCKET;
-        let head = HandleReply {
-            result: (-i64::from(libc::EPIPE)).into(),
-            ready: 0.into(),
-            notes: if is_quiet { 0 } else { signal }.into(),
-            poll_sequence: 0.into(),
-        };
-        self.streams.answered(id);
-        Ok(self
-            .writer
-            .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
     }
 }

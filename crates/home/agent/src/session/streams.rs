@@ -1,0 +1,163 @@
+//! Connects a session's read-ahead and write-behind streams ([`afield_streams::table`]) to its link and deputies.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Weak};
+
+use afield_home_sys::stream::ConnectionSnapshot;
+use afield_link::frame::Kind;
+use afield_link::piggyback::{Piggyback, PiggybackFrames};
+use afield_link::wire::{self, HandleHeader, HandleOp, HandleReply, reply_flags};
+use afield_proto::messages::ToDeputy;
+use afield_streams::backlog::DeferredFrame;
+use afield_streams::input;
+use afield_streams::readers::{self, OtherReaders};
+use afield_streams::table::{Deputy, Streams};
+use tracing::{debug, warn};
+use zerocopy::IntoBytes;
+
+use super::{Outstanding, Session, SessionError};
+use crate::process::deputies::DeputyEntry;
+use crate::process::facts::Facts;
+
+impl Deputy for DeputyEntry {
+    fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    fn parent(&self) -> Option<u32> {
+        self.parent
+    }
+
+    fn has_pending_events(&self) -> bool {
+        self.has_pending_events()
+    }
+}
+
+/// The hook that supplies invalidations and stream updates before each frame on the link.
+#[derive(Debug)]
+pub(crate) struct LinkPiggyback {
+    pub facts: Arc<Facts>,
+    pub files: Option<Arc<dyn Piggyback>>,
+    pub streams: Arc<Streams>,
+}
+
+impl Piggyback for LinkPiggyback {
+    fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
+        // Stream data may refer to a change, so changes are collected after it and sent before it.
+        self.streams.write_updates(&mut news.streams);
+        self.facts.piggyback(&mut news.changes);
+        if let Some(files) = &self.files {
+            files.piggyback(about, news);
+        }
+    }
+}
+
+impl Session {
+    /// Requests a stream's descriptor from a deputy, to start read-ahead and write-behind.
+    pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+        let id = self
+            .pending
+            .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
+        self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
+    }
+
+    /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
+    pub(crate) fn begin_stream(
+        &self,
+        deputy: &Arc<DeputyEntry>,
+        id: u64,
+        course: ConnectionSnapshot,
+        file: Option<OwnedFd>,
+    ) -> Result<(), SessionError> {
+        let handle = self.pending.with(id, |what| match what {
+            Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
+            _ => None,
+        });
+        let (Some(handle), Some(file)) = (handle, file) else {
+            warn!(
+                pid = deputy.pid,
+                id, "a deputy shared an object that was not requested"
+            );
+            return Ok(());
+        };
+        self.pending.remove(id);
+        let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
+        self.streams.begin(handle, file, course);
+        let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));
+        if let Some(Err(error)) = looked {
+            debug!(handle, "a pipe is not read ahead: {error}");
+        }
+        self.send_stream_updates()
+    }
+
+    /// Checks in the background whether any process other than this session's guests may read a pipe.
+    /// afield's own helper processes never do.
+    fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
+        let streams = Arc::clone(&self.streams);
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        let inspect = move || {
+            let guests = streams.guests_of(handle);
+            let sessions = agent.map(|agent| agent.sessions()).unwrap_or_default();
+            let is_deputy = |pid: u32| sessions.iter().any(|session| session.deputy(pid).is_some());
+            let is_own = |pid: u32| readers::is_afield(pid) && !is_deputy(pid);
+            match OtherReaders::of(&pipe, |pid| guests.contains(&pid), is_own) {
+                Some(others) => streams.set_other_readers(handle, others),
+                None => debug!(handle, "a pipe is not read ahead, since others may read it"),
+            }
+        };
+        let thread = std::thread::Builder::new().name("readers".to_owned());
+        thread.spawn(inspect).map(drop)
+    }
+
+    /// Sends pending stream updates to the node.
+    pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
+        if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
+            self.streams.wake_event_loop();
+        }
+        Ok(())
+    }
+
+    /// Sends pending read-ahead and write-behind updates to the node, then processes the requests and guest
+    /// exits that no longer wait for buffered writes.
+    pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
+        self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
+        while let Some(waiting) = self.streams.next_free() {
+            let id = waiting.id;
+            self.pass_on(waiting.kind, id, waiting.payload)?;
+            if self.streams.was_cancelled(id) {
+                self.cancel(id)?;
+            }
+        }
+        for exit in self.streams.free_exits() {
+            self.exit(exit)?;
+        }
+        Ok(())
+    }
+
+    /// Completes a guest's `shutdown` of a connection that still has buffered data, failing the writes queued
+    /// behind that data.
+    pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
+        for writer in writers {
+            self.break_pipe(writer.id, &writer.payload)?;
+        }
+        self.fail_call(id, 0)
+    }
+
+    /// Fails a write to a shut-down connection with `EPIPE`.
+    pub(crate) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
+        let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
+        let is_quiet = header.op.get() == HandleOp::Send as u32
+            && header.argument.get() & libc::MSG_NOSIGNAL as u64 != 0;
+        let signal = reply_flags::PIPE_SIGNAL | reply_flags::SOCKET;
+        let head = HandleReply {
+            result: (-i64::from(libc::EPIPE)).into(),
+            ready: 0.into(),
+            notes: if is_quiet { 0 } else { signal }.into(),
+            poll_sequence: 0.into(),
+        };
+        self.streams.answered(id);
+        Ok(self
+            .writer
+            .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
+    }
+}

@@ -1,0 +1,36 @@
+//! The interface through which the coordination service reaches the daemon that hosts it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use afield_link::control::NodeClient;
+use afield_link::stream::Writer;
+use afield_rpc::endpoint::Remote;
+
+use crate::Journal;
+
+/// The per-user daemon that hosts the coordination service.
+pub trait Agent: Send + Sync {
+    /// Returns the directory for the service's sockets.
+    fn runtime(&self) -> &Path;
+    /// Returns the path of the private key with which home authenticates to nodes.
+    fn key_file(&self) -> &Path;
+    fn sessions(&self) -> Vec<Arc<dyn Session>>;
+}
+
+/// Home's connection to one node.
+pub trait Session: Send + Sync {
+    /// Returns a number that no other session of this process has.
+    fn number(&self) -> u64;
+    /// Returns the node's name.
+    fn name(&self) -> &str;
+    fn node(&self) -> &NodeClient<Remote<Writer>>;
+    fn journal(&self) -> &Journal;
+    fn has_guest(&self, pid: u32) -> bool;
+    /// Returns whether the node runs on the home machine.
+    fn is_embedded(&self) -> bool;
+    /// Returns whether the connection is interrupted but may still resume.
+    fn is_down(&self) -> bool;
+    /// Returns whether the connection has ended permanently.
+    fn is_over(&self) -> bool;
+}

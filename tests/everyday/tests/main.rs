@@ -1,0 +1,4 @@
+//! End-to-end tests of managing nodes and observing jobs.
+
+mod nodes;
+mod reports;

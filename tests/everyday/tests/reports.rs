@@ -1,0 +1,1 @@
+//! Summaries, timelines, the event log and `afield top`.

@@ -1,0 +1,1 @@
+//! Read-only, hidden and allowed paths.

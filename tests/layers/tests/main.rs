@@ -1,0 +1,5 @@
+//! End-to-end tests of file-system layers and restrictions.
+
+mod access;
+mod restricted;
+mod scratch;

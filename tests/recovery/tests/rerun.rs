@@ -1,0 +1,1 @@
+//! Running the programs of a lost node again.
