@@ -1,0 +1,371 @@
+//! The layout of a checkpoint file: a header, then a log of compressed records.
+//!
+//! This is a stored format, specified in `docs/checkpoints.md`. Each record belongs to a numbered stream, such
+//! as the memory of one process. The last record is the state, in JSON. Each record's checksum covers its
+//! predecessor's, and the header holds the last one, so no record can be changed, dropped or moved unnoticed.
+//!
+//! A new file gets its name only when it is complete. An incremental checkpoint appends records and then
+//! rewrites the header, which fits in one disk sector. Readers ignore bytes beyond the header's length.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::ops::RangeBounds;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+
+const MAGIC: [u8; 8] = *b"AFIELDCK";
+const VERSION: u32 = 1;
+
+/// The stream whose last record is the state.
+const STATE: u64 = 0;
+
+/// Maximum size of a record, before or after compression.
+const RECORD_BYTES_MAX: u64 = 1 << 30;
+
+/// Maximum amount of data that [`Writer::defer`] keeps in memory.
+const DEFERRED_BYTES_MAX: usize = 256 << 20;
+
+/// The first 16 bytes of a BLAKE3 hash.
+type Checksum = [u8; 16];
+
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct Header {
+    magic: [u8; 8],
+    version: U32,
+    /// The offset at which the last committed record ends.
+    length: U64,
+    checksum: Checksum,
+}
+
+#[derive(Debug, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct RecordHeader {
+    stream: U64,
+    /// The size of the zstd frame that follows.
+    length: U32,
+    checksum: Checksum,
+}
+
+fn checksum(previous: &Checksum, stream: u64, frame: &[u8]) -> Checksum {
+    let (mut hasher, mut sum) = (blake3::Hasher::new(), Checksum::default());
+    hasher.update(previous).update(&stream.to_le_bytes());
+    hasher.update(blake3::hash(frame).as_bytes());
+    hasher.finalize_xof().fill(&mut sum);
+    sum
+}
+
+/// An error in reading or writing a checkpoint file.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {cause}", path.display())]
+pub struct FileError {
+    path: PathBuf,
+    cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Cause {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("not a regular file")]
+    NotRegular,
+    #[error("not a checkpoint file")]
+    Foreign,
+    #[error("the checkpoint has format version {0}; restore it with a newer afield")]
+    Version(u32),
+    #[error("the checkpoint is damaged ({0}); use another copy")]
+    Damaged(&'static str),
+    #[error("the checkpoint's state is not understood ({0}); it may need a newer afield")]
+    State(#[from] serde_json::Error),
+}
+
+impl From<FileError> for String {
+    fn from(error: FileError) -> Self {
+        error.to_string()
+    }
+}
+
+fn in_file<T>(path: &Path, result: Result<T, Cause>) -> Result<T, FileError> {
+    result.map_err(|cause| FileError {
+        path: path.to_owned(),
+        cause,
+    })
+}
+
+/// Writes a checkpoint file. Dropping the writer discards everything since the last commit. It must not be
+/// used after an error.
+pub struct Writer {
+    file: File,
+    path: PathBuf,
+    /// The name from which the first commit renames the file.
+    temporary: Option<PathBuf>,
+    /// Whether the file was created with `O_TMPFILE`, so that a crash leaves nothing behind.
+    is_anonymous: bool,
+    compressor: zstd::bulk::Compressor<'static>,
+    length: u64,
+    checksum: Checksum,
+    records: u64,
+    deferred: Vec<(u64, Vec<u8>)>,
+    deferrable_bytes: usize,
+}
+
+impl Writer {
+    /// Begins a checkpoint file with mode 0600. A file at `path` is replaced at the first commit.
+    pub fn create(path: &Path) -> Result<Self, FileError> {
+        in_file(path, Self::begin(path))
+    }
+
+    fn begin(path: &Path) -> Result<Self, Cause> {
+        if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
+            return Err(Cause::NotRegular);
+        }
+        let path = std::path::absolute(path)?;
+        let directory = path.parent().ok_or(Cause::NotRegular)?;
+        let temporary = directory.join(temporary_name());
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let anonymous = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR);
+        Ok(Self {
+            is_anonymous: anonymous.is_ok(),
+            file: match anonymous {
+                Ok(file) => file.into(),
+                Err(_) => File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(&temporary)?,
+            },
+            path,
+            temporary: Some(temporary),
+            compressor: zstd::bulk::Compressor::new(1)?,
+            length: size_of::<Header>() as u64,
+            checksum: Checksum::default(),
+            records: 0,
+            deferred: Vec::new(),
+            deferrable_bytes: 0,
+        })
+    }
+
+    /// Returns the index that the next record will have in the file.
+    pub fn position(&self) -> u64 {
+        self.records
+    }
+
+    /// Returns the number of bytes written to the file so far.
+    pub fn size(&self) -> u64 {
+        self.length
+    }
+
+    /// Keeps the following records in memory until the next commit, up to a limit, so that a stopped process
+    /// does not wait for compression and the disk.
+    pub fn defer(&mut self) {
+        self.deferrable_bytes = DEFERRED_BYTES_MAX;
+    }
+
+    /// Adds a record to a stream. Stream 0 is reserved for the state.
+    pub fn append(&mut self, stream: u64, data: &[u8]) -> Result<(), FileError> {
+        self.records += 1;
+        if data.len() < self.deferrable_bytes {
+            self.deferrable_bytes -= data.len();
+            self.deferred.push((stream, data.to_vec()));
+            return Ok(());
+        }
+        let written = self.flush().and_then(|()| self.write(stream, data));
+        in_file(&self.path, written)
+    }
+
+    fn flush(&mut self) -> Result<(), Cause> {
+        self.deferrable_bytes = 0;
+        let mut deferred = std::mem::take(&mut self.deferred).into_iter();
+        deferred.try_for_each(|(stream, data)| self.write(stream, &data))
+    }
+
+    fn write(&mut self, stream: u64, data: &[u8]) -> Result<(), Cause> {
+        let frame = self.compressor.compress(data)?;
+        if frame.len().max(data.len()) as u64 > RECORD_BYTES_MAX {
+            return Err(Cause::Io(io::ErrorKind::FileTooLarge.into()));
+        }
+        self.checksum = checksum(&self.checksum, stream, &frame);
+        let header = RecordHeader {
+            stream: stream.into(),
+            length: (frame.len() as u32).into(),
+            checksum: self.checksum,
+        };
+        for part in [header.as_bytes(), &frame] {
+            self.file.write_all_at(part, self.length)?;
+            self.length += part.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Atomically and durably makes `state` and all records so far the checkpoint. More records and commits
+    /// may follow.
+    pub fn commit(&mut self, state: &impl Serialize) -> Result<(), FileError> {
+        let state = in_file(&self.path, serde_json::to_vec(state).map_err(Cause::from))?;
+        self.append(STATE, &state)?;
+        let published = self.publish();
+        in_file(&self.path, published)
+    }
+
+    fn publish(&mut self) -> Result<(), Cause> {
+        self.flush()?;
+        if self.temporary.is_none() {
+            // The header must not reach the disk before the records.
+            self.file.sync_data()?;
+        }
+        let header = Header {
+            magic: MAGIC,
+            version: VERSION.into(),
+            length: self.length.into(),
+            checksum: self.checksum,
+        };
+        self.file.write_all_at(header.as_bytes(), 0)?;
+        self.file.sync_data()?;
+        if let Some(temporary) = &self.temporary {
+            if self.is_anonymous {
+                let link = format!("/proc/thread-self/fd/{}", self.file.as_raw_fd());
+                rustix::fs::linkat(CWD, link, CWD, temporary, AtFlags::SYMLINK_FOLLOW)
+                    .map_err(io::Error::from)?;
+            }
+            fs::rename(temporary, &self.path)?;
+            // The directory may be unreadable, and not every file system can sync one.
+            let _ = File::open(self.path.with_file_name(".")).and_then(|directory| directory.sync_all());
+        }
+        self.temporary = None;
+        Ok(())
+    }
+
+    /// Returns whether the writer's path leads to its file, which the user may have removed or renamed.
+    pub fn is_published(&self) -> bool {
+        let identity = |status: rustix::fs::Stat| (status.st_dev, status.st_ino);
+        rustix::fs::stat(&self.path).map(identity) == rustix::fs::fstat(&self.file).map(identity)
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            let _ = fs::remove_file(temporary);
+        }
+    }
+}
+
+/// Returns a random name for a hidden file.
+pub(crate) fn temporary_name() -> String {
+    let random = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id());
+    format!(".afield-{random:016x}")
+}
+
+/// A checkpoint file whose checksums have been verified.
+#[derive(Debug)]
+pub struct Reader {
+    file: File,
+    path: PathBuf,
+    /// Each record's header, and the offset of its data.
+    records: Vec<(RecordHeader, u64)>,
+}
+
+impl Reader {
+    /// Opens a checkpoint file and verifies all of it.
+    pub fn open(path: &Path) -> Result<Self, FileError> {
+        // Opening a FIFO must not block.
+        let flags = OFlags::NONBLOCK.bits() as i32;
+        let file = File::options().read(true).custom_flags(flags).open(path);
+        let file = in_file(path, file.map_err(Cause::from))?;
+        Ok(Self {
+            records: in_file(path, Self::verify(&file))?,
+            file,
+            path: path.to_owned(),
+        })
+    }
+
+    fn verify(file: &File) -> Result<Vec<(RecordHeader, u64)>, Cause> {
+        if !file.metadata()?.is_file() {
+            return Err(Cause::NotRegular);
+        }
+        let read = |buffer: &mut [u8], offset| {
+            file.read_exact_at(buffer, offset)
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::UnexpectedEof => Cause::Damaged("truncated"),
+                    _ => Cause::Io(error),
+                })
+        };
+        let mut header = Header::new_zeroed();
+        file.read_at(&mut header.magic, 0)?;
+        if header.magic != MAGIC {
+            return Err(Cause::Foreign);
+        }
+        read(header.as_mut_bytes(), 0)?;
+        if header.version != VERSION {
+            return Err(Cause::Version(header.version.get()));
+        }
+        let (mut records, mut frame) = (Vec::new(), Vec::new());
+        let (mut offset, mut sum) = (size_of::<Header>() as u64, Checksum::default());
+        while offset < header.length.get() {
+            let mut record = RecordHeader::new_zeroed();
+            read(record.as_mut_bytes(), offset)?;
+            let (start, length) = (
+                offset + size_of::<RecordHeader>() as u64,
+                u64::from(record.length.get()),
+            );
+            offset = start + length;
+            if length > RECORD_BYTES_MAX || offset > header.length.get() {
+                return Err(Cause::Damaged("wrong length"));
+            }
+            frame.resize(length as usize, 0);
+            read(&mut frame, start)?;
+            sum = checksum(&sum, record.stream.get(), &frame);
+            if sum != record.checksum {
+                return Err(Cause::Damaged("wrong checksum"));
+            }
+            records.push((record, start));
+        }
+        match sum == header.checksum {
+            true => Ok(records),
+            false => Err(Cause::Damaged("wrong checksum")),
+        }
+    }
+
+    fn load(&self, (record, offset): &(RecordHeader, u64), data: &mut Vec<u8>) -> Result<(), Cause> {
+        let mut frame = vec![0; record.length.get() as usize];
+        self.file.read_exact_at(&mut frame, *offset)?;
+        data.clear();
+        zstd::Decoder::with_buffer(&frame[..])?
+            .take(RECORD_BYTES_MAX)
+            .read_to_end(data)?;
+        Ok(())
+    }
+
+    /// Decodes the state of the last commit.
+    pub fn state<T: DeserializeOwned>(&self) -> Result<T, FileError> {
+        let decode = || {
+            let (mut text, last) = (Vec::new(), self.records.last());
+            self.load(last.ok_or(Cause::Damaged("empty"))?, &mut text)?;
+            Ok(serde_json::from_slice(&text)?)
+        };
+        in_file(&self.path, decode())
+    }
+
+    /// Passes the records of `stream` whose [indices](Writer::position) are in `range` to `sink`, in order.
+    pub fn read<E: From<FileError>>(
+        &self,
+        stream: u64,
+        range: impl RangeBounds<u64>,
+        mut sink: impl FnMut(&mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut data = Vec::new();
+        for (index, record) in (0u64..).zip(&self.records) {
+            if record.0.stream == stream && range.contains(&index) {
+                in_file(&self.path, self.load(record, &mut data))?;
+                sink(&mut data)?;
+            }
+        }
+        Ok(())
+    }
+}

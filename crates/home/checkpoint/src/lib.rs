@@ -1,0 +1,5 @@
+//! Checkpoint files.
+
+mod container;
+
+pub use container::{FileError, Reader, Writer};
