@@ -24,6 +24,7 @@ mod agreed;
 mod lock;
 mod mailbox;
 mod names;
+pub mod runtime;
 mod token;
 
 use std::io::{self, IoSlice};
@@ -118,17 +119,10 @@ impl Reply {
     }
 }
 
-/// Returns the directory of the agent's sockets: `AFIELD_RUNTIME_DIR`, `$XDG_RUNTIME_DIR/afield`, or
-/// `/tmp/afield-UID`.
+/// Returns the directory of the agent's sockets, which is normally `AFIELD_RUNTIME_DIR` or
+/// `$XDG_RUNTIME_DIR/afield`. See [`runtime`] for the other cases.
 pub fn runtime_directory() -> PathBuf {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    if let Some(path) = set("AFIELD_RUNTIME_DIR") {
-        return path.into();
-    }
-    match set("XDG_RUNTIME_DIR").map(PathBuf::from) {
-        Some(path) if path.is_absolute() => path.join("afield"),
-        _ => format!("/tmp/afield-{}", rustix::process::getuid().as_raw()).into(),
-    }
+    runtime::select().0
 }
 
 /// A connection to the agent, the daemon at home that serves locks, mailboxes and service names.

@@ -19,6 +19,17 @@ use crate::failure::Failure;
 /// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
 pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
     become_daemon(settings)?;
+    let first = agent_options(settings, options);
+    let options = options.clone();
+    let reload = move || {
+        let settings = Settings::load(&options).map_err(|error| error.to_string())?;
+        Ok(agent_options(&settings, &options))
+    };
+    afield_agent::serve(first, Box::new(reload))?;
+    Ok(0)
+}
+
+fn agent_options(settings: &Settings, options: &Options) -> AgentOptions {
     let mut node_arguments = vec!["node".into()];
     if let Some(file) = &options.config {
         node_arguments.extend(["--config".into(), file.clone().into()]);
@@ -28,7 +39,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
         settings.log.value.clone().into(),
         "--embedded-fd".into(),
     ]);
-    afield_agent::serve(AgentOptions {
+    AgentOptions {
         runtime: settings.runtime(),
         idle: Duration::from_secs(settings.idle_seconds_max.value),
         grace: Duration::from_secs(settings.grace_seconds.value),
@@ -45,8 +56,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
         nodes: KnownNodes(Arc::new(known_nodes(options))),
         profiles: settings.profiles(),
         pins: settings.pins(),
-    })?;
-    Ok(0)
+    }
 }
 
 /// Returns a closure that lists the known nodes, reloading the configuration on each call.

@@ -6,7 +6,7 @@ use afield_abi::arch::native::cpu::Hazard;
 use afield_dial::trust::TrustedNodes;
 use afield_link::control::{Availability, Load};
 use afield_link::machine;
-use afield_proto::client;
+use afield_proto::agents;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use serde_json::json;
@@ -20,28 +20,29 @@ use crate::failure::Failure;
 /// Default total timeout for querying all nodes.
 const TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Lists the named nodes, or all known nodes.
+/// Lists the named nodes, or all that are known or in use.
 pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     let mut settings = Settings::load(options)?;
     let places = places(&mut settings, &choice.nodes)?;
-    let states = match places.is_empty() {
-        true => Vec::new(),
-        false => {
-            let time_max = choice
-                .timeout
-                .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
-            let runtime = settings.runtime();
-            afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options))
-                .map_err(Failure::internal)?;
-            client::nodes(&runtime, places, time_max)?
-        }
-    };
+    let time_max = choice
+        .timeout
+        .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
+    let runtime = settings.runtime();
+    if !places.is_empty() {
+        afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options))
+            .map_err(Failure::internal)?;
+    }
+    let known = places.len();
+    let mut states = agents::nodes(&runtime, places, time_max)?;
+    if choice.cpus || !choice.nodes.is_empty() {
+        states.truncate(known);
+    }
     let text = if choice.cpus {
         format!("{}\n", cpus(&states))
     } else if choice.json {
         format!("{:#}\n", states.iter().map(object).collect::<serde_json::Value>())
     } else if states.is_empty() {
-        "no node is known: `afield trust add NAME HOST:PORT --ask` adds one\n".to_owned()
+        "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
         table(&states) + &platforms(&states)
     };
@@ -108,6 +109,7 @@ pub fn relative_speed(load: &Load) -> f64 {
 /// Returns a short label for a node's state.
 pub fn state_of(state: &NodeState) -> &'static str {
     match &state.load {
+        Err(_) if state.refused => "refused",
         Err(_) => "unreachable",
         Ok(load) => match load.openness {
             Availability::Open => "open",
@@ -254,6 +256,7 @@ mod tests {
     fn state(node: &str, load: Result<Load, String>) -> NodeState {
         NodeState {
             platform: None,
+            refused: false,
             node: node.to_owned(),
             load,
             round_trip: Some(Duration::from_micros(300)),

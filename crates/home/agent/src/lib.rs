@@ -26,6 +26,7 @@ mod connect;
 mod coordination;
 mod files;
 mod listener;
+mod management;
 pub mod migration;
 mod placement;
 mod process;
@@ -66,6 +67,8 @@ use afield_sched::Pins;
 use thiserror::Error;
 
 use connect::instances::Instances;
+use management::Configuration;
+pub use management::Loader;
 use migration::vacate::KnownNodes;
 use migration::{cpu, returned};
 use placement::{queue, spread};
@@ -103,7 +106,7 @@ pub struct Options {
     pub pins: Pins,
 }
 
-/// Interval between checks for a removed runtime directory, for which the agent gets no notification.
+/// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum open file limit that the agent needs.
@@ -156,7 +159,9 @@ type Slots = Mutex<HashMap<(Place, u32), Slot>>;
 
 /// The agent's global state.
 struct Agent {
+    /// The configuration at startup. Values that can be reloaded are read from `configuration` instead.
     options: Options,
+    configuration: Configuration,
     started_ms: u64,
     /// All sessions, keyed by node and by index among that node's sessions.
     slots: Slots,
@@ -209,16 +214,16 @@ struct AgentState {
 
 /// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
 /// single-threaded; its standard descriptors may be anything. Returns after an orderly shutdown, with the
-/// socket removed.
-pub fn serve(options: Options) -> Result<(), AgentError> {
+/// socket removed. `reload` is called periodically to pick up changed options.
+pub fn serve(options: Options, reload: Loader) -> Result<(), AgentError> {
     let failed = |source| AgentError::Io {
         what: "the agent's thread".to_owned(),
         source,
     };
-    daemon::with_private_fd_table(|| serve_here(options)).map_err(failed)?
+    daemon::with_private_fd_table(|| serve_here(options, reload)).map_err(failed)?
 }
 
-fn serve_here(options: Options) -> Result<(), AgentError> {
+fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     let failed = |what: &str| {
         let what = what.to_owned();
         move |source| AgentError::Io { what, source }
@@ -255,6 +260,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     signals::set_blocked(signals::blocked() | end_signals);
     let (events, received) = mpsc::channel();
     let agent = Arc::new(Agent {
+        configuration: Configuration::new(options.clone(), reload),
         options,
         started_ms: now_ms(),
         slots: Mutex::default(),
@@ -291,6 +297,7 @@ fn serve_here(options: Options) -> Result<(), AgentError> {
     .map_err(failed("the socket for locks, mail and names"))?;
     spawn("coordination", move || coordination.serve()).map_err(failed("thread"))?;
     watch_signals(end_signals, events).map_err(failed("signals"))?;
+    agent.exit_with_owners().map_err(failed("thread"))?;
     let acceptor = Arc::clone(&agent);
     spawn("clients", move || acceptor.accept(&listener)).map_err(failed("thread"))?;
     afield_proto::start::report_ready();
@@ -352,6 +359,8 @@ impl Agent {
         let mut nodes: HashMap<u32, Child> = HashMap::new();
         loop {
             self.restore_socket(&mut presence);
+            // A mistake is logged.
+            let _ = self.reload();
             let next_look = self.instances.end_idle(&self.slots);
             let event = match (self.idle_left(), next_look) {
                 (Some(Duration::ZERO), _) => {
@@ -368,11 +377,12 @@ impl Agent {
             };
             match event {
                 Ok(Event::StartNode(link, answer)) => {
-                    let started = daemon::start_node(&self.options.node_arguments, link).map(|child| {
-                        let pid = child.id();
-                        nodes.insert(pid, child);
-                        pid
-                    });
+                    let started =
+                        daemon::start_node(&self.configuration.current().node_arguments, link).map(|child| {
+                            let pid = child.id();
+                            nodes.insert(pid, child);
+                            pid
+                        });
                     let _ = answer.send(started);
                 }
                 Ok(Event::StartLogin(login, answer)) => {
@@ -425,7 +435,7 @@ impl Agent {
 
     /// Returns the time left until the idle timeout, or `None` if there is no timeout.
     fn idle_left(&self) -> Option<Duration> {
-        let idle = self.options.idle;
+        let idle = self.configuration.current().idle;
         if idle.is_zero() {
             return None;
         }
@@ -484,8 +494,13 @@ impl Agent {
             Place::Tcp { address, key } => {
                 let identity = Identity::load_or_make(&self.options.key)?;
                 let reach = nodes::by_address(address, name, Some(*key));
-                let connected =
-                    nodes::connect(reach, name, identity, self.options.grace, &self.pending_sessions);
+                let connected = nodes::connect(
+                    reach,
+                    name,
+                    identity,
+                    self.configuration.current().grace,
+                    &self.pending_sessions,
+                );
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
@@ -493,8 +508,13 @@ impl Agent {
                 let identity = Identity::load_or_make(&self.options.key)?;
                 let waiters = turn.as_ref().map(LoginGuard::waiters).unwrap_or_default();
                 let reach = self.by_login(place, name, environment, identity.fingerprint(), waiters);
-                let connected =
-                    nodes::connect(reach, name, identity, self.options.grace, &self.pending_sessions);
+                let connected = nodes::connect(
+                    reach,
+                    name,
+                    identity,
+                    self.configuration.current().grace,
+                    &self.pending_sessions,
+                );
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
@@ -560,9 +580,12 @@ impl Agent {
 
     /// Returns the service that sends cache invalidations to nodes. Without it, nodes cache nothing.
     fn coherence(&self) -> Option<&Arc<Coherence>> {
+        if !self.configuration.current().caches {
+            return None;
+        }
         let make = || {
-            let made = self.options.caches.then(Coherence::start)?;
-            made.inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
+            Coherence::start()
+                .inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
                 .ok()
         };
         self.coherence.get_or_init(make).as_ref()
@@ -581,14 +604,14 @@ impl Agent {
                 self.options.runtime.clone(),
                 connection,
                 embedded,
-                (self.coherence(), self.options.prefetch_policy),
+                (self.coherence(), self.configuration.current().prefetch_policy),
                 Arc::clone(&self.journal),
             )
             .map_err(io::Error::other)?,
         );
         // Cannot fail, because the session is new.
         let _ = session.agent.set(Arc::downgrade(self));
-        for _ in 0..self.options.readers.max(1) {
+        for _ in 0..self.configuration.current().readers.max(1) {
             let reading = Arc::clone(&session);
             spawn("link", move || {
                 reading.read_link();

@@ -42,7 +42,7 @@ const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 const MEASURED_MAX: u32 = 30_000;
 
 /// Maximum time to wait for nodes to answer a status query.
-const NODES_TIME_MAX: Duration = Duration::from_secs(15);
+const NODES_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Stack size of a client's thread.
 pub(crate) const STACK_BYTES: usize = 256 << 10;
@@ -144,6 +144,9 @@ impl Agent {
                 let explained = self.returned.explain(pid).or_else(of_session);
                 let answer = Answer::Explained(explained.map(Box::new));
                 channel::send_control(socket.as_fd(), 0, &answer, None)
+            }
+            Request::Manage(request) => {
+                channel::send_control(socket.as_fd(), 0, &Answer::InUse(self.manage(request)), None)
             }
             Request::Links => {
                 let links = self.sessions().iter().map(|session| session.link()).collect();

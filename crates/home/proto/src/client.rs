@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+use crate::agents::Management;
 use crate::channel::{self, ChannelError, Incoming};
 use crate::messages::{Answer, Greeting, Request};
 use crate::place::Place;
@@ -114,6 +115,10 @@ pub fn nodes(
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused("no agent is running".to_owned()));
     };
+    let limited = conversation
+        .socket
+        .set_read_timeout(Some(time_max + ANSWER_TIME_MAX));
+    limited.map_err(|source| conversation.io(source))?;
     let request = Request::Nodes {
         nodes,
         environment: own_environment(),
@@ -121,6 +126,17 @@ pub fn nodes(
     };
     match conversation.ask(&request)? {
         Answer::Nodes(states) => Ok(states),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
+/// Sends a management request to the agent, if one is running. Returns the nodes in use, with their names.
+pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, String)>, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::Manage(request))? {
+        Answer::InUse(nodes) => nodes.map_err(ClientError::Refused),
         _ => Err(conversation.invalid_reply()),
     }
 }

@@ -12,6 +12,7 @@ use afield_link::control::{DescriptorChange, Load};
 use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError, Usage};
 use serde::{Deserialize, Serialize};
 
+use crate::agents::Management;
 use crate::client::Measured;
 use crate::place::Place;
 use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
@@ -115,6 +116,8 @@ pub enum Request {
         /// Shut down even if processes are running on nodes.
         force: bool,
     },
+    /// Reload the configuration, or list or close connections. Answered by [`Answer::InUse`].
+    Manage(Management),
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
@@ -187,6 +190,8 @@ pub enum Answer {
     /// Shutdown refused: the agent's coordination service holds this many locks, services and messages, which
     /// would be lost.
     HoldsState(u32),
+    /// The nodes that jobs are using, with their names, or the reason why the request failed.
+    InUse(Result<Vec<(Place, String)>, String>),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job.

@@ -139,6 +139,8 @@ pub struct NodeState {
     pub node: String,
     /// The node's load report, or the reason why the node is unusable.
     pub load: Result<Load, String>,
+    /// Whether the node was reached but rejected this home.
+    pub refused: bool,
     /// Smoothed round-trip time of the link.
     pub round_trip: Option<Duration>,
     /// Names of this home's programs running on the node, with their counts, most frequent first.

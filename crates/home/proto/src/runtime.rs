@@ -1,5 +1,4 @@
-//! The runtime directory through which clients find the agent: `$XDG_RUNTIME_DIR/afield`, or
-//! `/tmp/afield-UID` if that is unusable. `AFIELD_RUNTIME_DIR` overrides both.
+//! The runtime directory through which clients find the agent, normally `$XDG_RUNTIME_DIR/afield`.
 //!
 //! An agent serves the file system as it sees it. A job with a different view, meaning another mount
 //! namespace or root (a container, `chroot`, a service with a private `/tmp`), therefore gets its own agent
@@ -53,33 +52,25 @@ pub struct RuntimeDir {
     path: PathBuf,
     /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
     fallback_reason: Option<String>,
+    /// Whether clients use the agent in this directory even if it has another mount namespace or root.
+    pub(crate) is_exact: bool,
 }
-
-/// Maximum length of a Unix socket path.
-const SOCKET_PATH_BYTES_MAX: usize = 107;
-
-/// Maximum length of a socket name in the directory, including the `/`. ssh appends 17 bytes to a control
-/// socket's name while creating it.
-const SOCKET_NAME_BYTES_MAX: usize = 1 + SSH_PREFIX.len() + 16 + 17;
 
 impl RuntimeDir {
     /// Selects the runtime directory from the environment, without creating it.
     pub fn from_environment() -> Self {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        if let Some(path) = set("AFIELD_RUNTIME_DIR") {
-            return Self::at(path);
-        }
-        let uid = rustix::process::geteuid().as_raw();
-        let instead = match set("XDG_RUNTIME_DIR").map(PathBuf::from) {
-            None => None,
-            Some(base) => match why_unusable(&base, uid) {
-                None => return Self::at(base.join("afield")),
-                Some(why) => Some(format!("XDG_RUNTIME_DIR={} {why}", base.display())),
-            },
-        };
+        let (path, fallback_reason) = afield_client::runtime::select();
         Self {
-            path: PathBuf::from(format!("/tmp/afield-{uid}")),
-            fallback_reason: instead,
+            fallback_reason,
+            ..Self::at(path)
+        }
+    }
+
+    /// Returns a handle that reaches the agent in this very directory, whatever the caller's mount namespace.
+    pub fn exact(&self) -> Self {
+        Self {
+            is_exact: true,
+            ..self.clone()
         }
     }
 
@@ -93,6 +84,7 @@ impl RuntimeDir {
         Self {
             path: path.into(),
             fallback_reason: None,
+            is_exact: false,
         }
     }
 
@@ -132,6 +124,12 @@ impl RuntimeDir {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
 
+    /// Returns whether this directory's agent has the mount namespace and root of process `pid`.
+    pub fn has_view_of(&self, pid: u32) -> bool {
+        let theirs = view_of(&pid.to_string(), &format!("/proc/{pid}/root"));
+        fs::read_to_string(self.path.join("view")).is_ok_and(|view| view == theirs)
+    }
+
     /// Records the agent's mount namespace and root. The agent calls this before listening.
     pub fn record_view(&self) -> io::Result<()> {
         fs::write(self.path.join("view"), own_view())
@@ -154,6 +152,12 @@ impl RuntimeDir {
     /// Returns the path of the lock file that the agent holds while it runs.
     pub fn lock(&self) -> PathBuf {
         self.path.join("agent.lock")
+    }
+
+    /// Returns the path of a file on which `afield node --share` holds a shared lock. If the file exists, the
+    /// agent exits once it is unlocked.
+    pub fn owners_lock(&self) -> PathBuf {
+        self.path.join("owners.lock")
     }
 
     /// Returns the path of the agent's log.
@@ -234,48 +238,20 @@ impl RuntimeDir {
 
 /// Identifies this process's view of the file system by its mount namespace id and root inode.
 fn own_view() -> String {
-    let mounts = fs::read_link("/proc/self/ns/mnt").unwrap_or_default();
-    // Omit the device number, which differs when seen from a guest.
-    let root = fs::metadata("/").map_or(0, |root| root.ino());
-    format!("{} {root}\n", mounts.display())
+    view_of("self", "/")
 }
 
-/// Returns the reason `base` cannot hold the runtime directory, if any. su(1) and cron(8) can leave
-/// `XDG_RUNTIME_DIR` pointing to a missing directory or another user's.
-fn why_unusable(base: &Path, uid: u32) -> Option<&'static str> {
-    let is_long = base.join("afield").as_os_str().len() + SOCKET_NAME_BYTES_MAX > SOCKET_PATH_BYTES_MAX;
-    match fs::metadata(base) {
-        _ if !base.is_absolute() => Some("is not an absolute path"),
-        Ok(found) if !found.is_dir() => Some("is not a directory"),
-        Ok(found) if found.uid() != uid => Some("belongs to another user"),
-        Ok(_) if is_long => Some("is too long for a socket's path"),
-        Ok(_) => None,
-        Err(_) => Some("cannot be used: it is missing or inaccessible"),
-    }
+fn view_of(process: &str, root: &str) -> String {
+    let mounts = fs::read_link(format!("/proc/{process}/ns/mnt")).unwrap_or_default();
+    // Omit the device number, which differs when seen from a guest.
+    let root = fs::metadata(root).map_or(0, |root| root.ino());
+    format!("{} {root}\n", mounts.display())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
-
-    #[test]
-    fn directories_of_others_are_not_used() {
-        let uid = rustix::process::geteuid().as_raw();
-        let base = std::env::temp_dir().join(format!("afield-base-{}", std::process::id()));
-        assert!(
-            why_unusable(&base, uid)
-                .unwrap()
-                .contains("missing or inaccessible")
-        );
-        let long = base.join("x".repeat(90));
-        fs::create_dir_all(&long).unwrap();
-        assert_eq!(why_unusable(&base, uid), None);
-        assert!(why_unusable(&base, uid + 1).unwrap().contains("another user"));
-        assert!(why_unusable(&long, uid).unwrap().contains("too long"));
-        assert!(why_unusable(Path::new("x"), uid).unwrap().contains("absolute"));
-        fs::remove_dir_all(&base).unwrap();
-    }
 
     #[test]
     fn a_directory_open_to_others_is_refused() {

@@ -1,7 +1,7 @@
 //! Connects to the agent, starting it on demand.
 
 use std::ffi::{CString, OsString};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -44,16 +44,18 @@ pub enum StartError {
     #[error("agent: {0}")]
     Process(io::Error),
     /// The agent exited before it started listening.
-    #[error("the agent did not start: {last_line} (log: {})", log.display())]
+    #[error("the agent did not start: {reason} (log: {})", log.display())]
     Ended {
-        /// The last line of the agent's log.
-        last_line: String,
+        /// The agent's last messages.
+        reason: String,
         /// The path of the agent's log.
         log: PathBuf,
     },
     /// The agent did not start listening in time.
-    #[error("the agent does not answer within {} s (log: {})", START_TIME_MAX.as_secs(), log.display())]
+    #[error("the agent does not answer within {} s: {reason} (log: {})", START_TIME_MAX.as_secs(), log.display())]
     Timeout {
+        /// The agent's last messages.
+        reason: String,
         /// The path of the agent's log.
         log: PathBuf,
     },
@@ -83,7 +85,7 @@ pub fn connect(
     let own = runtime.of_own_view();
     let runtime = match try_connect(runtime)? {
         // Another process may have started an agent since the check above.
-        Some(_) if !runtime.has_own_view() => &own,
+        Some(_) if !runtime.is_exact && !runtime.has_own_view() => &own,
         _ => runtime,
     };
     match start_once(runtime, agent_arguments) {
@@ -98,6 +100,9 @@ pub fn connect(
 /// Connects to a running agent with this process's mount namespace and root. Returns the socket and the
 /// agent's directory, or `None` if none is listening.
 fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
+    if runtime.is_exact {
+        return Ok(try_connect(runtime)?.map(|socket| (socket, runtime.clone())));
+    }
     let own = runtime.of_own_view();
     if let Some(socket) = try_connect(&own)? {
         return Ok(Some((socket, own)));
@@ -142,7 +147,7 @@ fn start_once(
     }
     let socket = match try_connect(runtime)? {
         // Another process won the race, and its agent has a different file system view.
-        Some(_) if !runtime.has_own_view() => {
+        Some(_) if !runtime.is_exact && !runtime.has_own_view() => {
             drop(lock);
             return start_once(&runtime.of_own_view(), agent_arguments);
         }
@@ -153,8 +158,10 @@ fn start_once(
                 // Standard error may have no reader.
                 let _ = writeln!(io::stderr(), "afield: {why}; the agent uses {path}");
             }
-            start(runtime, agent_arguments)?;
-            try_connect(runtime)?.ok_or_else(|| ended(runtime))?
+            // Earlier messages are those of previous agents.
+            let log_start = std::fs::metadata(runtime.log()).map_or(0, |log| log.len());
+            await_ready(runtime, start(runtime, agent_arguments)?, log_start)?;
+            try_connect(runtime)?.ok_or_else(|| ended(runtime, log_start))?
         }
     };
     Ok((socket, runtime.clone()))
@@ -179,9 +186,9 @@ fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
     }
 }
 
-/// Starts an agent detached from the caller's terminal, session and process tree, and waits until it is
-/// listening.
-fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
+/// Starts an agent detached from the caller's terminal, session and process tree. Returns the pipe on which
+/// it reports that it is listening.
+fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<OwnedFd, StartError> {
     let log_path = runtime.log();
     let at = |source| StartError::Io {
         path: log_path.clone(),
@@ -250,11 +257,11 @@ fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), Start
         }
     }
     drop(agents_ready);
-    await_ready(runtime, ready)
+    Ok(ready)
 }
 
 /// Waits for the byte that the agent writes once it is listening. End of file means that the agent died.
-fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
+fn await_ready(runtime: &RuntimeDir, ready: OwnedFd, log_start: u64) -> Result<(), StartError> {
     let deadline = Instant::now() + START_TIME_MAX;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -265,7 +272,10 @@ fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
         let mut polls = [PollFd::from_borrowed_fd(ready.as_fd(), PollFlags::IN)];
         match poll(&mut polls, Some(&time)) {
             Ok(0) => {
-                return Err(StartError::Timeout { log: runtime.log() });
+                return Err(StartError::Timeout {
+                    reason: last_messages(runtime, log_start),
+                    log: runtime.log(),
+                });
             }
             Ok(_) => break,
             Err(Errno::INTR) => {}
@@ -275,18 +285,36 @@ fn await_ready(runtime: &RuntimeDir, ready: OwnedFd) -> Result<(), StartError> {
     let mut byte = [0];
     match rustix::io::read(&ready, &mut byte) {
         Ok(1) => Ok(()),
-        _ => Err(ended(runtime)),
+        _ => Err(ended(runtime, log_start)),
     }
 }
 
-fn ended(runtime: &RuntimeDir) -> StartError {
-    let mut text = String::new();
-    if let Ok(mut log) = std::fs::File::open(runtime.log()) {
-        let _ = log.read_to_string(&mut text);
-    }
+fn ended(runtime: &RuntimeDir, log_start: u64) -> StartError {
     StartError::Ended {
-        last_line: text.lines().last().unwrap_or("no message").to_owned(),
+        reason: last_messages(runtime, log_start),
         log: runtime.log(),
+    }
+}
+
+/// Returns the end of the agent's log as one line, ignoring everything before the offset `log_start`.
+pub fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
+    const BYTES_MAX: u64 = 1024;
+    let mut bytes = Vec::new();
+    // An unreadable log counts as empty.
+    let _ = std::fs::File::open(runtime.log()).and_then(|mut log| {
+        let tail = log.metadata()?.len().saturating_sub(BYTES_MAX);
+        log.seek(SeekFrom::Start(tail.max(log_start)))?;
+        log.take(BYTES_MAX).read_to_end(&mut bytes)
+    });
+    let text = crate::text::strip_os_error_codes(&String::from_utf8_lossy(&bytes));
+    let lines: Vec<&str> = text
+        .lines()
+        .map(|line| line.trim_start_matches("afield: "))
+        .filter(|line| !line.is_empty())
+        .collect();
+    match lines.is_empty() {
+        true => "it logged nothing".to_owned(),
+        false => lines.join("; "),
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use afield_dial::nodes::NodeError;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::text::strip_os_error_codes;
@@ -14,6 +15,10 @@ use crate::session::Session;
 
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
+
+/// A query that fails after this long has exceeded the time limit of one step, such as connecting. It is
+/// repeated if the client allows more time.
+const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {
     /// Queries the given nodes, opening sessions as needed. A node that does not reply within `time_max` is
@@ -30,6 +35,7 @@ impl Agent {
             .map(|(_, name)| NodeState {
                 node: name.clone(),
                 load: Err(format!("no answer within {} s", time_max.as_secs_f32())),
+                refused: false,
                 round_trip: None,
                 commands: Vec::new(),
                 uses: Vec::new(),
@@ -48,7 +54,15 @@ impl Agent {
                     && let index = next.fetch_add(1, Ordering::Relaxed)
                     && let Some((place, name)) = nodes.get(index)
                 {
-                    let _ = sender.send((index, agent.ask_node(place, name, environment)));
+                    loop {
+                        let began = Instant::now();
+                        let state = agent.ask_node(place, name, environment);
+                        let timed_out =
+                            state.load.is_err() && !state.refused && began.elapsed() >= STEP_TIMEOUT_MIN;
+                        if sender.send((index, state)).is_err() || !timed_out {
+                            break;
+                        }
+                    }
                 }
             };
             // If spawning fails, the other threads do the work more slowly.
@@ -67,13 +81,23 @@ impl Agent {
         let mut state = NodeState {
             node: name.to_owned(),
             load: Err(String::new()),
+            refused: false,
             round_trip: None,
             commands: Vec::new(),
             uses: Vec::new(),
             platform: None,
         };
         match session {
-            Err(error) => state.load = Err(strip_os_error_codes(&error.to_string())),
+            Err(error) => {
+                state.refused = match &error {
+                    NodeError::Refused { .. } => true,
+                    NodeError::Login {
+                        why, needs_prompt, ..
+                    } => *needs_prompt && why.contains("Permission denied"),
+                    _ => false,
+                };
+                state.load = Err(strip_os_error_codes(&error.to_string()));
+            }
             Ok(session) => {
                 state.load = session.load();
                 state.platform = Some(Platform::of(&session.welcome));

@@ -68,7 +68,7 @@ impl Agent {
         environment: &[Vec<u8>],
     ) -> io::Result<ReturnSupervisor> {
         let pass = random().map_err(io::Error::other)?;
-        let pins = &self.options.pins;
+        let pins = &self.configuration.current().pins;
         let instruction = SupervisorArgs {
             place: place.clone(),
             place_name: name.to_owned(),

@@ -1,0 +1,114 @@
+//! Reloads the agent's configuration, and lists and closes its connections to nodes.
+
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use afield_home_sys::thread::{lock, spawn};
+use afield_proto::agents::Management;
+use afield_proto::place::{Place, is_ssh};
+use rustix::fs::{FlockOperation, flock};
+
+use crate::session::{Session, SessionError};
+use crate::{Agent, Event, Options};
+
+/// A function that reads the agent's configuration, or describes the mistake in it.
+pub type Loader = Box<dyn Fn() -> Result<Options, String> + Send + Sync>;
+
+/// The agent's most recent valid configuration.
+pub(crate) struct Configuration {
+    load: Loader,
+    current: Mutex<Arc<Options>>,
+    /// The error of the last reload, so that it is logged only once. Locked during a reload.
+    mistake: Mutex<Option<String>>,
+}
+
+impl Configuration {
+    pub(crate) fn new(options: Options, load: Loader) -> Self {
+        Self {
+            load,
+            current: Mutex::new(Arc::new(options)),
+            mistake: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn current(&self) -> Arc<Options> {
+        Arc::clone(&lock(&self.current))
+    }
+}
+
+impl Agent {
+    /// Reads the configuration again. If it is invalid, logs the mistake and keeps the previous one.
+    pub(crate) fn reload(&self) -> Result<(), String> {
+        let mut mistake = lock(&self.configuration.mistake);
+        let new = (self.configuration.load)().map(Arc::new).inspect_err(|why| {
+            if mistake.replace(why.clone()).as_ref() != Some(why) {
+                tracing::warn!("{why}; keeping the previous configuration");
+            }
+        })?;
+        *mistake = None;
+        let old = std::mem::replace(&mut *lock(&self.configuration.current), Arc::clone(&new));
+        let per_session = |of: &Options| (of.grace, of.readers, of.caches, of.prefetch_policy);
+        if per_session(&old) != per_session(&new) {
+            // A node from a launch command may have taken hours to allocate.
+            self.disconnect_idle(|place| !matches!(place, Place::Shell(_)));
+        }
+        Ok(())
+    }
+
+    /// Executes a management request, and returns the nodes that are in use with their names.
+    pub(crate) fn manage(&self, request: Management) -> Result<Vec<(Place, String)>, String> {
+        match request {
+            Management::List => {}
+            Management::Reload => self.reload()?,
+            Management::Disconnect(places) => self.disconnect_idle(|place| places.contains(place)),
+        }
+        let mut in_use: Vec<_> = self
+            .connected_nodes()
+            .into_iter()
+            // A node that is named only by its URL stays listed between two programs of a job.
+            .filter(|(_, session)| session.deputies.count() > 0 || is_ssh(&session.name))
+            .map(|(place, session)| (place, session.name.clone()))
+            .collect();
+        in_use.sort_by(|one, other| one.1.cmp(&other.1));
+        Ok(in_use)
+    }
+
+    fn connected_nodes(&self) -> Vec<(Place, Arc<Session>)> {
+        lock(&self.slots)
+            .iter()
+            .filter_map(|(key, slot)| Some((key.0.clone(), slot.try_lock().ok()?.clone()?)))
+            .filter(|(_, session)| !session.is_over())
+            .collect()
+    }
+
+    /// Ends the selected nodes' sessions that have no guests. Does nothing while a job may be about to start
+    /// one.
+    fn disconnect_idle(&self, is_selected: impl Fn(&Place) -> bool) {
+        let state = lock(&self.state);
+        if state.starting > 0 || !state.supervisors.is_empty() {
+            return;
+        }
+        drop(state);
+        for (place, session) in self.connected_nodes() {
+            if is_selected(&place) && session.deputies.count() == 0 {
+                session.end(&SessionError::Abandoned);
+            }
+        }
+    }
+
+    /// If this agent serves `afield node --share`, makes it exit with the last such node daemon.
+    pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
+        let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
+            return Ok(());
+        };
+        let events = self.events.clone();
+        spawn("owners", move || {
+            if rustix::io::retry_on_intr(|| flock(&owners, FlockOperation::LockExclusive)).is_ok() {
+                // The lock makes the next node daemon wait until this process has exited.
+                std::mem::forget(owners);
+                let _ = events.send(Event::Stop);
+            }
+        })
+    }
+}

@@ -1,0 +1,122 @@
+//! Finds and queries all of a user's agents. There is one for each mount namespace and root directory in
+//! which the user runs jobs.
+
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::client::{self, ClientError};
+use crate::place::Place;
+use crate::reports::{NodeState, Process};
+use crate::runtime::RuntimeDir;
+
+/// A request about an agent's configuration or connections. The reply lists the nodes that are in use.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Management {
+    /// Only list the nodes that are in use.
+    List,
+    /// Read the configuration again.
+    Reload,
+    /// Close the sessions with these nodes, unless jobs use them.
+    Disconnect(Vec<Place>),
+}
+
+/// Returns the [exact](RuntimeDir::exact) directory of each running agent. The agent of the caller's mount
+/// namespace comes first.
+pub fn all(runtime: &RuntimeDir) -> Vec<RuntimeDir> {
+    if runtime.check().is_err() {
+        return Vec::new();
+    }
+    let mut agents: Vec<RuntimeDir> = std::iter::once(runtime)
+        .chain(&runtime.views())
+        .filter(|agent| UnixStream::connect(agent.socket()).is_ok())
+        .map(RuntimeDir::exact)
+        .collect();
+    agents.sort_by_cached_key(|agent| (!agent.has_own_view(), agent.path().to_owned()));
+    agents
+}
+
+/// Returns the directory of the agent that is responsible for `pid`, which may be a guest, a native process
+/// or a finished job. Returns `runtime` itself if no running agent is.
+pub fn of_pid(runtime: &RuntimeDir, pid: u32) -> RuntimeDir {
+    let agents = all(runtime);
+    let runs = |agent: &&RuntimeDir| client::ps(agent).is_ok_and(|all| all.iter().any(|one| one.pid == pid));
+    let remembers = |agent: &&RuntimeDir| matches!(client::explain(agent, pid), Ok(Some(_)));
+    let found = agents.iter().find(runs);
+    found
+        .or_else(|| agents.iter().find(|agent| agent.has_view_of(pid)))
+        .or_else(|| agents.iter().find(remembers))
+        .unwrap_or(runtime)
+        .clone()
+}
+
+/// Sends a request to each running agent and concatenates the results.
+pub fn collect<T: IntoIterator>(
+    runtime: &RuntimeDir,
+    ask: impl Fn(&RuntimeDir) -> Result<T, ClientError>,
+) -> Result<Vec<T::Item>, ClientError> {
+    let mut agents = all(runtime);
+    if agents.is_empty() {
+        // The request fails with the reason if the directory is unusable.
+        agents.push(runtime.clone());
+    }
+    let results: Result<Vec<T>, _> = agents.iter().map(ask).collect();
+    Ok(results?.into_iter().flatten().collect())
+}
+
+/// Lists the processes that any of the user's agents runs on nodes, sorted by pid.
+pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
+    let mut processes = collect(runtime, client::ps)?;
+    processes.sort_by_key(|process| process.pid);
+    Ok(processes)
+}
+
+/// Queries the `known` nodes, followed by every other node that one of the user's agents is using. An agent
+/// must be running unless `known` is empty.
+pub fn nodes(
+    runtime: &RuntimeDir,
+    mut known: Vec<(Place, String)>,
+    time_max: Duration,
+) -> Result<Vec<NodeState>, ClientError> {
+    let mut found: Vec<(Place, NodeState)> = Vec::new();
+    for agent in all(runtime) {
+        let mut wanted = std::mem::take(&mut known);
+        for (place, name) in client::manage(&agent, Management::List)? {
+            if wanted.iter().all(|(other, _)| *other != place) {
+                wanted.push((place, name));
+            }
+        }
+        let states = client::nodes(&agent, wanted.clone(), time_max)?;
+        for ((place, _), state) in wanted.into_iter().zip(states) {
+            match found.iter_mut().find(|(other, _)| *other == place) {
+                Some((_, first)) => merge(first, state),
+                None => found.push((place, state)),
+            }
+        }
+    }
+    if !known.is_empty() {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    }
+    Ok(found.into_iter().map(|(_, state)| state).collect())
+}
+
+/// Adds the guests that another agent has on the same node to `state`.
+fn merge(state: &mut NodeState, other: NodeState) {
+    let Ok(more) = other.load else { return };
+    let Ok(load) = &mut state.load else {
+        *state = other;
+        return;
+    };
+    // Each session reports the guests of other sessions as the node's own work.
+    load.busy = (load.busy - more.used).max(0.0);
+    load.used += more.used;
+    load.guests = load.guests.saturating_add(more.guests);
+    state.uses.extend(other.uses);
+    for (name, count) in other.commands {
+        match state.commands.iter_mut().find(|(same, _)| *same == name) {
+            Some((_, sum)) => *sum += count,
+            None => state.commands.push((name, count)),
+        }
+    }
+}
