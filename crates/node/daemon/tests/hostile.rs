@@ -11,13 +11,7 @@ use afield_link::wire::{self, Welcome};
 use afield_rpc::endpoint::{Connection, Endpoint, Remote};
 use afield_rpc::envelope::Envelope;
 
-use common::{answer, hello, session_in_this_process, spawn, start, welcome};
-
-/// Entry point of the session process; see [`common`].
-#[test]
-fn session_process() {
-    session_in_this_process();
-}
+use common::{answer, hello, spawn, start, welcome};
 
 struct Attacked {
     child: std::process::Child,

@@ -15,13 +15,7 @@ use afield_link::wire::{self, Hello, Spawn};
 use afield_rpc::endpoint::Endpoint;
 use zerocopy::{FromBytes, IntoBytes};
 
-use common::{answer, hello, session_in_this_process, spawn, start, welcome};
-
-/// Entry point of the session process; see [`common`].
-#[test]
-fn session_process() {
-    session_in_this_process();
-}
+use common::{answer, hello, spawn, start, welcome};
 
 #[test]
 fn empty_sandbox_is_created_and_destroyed() {

@@ -56,7 +56,7 @@ pub(super) fn arrive(
                 if filled.is_ok() {
                     filled = filler
                         .fill(&piece)
-                        .map_err(|error| format!("writing its memory: {}", Refusal::from(error)));
+                        .map_err(|error| format!("writing its memory: {error}"));
                 }
             }
             Step::Filled(answer) => reply(answer, &filled),

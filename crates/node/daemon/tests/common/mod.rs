@@ -33,7 +33,7 @@ pub fn hello() -> Hello {
     }
 }
 
-/// Starts a session by re-executing this test binary with its `session_process` test.
+/// Starts a session in a new process. That process runs the calling test again, up to this call.
 pub fn start() -> (Child, Reader, Writer) {
     let (ours, child) = start_raw();
     let (reader, writer) = stream::split(Socket::Unix(ours)).unwrap();
@@ -43,11 +43,19 @@ pub fn start() -> (Child, Reader, Writer) {
 /// Starts a session process and returns the link as a raw socket.
 pub fn start_raw() -> (UnixStream, Child) {
     use std::os::fd::AsRawFd;
+    session_in_this_process();
+    let test = std::thread::current();
     let (ours, theirs) = UnixStream::pair().unwrap();
     let theirs = rustix::io::dup(&theirs).unwrap();
     rustix::io::fcntl_setfd(&theirs, rustix::io::FdFlags::empty()).unwrap();
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "session_process", "--test-threads=1", "--nocapture"])
+        .args([
+            "--exact",
+            test.name().unwrap(),
+            "--include-ignored",
+            "--test-threads=1",
+            "--nocapture",
+        ])
         .env(SESSION, theirs.as_raw_fd().to_string())
         .spawn()
         .unwrap();
@@ -63,7 +71,7 @@ pub fn welcome(reader: &mut Reader) -> Welcome {
 }
 
 /// Body of the session process. Forks, because a session must be single-threaded and the test runner is not.
-pub fn session_in_this_process() {
+fn session_in_this_process() {
     let Ok(number) = std::env::var(SESSION) else {
         return;
     };

@@ -23,7 +23,7 @@ use crate::arch::Call;
 use crate::error::{Error, Step};
 use crate::image::{Image, ThreadId};
 use crate::injector::{Caller, Injector};
-use crate::maps::MappedFile;
+use crate::maps::{self, Content, MappedFile, Maps};
 use crate::pages;
 use crate::reuse;
 use crate::sys::memory::{self as process_memory, Span};
@@ -200,9 +200,27 @@ impl Filler {
         let mut at = 0;
         for span in spans {
             let end = at + span.length() as usize;
-            memory.write_all_at(&bytes[at..end], span.start)?;
+            memory
+                .write_all_at(&bytes[at..end], span.start)
+                .map_err(|error| self.name_mapping(*span, &error))?;
             at = end;
         }
         Ok(())
+    }
+
+    /// Adds the address and the mapped file to a write error. The kernel reports every cause as `EIO`, such as a
+    /// file that has been truncated or cannot be read.
+    fn name_mapping(&self, span: Span, error: &io::Error) -> io::Error {
+        let Maps { mappings, files } = maps::read(self.tid).unwrap_or_default();
+        let mapping = mappings.iter().find(|mapping| mapping.span.overlaps(&span));
+        let name = match mapping.map(|mapping| &mapping.content) {
+            Some(&Content::File { file, .. }) => String::from_utf8_lossy(&files[file as usize].path),
+            Some(_) => "anonymous memory".into(),
+            None => "not mapped".into(),
+        };
+        io::Error::new(
+            error.kind(),
+            format!("address {:#x} ({name}): {error}", span.start),
+        )
     }
 }
