@@ -1,25 +1,20 @@
-//! Applies a view to requests, and reports what a restricted node is denied.
+//! Applies a view to file requests, and reports what a restricted node is denied.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::{Access, View};
-
-/// A request that a restricted node's grant does not cover.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Denial {
-    Read(PathBuf),
-    Write(PathBuf),
-}
+use crate::{Access, Denial, Restriction, TemporaryNames, View, procfs};
 
 /// Receives each denial, with the name of the node whose grant caused it.
 type Sink = Box<dyn Fn(&str, Denial) + Send + Sync>;
 
-/// Decides the requests of one session. Errors are errno values.
+/// Decides the file requests of one session. Errors are errno values.
 pub struct Guard {
     view: View,
     sink: Sink,
+    /// Tells whether a restricted node may see the process with a given pid in `/proc`.
+    is_member: Box<dyn Fn(u32) -> bool + Send + Sync>,
+    temporary: Arc<TemporaryNames>,
 }
 
 impl Guard {
@@ -28,6 +23,21 @@ impl Guard {
         Guard {
             view,
             sink: Box::new(sink),
+            is_member: Box::new(|_| false),
+            temporary: Arc::default(),
+        }
+    }
+
+    /// Sets which processes and temporary files belong to a restricted node.
+    pub fn with_ownership(
+        self,
+        is_member: impl Fn(u32) -> bool + Send + Sync + 'static,
+        temporary: Arc<TemporaryNames>,
+    ) -> Guard {
+        Guard {
+            is_member: Box::new(is_member),
+            temporary,
+            ..self
         }
     }
 
@@ -37,32 +47,35 @@ impl Guard {
 
     /// Returns the access to `path` without reporting anything, for directory listings and prefetching.
     pub fn access(&self, path: &Path) -> Access {
-        self.view
-            .rule_sets()
-            .map(|rules| rules.access(path))
-            .min()
-            .unwrap_or(Access::Write)
+        let granted = self
+            .view
+            .restrictions
+            .iter()
+            .map(|restriction| self.granted(restriction, path));
+        granted.fold(self.ceiling(path), Access::min)
     }
 
     /// Checks a request that needs `wanted` access to `path`. Creating or removing a directory entry needs write
     /// access to the entry's own path, not to its parent.
     pub fn check(&self, path: &Path, wanted: Access) -> Result<(), i32> {
+        if wanted == Access::Write {
+            self.claim_if_temporary(path);
+        }
         let access = self.access(path);
         if access >= wanted {
             return Ok(());
         }
-        if let Some(cause) = self
-            .view
-            .restrictions
-            .iter()
-            .find(|grant| grant.rules.access(path) < wanted)
-        {
+        // Report only what a wider grant would allow.
+        if self.ceiling(path) >= wanted {
             let denial = if wanted == Access::Write {
                 Denial::Write
             } else {
                 Denial::Read
             };
-            (self.sink)(&cause.node, denial(path.to_owned()));
+            self.permits(
+                |restriction| self.granted(restriction, path) >= wanted,
+                || denial(path.to_owned()),
+            );
         }
         Err(match (access, wanted) {
             (Access::Read, _) => libc::EROFS,
@@ -80,6 +93,58 @@ impl Guard {
             Err(libc::EBUSY)
         } else {
             Ok(())
+        }
+    }
+
+    /// Returns whether the grant of every restricted node `allows` a request. If not, reports `denial`.
+    pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
+        let cause = self
+            .view
+            .restrictions
+            .iter()
+            .find(|restriction| !allows(restriction));
+        cause
+            .inspect(|cause| (self.sink)(&cause.node, denial()))
+            .is_none()
+    }
+
+    /// Returns the access to `path` that no node's grant can exceed.
+    fn ceiling(&self, path: &Path) -> Access {
+        let most = match path.strip_prefix("/proc") {
+            Ok(entry) if self.view.confines() => {
+                procfs::access(entry, self.view.is_restricted(), &self.is_member)
+            }
+            _ => Access::Write,
+        };
+        self.view
+            .rules
+            .iter()
+            .map(|rules| rules.access(path))
+            .fold(most, Access::min)
+    }
+
+    fn granted(&self, restriction: &Restriction, path: &Path) -> Access {
+        let has_created = |creator: &Restriction| self.temporary.belongs_to(path, &creator.node);
+        match restriction.rules.access(path) {
+            Access::Hidden
+                if !restriction.temporary.is_empty()
+                    && !restriction.rules.hides(path)
+                    && self.view.restrictions.iter().any(has_created) =>
+            {
+                Access::Write
+            }
+            access => access,
+        }
+    }
+
+    fn claim_if_temporary(&self, path: &Path) {
+        if let Some(first) = self.view.restrictions.first()
+            && first
+                .temporary
+                .iter()
+                .any(|directory| path.parent() == Some(directory))
+        {
+            self.temporary.claim(path, &first.node);
         }
     }
 }

@@ -4,15 +4,23 @@
 //! applies it to requests and reports denials. Every path is absolute and contains no symbolic links, `.` or `..`;
 //! callers resolve paths first.
 
+mod denial;
 mod guard;
+mod procfs;
 mod rules;
+mod temporary;
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-pub use guard::{Denial, Guard};
+pub use denial::Denial;
+pub use guard::Guard;
 pub use rules::{Access, Rules};
+pub use temporary::TemporaryNames;
+
+/// The environment variable that tells afield's commands that they run inside a confined job.
+pub const CONFINED_VARIABLE: &str = "AFIELD_CONFINED";
 
 /// The layers and restrictions of a session. The default is home as it is. Only jobs with equal views share a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -68,6 +76,8 @@ pub struct Restriction {
     pub node: String,
     /// The files that the node may read and write.
     pub rules: Rules,
+    /// The directories in which the node may create new entries, without seeing the existing ones.
+    pub temporary: Vec<PathBuf>,
     /// Whether the node may use home's network.
     pub network: bool,
     /// Whether the node may signal processes outside the job.
@@ -78,6 +88,21 @@ impl View {
     /// Returns whether there are no layers and no restrictions. Only then may a process run natively at home.
     pub fn is_plain(&self) -> bool {
         *self == View::default()
+    }
+
+    /// Returns whether the view takes rights away from the job, which then must not reach the agent.
+    pub fn confines(&self) -> bool {
+        self.limits_paths() || self.no_network || self.scratch.is_some()
+    }
+
+    /// Returns whether the job is or has been on a restricted node.
+    pub fn is_restricted(&self) -> bool {
+        !self.restrictions.is_empty()
+    }
+
+    /// Returns whether the job may use home's network.
+    pub fn has_network(&self) -> bool {
+        !self.no_network && self.restrictions.iter().all(|restriction| restriction.network)
     }
 
     /// Returns whether any path may be hidden or read-only.

@@ -32,6 +32,29 @@ impl Rules {
         self.0.insert(path.into(), access);
     }
 
+    /// Gives at least `access` to the tree at `path`, except for the parts that are hidden by their own rules.
+    pub fn raise(&mut self, path: &Path, access: Access) {
+        if access > Access::Traverse {
+            self.0
+                .retain(|rule, old| !rule.starts_with(path) || *old == Access::Hidden || *old > access);
+        }
+        if self.access(path) < access {
+            self.set(path, access);
+        }
+    }
+
+    /// Hides the tree at `path`, including the parts that have their own rules.
+    pub fn hide(&mut self, path: &Path) {
+        self.0.retain(|rule, _| !rule.starts_with(path));
+        self.set(path, Access::Hidden);
+    }
+
+    /// Returns whether a rule hides `path` or an ancestor explicitly.
+    pub(crate) fn hides(&self, path: &Path) -> bool {
+        path.ancestors()
+            .any(|ancestor| self.0.get(ancestor) == Some(&Access::Hidden))
+    }
+
     /// Returns the access that these rules give to `path`.
     pub fn access(&self, path: &Path) -> Access {
         match path.ancestors().find_map(|ancestor| self.0.get(ancestor)) {

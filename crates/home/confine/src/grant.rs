@@ -1,0 +1,290 @@
+//! The grant of a restricted node: the preset for builds, plus the keys in its section of the configuration.
+
+use std::ffi::OsStr;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use afield_view::{Access, Restriction, Rules, View};
+
+use crate::paths::{SYSTEM, resolve};
+
+/// The entries of `/dev` that a restricted node may see.
+const DEVICES: &str = "null zero full random urandom tty ptmx pts/ptmx fd stdin stdout stderr";
+
+/// The temporary directories that all programs share.
+const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+
+/// The start of the name of a directory that [`temporary_directory`] creates.
+const TEMPORARY_PREFIX: &str = "afield-tmp-";
+
+/// Toolchains outside the system's directories: the variable that locates each, its default location in the home
+/// directory, and the parts that hold no credentials.
+const TOOLCHAINS: [(&str, Option<&str>, &str); 8] = [
+    ("RUSTUP_HOME", Some(".rustup"), "."),
+    (
+        "CARGO_HOME",
+        Some(".cargo"),
+        "bin registry git config config.toml .package-cache .package-cache-mutate",
+    ),
+    ("GOPATH", Some("go"), "pkg/mod"),
+    ("PYENV_ROOT", Some(".pyenv"), "."),
+    ("GOROOT", None, "."),
+    ("JAVA_HOME", None, "."),
+    ("VIRTUAL_ENV", None, "."),
+    ("CONDA_PREFIX", None, "."),
+];
+
+/// What the configuration lets a restricted node do in addition to the preset.
+#[derive(Debug, Clone, Default)]
+pub struct Grant {
+    /// The name of the node's section.
+    pub node: String,
+    pub read: Vec<PathBuf>,
+    pub write: Vec<PathBuf>,
+    pub hide: Vec<PathBuf>,
+    pub network: bool,
+    pub signals: bool,
+    /// Rules that protect afield's own sockets, keys and configuration from any grant.
+    pub protected: Rules,
+}
+
+/// The working directory and environment of a job, from which its working tree and toolchain are derived.
+#[derive(Debug, Clone)]
+pub struct Origin {
+    pub directory: PathBuf,
+    /// Entries of the form `NAME=value`.
+    pub environment: Vec<Vec<u8>>,
+}
+
+/// Looks up a variable in a list of `NAME=value` entries.
+pub fn variable<'a>(environment: &'a [Vec<u8>], name: &str) -> Option<&'a OsStr> {
+    let value = environment
+        .iter()
+        .find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+    value.map(OsStr::from_bytes)
+}
+
+impl Origin {
+    /// Reads the working directory and initial environment of a process at home.
+    pub fn of_process(pid: u32) -> Origin {
+        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        Origin {
+            directory: fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_else(|_| "/".into()),
+            environment: environment.split(|&byte| byte == 0).map(<[u8]>::to_vec).collect(),
+        }
+    }
+
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        variable(&self.environment, name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    }
+
+    /// Returns the directories that the preset never grants as a whole, nor any of their ancestors.
+    fn shared_directories(&self) -> Vec<PathBuf> {
+        let homes = self.path("HOME").into_iter().chain(std::env::home_dir());
+        let others = TEMPORARY.into_iter().chain(["/run/user"]).map(PathBuf::from);
+        homes.chain(others).map(|path| resolve(&path).path).collect()
+    }
+
+    /// Returns the root of the repository that contains the working directory, or else that directory.
+    fn working_tree(&self) -> Option<&Path> {
+        let mut shared = self.shared_directories();
+        shared.extend(SYSTEM.split(' ').map(|path| resolve(path.as_ref()).path));
+        let mut candidates = self
+            .directory
+            .ancestors()
+            .take_while(|path| !shared.iter().any(|other| other.starts_with(path)));
+        let is_repository = |path: &&Path| [".git", ".hg", ".jj"].iter().any(|name| path.join(name).exists());
+        candidates.clone().find(is_repository).or(candidates.next())
+    }
+
+    fn toolchain(&self) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for list in ["PATH", "LD_LIBRARY_PATH"]
+            .into_iter()
+            .filter_map(|name| variable(&self.environment, name))
+        {
+            for directory in std::env::split_paths(list).filter(|path| path.is_absolute()) {
+                if directory.ends_with("bin") {
+                    paths.extend(
+                        ["lib", "lib64", "libexec", "include"].map(|name| directory.with_file_name(name)),
+                    );
+                }
+                paths.push(directory);
+            }
+        }
+        for (name, default, parts) in TOOLCHAINS {
+            if let Some(root) = self
+                .path(name)
+                .or_else(|| Some(self.path("HOME")?.join(default?)))
+            {
+                paths.extend(parts.split(' ').map(|part| root.join(part)));
+            }
+        }
+        paths.retain(|path| path.exists());
+        paths
+    }
+}
+
+impl Grant {
+    /// Adds this node's restriction to a job's view, unless it is already there. Without an `origin`, the node gets
+    /// only what it needs to set up an empty sandbox.
+    pub fn restrict(&self, view: &mut View, origin: Option<&Origin>) {
+        if view
+            .restrictions
+            .iter()
+            .any(|restriction| restriction.node == self.node)
+        {
+            return;
+        }
+        if !view.rules.contains(&self.protected) {
+            view.rules.push(self.protected.clone());
+        }
+        let mut restriction = Restriction {
+            node: self.node.clone(),
+            rules: Rules::default(),
+            temporary: Vec::new(),
+            network: self.network,
+            signals: self.signals,
+        };
+        let devices = DEVICES.split(' ').map(|name| Path::new("/dev").join(name));
+        for path in devices.chain(["/proc", "/sys/devices/system"].map(PathBuf::from)) {
+            restriction.rules.raise(&path, Access::Read);
+        }
+        restriction.rules.raise("/dev/mqueue".as_ref(), Access::Traverse);
+        if let Some(origin) = origin {
+            self.add_job(&mut restriction, origin);
+        }
+        view.restrictions.push(restriction);
+    }
+
+    fn add_job(&self, Restriction { rules, temporary, .. }: &mut Restriction, origin: &Origin) {
+        let tree = origin.working_tree();
+        let own_temporary = origin.path("TMPDIR").filter(|path| is_own_temporary(path));
+        let mut writable: Vec<PathBuf> = tree
+            .map(Path::to_owned)
+            .into_iter()
+            .chain(own_temporary)
+            .collect();
+        writable.extend(origin.path("CARGO_TARGET_DIR"));
+        temporary.extend(
+            TEMPORARY
+                .map(PathBuf::from)
+                .iter()
+                .chain(&origin.path("TMPDIR"))
+                .map(|path| resolve(path).path),
+        );
+
+        // An earlier job may have replaced `.venv/bin`, for example, by a link to any directory.
+        let exposed: Vec<_> = writable
+            .iter()
+            .chain(&self.write)
+            .map(|path| resolve(path).path)
+            .collect();
+        let is_exposed = |link: &PathBuf| {
+            exposed.iter().any(|tree| link.starts_with(tree))
+                || temporary.iter().any(|directory| link.parent() == Some(directory))
+        };
+        let grant = |rules: &mut Rules, paths: &[PathBuf], access, except: &[PathBuf]| {
+            for resolved in paths.iter().map(|path| resolve(path)) {
+                if !resolved.links.iter().any(is_exposed)
+                    && !except.iter().any(|path| path.starts_with(&resolved.path))
+                {
+                    resolved.grant(rules, access);
+                }
+            }
+        };
+        let shared = origin.shared_directories();
+        let system: Vec<_> = SYSTEM.split(' ').map(PathBuf::from).collect();
+        grant(rules, &system, Access::Read, &[]);
+        // A home directory may be below /opt or /usr.
+        for directory in shared
+            .iter()
+            .filter(|path| !system.iter().any(|system| system.starts_with(path)))
+        {
+            rules.set(directory, Access::Traverse);
+        }
+        grant(rules, &origin.toolchain(), Access::Read, &shared);
+        grant(rules, &writable, Access::Write, &shared);
+        grant(rules, &self.read, Access::Read, &[]);
+        grant(rules, &self.write, Access::Write, &[]);
+        let passages = [
+            &temporary[..],
+            &[origin.directory.clone(), "/var/run".into()],
+            origin.path("PWD").as_slice(),
+            origin.path("HOME").as_slice(),
+        ]
+        .concat();
+        grant(rules, &passages, Access::Traverse, &[]);
+
+        hide_private("/etc".as_ref(), 2, rules, &self.read);
+        for path in tree.map(git_settings).unwrap_or_default() {
+            if !self.write.contains(&path) {
+                rules.set(path, Access::Read);
+            }
+        }
+        self.hide.iter().for_each(|path| rules.hide(&resolve(path).path));
+    }
+}
+
+/// Returns the files through which a change to a repository would make the user's next `git` command run a program.
+fn git_settings(tree: &Path) -> Vec<PathBuf> {
+    let git = tree.join(".git");
+    match git.symlink_metadata() {
+        Ok(status) if status.is_dir() => ["config", "config.worktree", "commondir", "hooks"]
+            .map(|name| git.join(name))
+            .into(),
+        Ok(_) => vec![git],
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Hides the entries of `directory` that not every user may read, such as `/etc/shadow`, to a given depth.
+fn hide_private(directory: &Path, depth: u32, rules: &mut Rules, except: &[PathBuf]) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_symlink()) || except.contains(&entry.path()) {
+            continue;
+        }
+        match entry.metadata() {
+            Ok(status) if status.mode() & libc::S_IROTH == 0 => rules.set(entry.path(), Access::Hidden),
+            Ok(status) if status.is_dir() && depth > 1 => {
+                hide_private(&entry.path(), depth - 1, rules, except)
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_own_temporary(path: &Path) -> bool {
+    path.file_name()
+        .is_some_and(|name| name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()))
+}
+
+/// Creates the `TMPDIR` for jobs that use restricted nodes in this process's working tree. The preset grants all of
+/// it, because a compiler on a node must write the files that its driver creates at home.
+pub fn temporary_directory() -> io::Result<PathBuf> {
+    let origin = Origin::of_process(std::process::id());
+    let mut path = origin
+        .path("TMPDIR")
+        .filter(|path| path.is_dir())
+        .unwrap_or_else(|| "/tmp".into());
+    let user = rustix::process::geteuid().as_raw();
+    if !is_own_temporary(&path) {
+        let mut hasher = DefaultHasher::new();
+        origin.working_tree().hash(&mut hasher);
+        path.push(format!("{TEMPORARY_PREFIX}{user}-{:08x}", hasher.finish() as u32));
+    }
+    let created = fs::DirBuilder::new().mode(0o700).create(&path);
+    match path.symlink_metadata() {
+        Ok(status) if status.is_dir() && status.uid() == user => Ok(path),
+        Ok(_) => Err(io::Error::other(format!(
+            "{} is not a directory of this user",
+            path.display()
+        ))),
+        Err(error) => Err(created.err().unwrap_or(error)),
+    }
+}

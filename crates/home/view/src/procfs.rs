@@ -1,0 +1,40 @@
+//! The part of home's `/proc` that a confined job may use.
+//!
+//! `mem`, `root` and `fd` of any process at home, including the job's own deputies, would bypass all other rules. A
+//! guest gets these entries for itself from the node's kernel.
+
+use std::path::Path;
+
+use crate::Access;
+
+/// The readable entries of `/proc/PID` and `/proc/PID/task/TID`, separated by spaces.
+const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_map limits loginuid mountinfo mounts \
+    oom_score oom_score_adj sessionid setgroups stat statm status uid_map wchan";
+
+/// The entries of `/proc` that a restricted node may read, besides those of its processes.
+const MACHINE_ENTRIES: &str = "cgroups cpuinfo filesystems loadavg meminfo mounts self stat swaps sys sysvipc \
+    thread-self uptime version vmstat";
+
+/// Returns the access to `path`, which is relative to `/proc`. `is_member` tells whether a pid belongs to the job.
+pub(crate) fn access(path: &Path, is_restricted: bool, is_member: impl Fn(u32) -> bool) -> Access {
+    let names: Vec<&str> = path
+        .iter()
+        .map(|name| name.to_str().unwrap_or_default())
+        .collect();
+    let lists = |list: &str, name: &str| list.split(' ').any(|listed| listed == name);
+    let Some((&first, rest)) = names.split_first() else {
+        return Access::Read;
+    };
+    match first.parse() {
+        Ok(pid) if is_restricted && !is_member(pid) => Access::Hidden,
+        Ok(_) => match rest {
+            [] | ["task"] | ["task", _] => Access::Read,
+            ["net" | "ns", ..] if !is_restricted => Access::Read,
+            [name] | ["task", _, name] if lists(PROCESS_ENTRIES, name) => Access::Read,
+            [_] | ["task", _, _] => Access::Traverse,
+            _ => Access::Hidden,
+        },
+        Err(_) if first == "kcore" || is_restricted && !lists(MACHINE_ENTRIES, first) => Access::Hidden,
+        Err(_) => Access::Read,
+    }
+}

@@ -1,0 +1,63 @@
+//! The files that restricted nodes have created in shared temporary directories.
+//!
+//! `/tmp` also holds other programs' files and sockets, so it cannot be granted as a whole. A node may create any
+//! name there that does not exist, and then has access to that name only.
+
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Maximum number of names that all restricted nodes together hold in temporary directories.
+const NAMES_MAX: usize = 1 << 16;
+
+/// The entries of temporary directories that belong to restricted nodes. All sessions share one table, because a
+/// job keeps its files when it moves.
+#[derive(Debug, Default)]
+pub struct TemporaryNames(Mutex<HashMap<PathBuf, Claim>>);
+
+#[derive(Debug)]
+struct Claim {
+    node: String,
+    /// Set until the next pruning, while the file may not have been created yet.
+    is_new: bool,
+}
+
+impl TemporaryNames {
+    /// Forgets the names of removed files, which other programs may reuse. Call every few seconds.
+    pub fn prune(&self) {
+        self.lock()
+            .retain(|path, claim| std::mem::take(&mut claim.is_new) || !is_missing(path));
+    }
+
+    /// Assigns `path` to `node`, unless the file exists.
+    pub(crate) fn claim(&self, path: &Path, node: &str) {
+        let mut names = self.lock();
+        if names.len() < NAMES_MAX && is_missing(path) {
+            names.insert(
+                path.to_owned(),
+                Claim {
+                    node: node.to_owned(),
+                    is_new: true,
+                },
+            );
+        }
+    }
+
+    /// Returns whether `path` is in a tree that `node` has created.
+    pub(crate) fn belongs_to(&self, path: &Path, node: &str) -> bool {
+        let names = self.lock();
+        path.ancestors()
+            .filter_map(|ancestor| names.get(ancestor))
+            .any(|claim| claim.node == node)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Claim>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn is_missing(path: &Path) -> bool {
+    path.symlink_metadata()
+        .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
