@@ -1,6 +1,7 @@
 //! Exports home's files to nodes.
 //!
 //! * [`files`]: executes file requests from a node's kernel on home's file tree.
+//! * [`chain`]: the layers through which those requests pass.
 //! * [`coherence`]: tracks what nodes cache and sends invalidations.
 //! * [`mounts`]: home's file systems and their mount points.
 //!
@@ -20,6 +21,7 @@
 //! The link's writer locks the coherence state to collect invalidations, so nothing may be written to the
 //! link while that state is locked.
 
+pub mod chain;
 pub mod coherence;
 pub mod files;
 pub mod mounts;

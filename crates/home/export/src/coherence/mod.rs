@@ -69,6 +69,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 
+use crate::chain::NameMap;
 use crate::files::proc_path;
 use crate::mounts::MOUNTS;
 use event::{Event, Key};
@@ -139,6 +140,11 @@ pub trait InodeAccess: Send + Sync {
 
     /// Returns a regular file's current attributes, if available without opening anything.
     fn current_attributes(&self, node: u64) -> Option<Attributes>;
+
+    /// Returns the translation for the names in a directory's events, if layers change or hide any.
+    fn name_map(&self, _directory: u64) -> Option<NameMap> {
+        None
+    }
 }
 
 /// A file system whose changes fanotify can report.
@@ -204,6 +210,26 @@ struct Listener {
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
     notifier: Option<Notifier>,
+}
+
+impl Listener {
+    /// Logs a change to home's files in the form in which the session's layers present it.
+    fn report(&mut self, change: Change<'_>) {
+        if let Change::Name { directory, name } = change
+            && let Some(map) = self
+                .inodes
+                .upgrade()
+                .and_then(|inodes| inodes.name_map(directory))
+        {
+            let shown = map(name);
+            let change = match &shown {
+                Some(name) => Change::Name { directory, name },
+                None => Change::Attributes { inode: directory },
+            };
+            return self.log.push(&self.end, change);
+        }
+        self.log.push(&self.end, change);
+    }
 }
 
 /// Maps recently opened files to the pids that opened them.
@@ -607,7 +633,7 @@ fn notify_watchers<'a>(
         let Some(listener) = listeners.get_mut(&watcher.session) else {
             continue;
         };
-        listener.log.push(&listener.end, change(watcher.node));
+        listener.report(change(watcher.node));
     }
 }
 

@@ -119,6 +119,22 @@ impl Session {
         });
     }
 
+    /// Sends an invalidation to the session that has the inode table `inodes`.
+    pub fn notify_other(&self, inodes: &dyn InodeAccess, change: Change<'_>) {
+        let mut state = self.coherence.lock();
+        let mut listeners = state.listeners.values_mut();
+        let Some(listener) = listeners.find(|listener| std::ptr::addr_eq(listener.inodes.as_ptr(), inodes))
+        else {
+            return;
+        };
+        listener.log.push(&listener.end, change);
+        let notifier = listener.notifier.clone();
+        drop(state);
+        if let Some(notify) = notifier {
+            notify();
+        }
+    }
+
     /// Returns a generation number that changes on each mount change or full invalidation.
     pub fn resets(&self) -> u64 {
         self.coherence.resets.load(Ordering::SeqCst)

@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use afield_link::sharing::ALIAS_PREFIX;
 
 use super::FileService;
-use super::inodes::{Identity, Inode, Pin, stat_descriptor};
+use super::inodes::{Identity, Inode, Pin};
+use crate::chain::host_file;
 
 /// The unlinked inodes that a node can look up under a temporary name during a migration. Each entry keeps
 /// its inode's descriptor open.
@@ -39,7 +40,8 @@ impl FileService {
     /// # Errors
     /// Fails if `statx` on the file fails.
     pub fn add_alias(&self, file: OwnedFd) -> std::io::Result<u64> {
-        let node = self.inodes.enter(Identity::of(&stat_descriptor(&file)?), None);
+        let file = self.stored_in(&file).unwrap_or_else(|| host_file(file));
+        let node = self.inodes.enter(Identity::of(&self.layers().stat(&file)?), None);
         self.aliases.lock().push(node.pin());
         self.inodes.unlinked(&node);
         self.inodes.cache_descriptor(&node, file);

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::fs::Statx;
 
+use crate::chain::SEPARATE_MOUNT;
 use crate::mounts::{self, Mount};
 
 /// Mount points assumed to stay mounted while the system runs.
@@ -47,7 +48,11 @@ impl Mounts {
     /// Returns true if reads will not update the file's atime within the next hour. `state` is the mount
     /// table generation.
     pub fn is_atime_stable(&self, stat: &Statx, state: u64) -> bool {
-        let Some(options) = self.table(state).get(&stat.stx_mnt_id).copied() else {
+        let Some(options) = self
+            .table(state)
+            .get(&(stat.stx_mnt_id & !SEPARATE_MOUNT))
+            .copied()
+        else {
             return false;
         };
         let reading = match u32::from(stat.stx_mode) & libc::S_IFMT {
@@ -74,7 +79,7 @@ impl Mounts {
     /// not keep other mounts busy.
     pub fn is_permanent(&self, mount: u64, state: u64) -> bool {
         self.table(state)
-            .get(&mount)
+            .get(&(mount & !SEPARATE_MOUNT))
             .is_some_and(|options| options.permanent)
     }
 

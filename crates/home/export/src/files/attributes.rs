@@ -15,7 +15,8 @@ use rustix::io::Errno;
 use super::decode::{Reply, Request};
 use super::inodes::{Inode, device_of};
 use super::validity::{Cacheability, cache_timeout};
-use super::{FileService, Outcome, Result, proc_path, sys};
+use super::{FileService, Outcome, Result};
+use crate::chain::Attribute;
 
 /// The `statx` flags that a request may pass through: the `AT_STATX_*` synchronization mode.
 const STATX_SYNC_FLAGS: u32 = 0x6000;
@@ -112,7 +113,10 @@ impl FileService {
     /// Stats an inode, through the open file `handle` if one is given.
     fn stat_for(&self, node: u64, handle: Option<u64>) -> Result<Statx> {
         if let Some(handle) = handle {
-            return super::inodes::stat_descriptor(self.open_any(handle, node)?.as_fd());
+            let open = self.open_any(handle, node)?;
+            if !self.inodes.chain.redirects() {
+                return super::inodes::stat_descriptor(open);
+            }
         }
         self.inodes.stat(&self.inodes.get(node)?, &self.credentials)
     }
@@ -131,7 +135,9 @@ impl FileService {
         let flags = AtFlags::EMPTY_PATH | AtFlags::from_bits_retain(record.statx_flags & STATX_SYNC_FLAGS);
         let mask = StatxFlags::from_bits_retain(record.mask & STATX_MASK);
         let standing = self.cacheability_by_id(request.header.node);
-        let stat = if record.flags & GET_HANDLE != 0 {
+        let stat = if self.inodes.chain.redirects() {
+            self.stat_for(request.header.node, None)?
+        } else if record.flags & GET_HANDLE != 0 {
             let open = self.open_any(record.handle, request.header.node)?;
             rustix::fs::statx(open.as_fd(), c"", flags, mask)?
         } else {
@@ -182,13 +188,17 @@ impl FileService {
         let node = request.header.node;
         let has = |flag| record.valid & flag != 0;
         let descriptor = self.descriptor(node)?;
-        let path = proc_path(&*descriptor);
+        let layers = self.layers_for(request.header.pid);
+        let set = |attribute: Attribute<'_>| layers.set_attribute(&descriptor.file, attribute);
         if has(set_flag::SIZE) {
             if has(set_flag::HANDLE) {
                 let open = self.open_file(record.handle, node)?;
-                rustix::fs::ftruncate(open.as_fd(), record.size)?;
+                match open.translated(true)? {
+                    Some(contents) => contents.set_size(record.size)?,
+                    None => rustix::fs::ftruncate(open.as_fd(), record.size)?,
+                }
             } else {
-                sys::truncate(&path, record.size)?;
+                set(Attribute::Size(record.size))?;
             }
         }
         if has(set_flag::UID) || has(set_flag::GID) {
@@ -200,11 +210,11 @@ impl FileService {
             }
             let owner = has(set_flag::UID).then(|| Uid::from_raw(record.uid));
             let group = has(set_flag::GID).then(|| Gid::from_raw(record.gid));
-            rustix::fs::chownat(&*descriptor, c"", owner, group, AtFlags::EMPTY_PATH)?;
+            set(Attribute::Owner(owner, group))?;
         }
         if has(set_flag::MODE) {
             let mode = Mode::from_raw_mode(record.mode & 0o7777);
-            rustix::fs::chmodat(rustix::fs::CWD, &*path, mode, AtFlags::empty())?;
+            set(Attribute::Mode(mode))?;
         }
         let times = set_flag::ACCESS_TIME
             | set_flag::MODIFY_TIME
@@ -234,18 +244,19 @@ impl FileService {
                     record.mtime_nanoseconds,
                 )?,
             };
-            rustix::fs::utimensat(&*descriptor, c"", &times, AtFlags::EMPTY_PATH)?;
+            set(Attribute::Times(&times))?;
         }
+        self.notify_peers(node, None);
         if has(set_flag::BEHIND) {
             return Ok(Outcome::NoReply);
         }
         let standing = self.cacheability_by_id(node);
-        let stat = super::inodes::stat_descriptor(&*descriptor)?;
+        let stat = layers.stat(&descriptor.file)?;
         self.attributes_reply(&stat, standing, reply);
         Ok(Outcome::Reply)
     }
 
-    fn cacheability_by_id(&self, node: u64) -> Cacheability {
+    pub(super) fn cacheability_by_id(&self, node: u64) -> Cacheability {
         if self.coherence().is_none() {
             return Cacheability::default();
         }
@@ -263,13 +274,11 @@ impl FileService {
     /// Syncs the file system that contains the request's inode.
     pub(super) fn sync_file_system(&self, request: &Request<'_>) -> Result<()> {
         let descriptor = self.descriptor(request.header.node)?;
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let path = proc_path(&*descriptor);
-        let node = self.inodes.get(request.header.node)?;
-        if !matches!(node.identity.kind, libc::S_IFREG | libc::S_IFDIR) {
-            return Err(Errno::INVAL);
+        let (layers, flags) = (self.layers(), OFlags::NONBLOCK);
+        match self.inodes.get(request.header.node)?.identity.kind {
+            libc::S_IFREG => rustix::fs::syncfs(layers.open(&descriptor.file, flags)?),
+            libc::S_IFDIR => rustix::fs::syncfs(layers.open_directory(&descriptor.file, flags)?),
+            _ => Err(Errno::INVAL),
         }
-        let file = rustix::fs::openat(rustix::fs::CWD, &*path, flags, Mode::empty())?;
-        rustix::fs::syncfs(file)
     }
 }

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::inodes::{Identity, Inode, stat_descriptor};
 use super::validity::Cacheability;
 use super::{FileService, Result, proc_path};
+use crate::chain::host_file;
 
 /// Empty memfds that stand in for cgroup resource limit files missing at home. The node supplies the
 /// contents. Their size is 0, like that of real cgroup files, because `copy_file_range` and `splice` would
@@ -69,7 +70,7 @@ impl FileService {
         let stat = stat_descriptor(&descriptor)?;
         let node = self.inodes.enter(Identity::of(&stat), Some((header.node, name)));
         node.set_unwatchable();
-        self.inodes.cache_descriptor(&node, descriptor);
+        self.inodes.cache_descriptor(&node, host_file(descriptor));
         self.inodes.unlinked(&node);
         Ok((node, stat, Cacheability::default()))
     }

@@ -18,6 +18,7 @@ use super::decode::{Reply, Request};
 use super::inodes::stat_descriptor;
 use super::open::OpenFile;
 use super::{COPY_BYTES_MAX, DATA_BYTES_MAX, FileService, Outcome, Result, sys, write_behind};
+use crate::chain::{Contents, Intent, Next, host_file};
 
 /// `RWF_NOAPPEND`: write at the offset although the file was opened to append.
 const NO_APPEND: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x20);
@@ -28,15 +29,24 @@ impl FileService {
         let file = self.open_file(record.handle, request.header.node)?;
         let size = (record.size as usize).min(DATA_BYTES_MAX);
         check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
+        let translated = file.translated(false)?;
         if record.read_flags & READ_SHARED == 0 {
             read_all(size, record.offset, |left, offset| {
-                sys::read_append(file.as_fd(), reply.buffer(), left, offset)
+                let Some(contents) = translated else {
+                    return sys::read_append(file.as_fd(), reply.buffer(), left, offset);
+                };
+                let data = read_translated(contents, left, offset)?;
+                reply.bytes(&data);
+                Ok(data.len())
             })?;
             return Ok(());
         }
         let mut buffer = self.shared_buffer(record.shared_offset, size)?;
-        let done = read_all(size, record.offset, |_, offset| {
-            let count = sys::read_to(file.as_fd(), &buffer, offset)?;
+        let done = read_all(size, record.offset, |left, offset| {
+            let count = match translated {
+                Some(contents) => sys::copy_to(&buffer, &read_translated(contents, left, offset)?),
+                None => sys::read_to(file.as_fd(), &buffer, offset)?,
+            };
             buffer = std::mem::replace(&mut buffer, RawSliceMut::from(&mut [][..])).after(count);
             Ok(count)
         })?;
@@ -55,7 +65,8 @@ impl FileService {
     /// Passes a file's descriptor to a node on this machine for direct reads, provided that the file is open
     /// read-only and the node will be notified of changes to it.
     fn hand_over(&self, handle: u64, file: &OpenFile) -> bool {
-        let may = file.cached && !file.writes() && self.has_no_external_writers(file);
+        let is_direct = file.handle.is_fixed() && file.handle.contents().is_none();
+        let may = is_direct && file.cached && !file.writes() && self.has_no_external_writers(file);
         let fd_channel = self.fd_channel.as_ref().filter(|_| may);
         fd_channel.is_some_and(|fd_channel| fd_channel.send(DescriptorId::File(handle), file.as_fd()).is_ok())
     }
@@ -136,7 +147,10 @@ impl FileService {
         let record: AllocateRequest = request.record()?;
         let file = self.open_file(record.handle, request.header.node)?;
         let mode = FallocateFlags::from_bits_retain(record.mode);
-        rustix::fs::fallocate(file.as_fd(), mode, record.offset, record.length)
+        match file.translated(true)? {
+            Some(contents) => contents.allocate(mode, record.offset, record.length),
+            None => rustix::fs::fallocate(file.as_fd(), mode, record.offset, record.length),
+        }
     }
 
     pub(super) fn seek(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
@@ -149,7 +163,10 @@ impl FileService {
             libc::SEEK_END => SeekFrom::End(record.offset as i64),
             _ => return Err(Errno::INVAL),
         };
-        let offset = rustix::fs::seek(file.as_fd(), from)?;
+        let offset = match file.handle.contents() {
+            Some(contents) => seek_without_holes(contents.size()?, from)?,
+            None => rustix::fs::seek(file.as_fd(), from)?,
+        };
         reply.record(&SeekReply { offset });
         Ok(())
     }
@@ -168,6 +185,10 @@ impl FileService {
         }
         let from = self.open_file(record.handle_in, request.header.node)?;
         let to = self.open_file(record.handle_out, record.node_out)?;
+        if from.handle.contents().is_some() || to.handle.contents().is_some() {
+            // The node's kernel falls back to reading and writing.
+            return Err(Errno::OPNOTSUPP);
+        }
         let length = record.length.min(COPY_BYTES_MAX) as usize;
         let (mut offset_in, mut offset_out) = (record.offset_in, record.offset_out);
         let count = rustix::fs::copy_file_range(
@@ -207,7 +228,18 @@ impl FileService {
         if sets {
             memory[..bytes].copy_from_slice(input.get(..bytes).ok_or(Errno::INVAL)?);
         }
-        let result = sys::ioctl(open.as_fd(), command, &mut memory[..bytes])?;
+        let result = if sets && !self.inodes.chain.is_transparent() {
+            // Inode flags can be set through a read-only descriptor, for which no layer has allowed changes.
+            let file = self.expose(request.header.pid, request.header.node, Intent::Change);
+            let file = host_file(file.map_err(Errno::from_raw_os_error)?);
+            sys::ioctl(
+                Next::HOST.open(&file, OFlags::RDONLY)?,
+                command,
+                &mut memory[..bytes],
+            )?
+        } else {
+            sys::ioctl(open.as_fd(), command, &mut memory[..bytes])?
+        };
         if sets {
             self.changed_silently(request.header.node);
         }
@@ -255,7 +287,10 @@ fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
 
 /// Clips `data` so that writing it at `offset` does not extend the file.
 fn clip_to_file_size<'a>(file: &OpenFile, data: RawSlice<'a>, offset: u64) -> Result<RawSlice<'a>> {
-    let end = stat_descriptor(file)?.stx_size;
+    let end = match file.handle.contents() {
+        Some(contents) => contents.size()?,
+        None => stat_descriptor(file)?.stx_size,
+    };
     let length = end.saturating_sub(offset).min(data.length() as u64);
     Ok(data.truncate(length as usize))
 }
@@ -270,7 +305,8 @@ fn read_all(size: usize, offset: u64, mut read: impl FnMut(usize, u64) -> Result
             Ok(0) => break,
             Ok(count) => done += count,
             Err(Errno::INTR) => {}
-            Err(errno) if done == 0 => return Err(errno),
+            // A short read would make a corrupt block look like the end of the file.
+            Err(errno) if done == 0 || errno == Errno::IO => return Err(errno),
             Err(_) => break,
         }
     }
@@ -281,6 +317,16 @@ fn read_all(size: usize, offset: u64, mut read: impl FnMut(usize, u64) -> Result
 /// `fcntl` or per-call flags on the node.
 fn write_at(file: &OpenFile, data: RawSlice<'_>, offset: u64, flags: u32) -> Result<usize> {
     let asked = OFlags::from_bits_retain(flags);
+    if let Some(contents) = file.translated(true)? {
+        let count = contents.write(
+            &sys::copy_from(data),
+            (!asked.contains(OFlags::APPEND)).then_some(offset),
+        )?;
+        if asked.intersects(OFlags::SYNC | OFlags::DSYNC) {
+            rustix::fs::fsync(file)?;
+        }
+        return Ok(count);
+    }
     let mut how = match (asked.contains(OFlags::APPEND), file.appends) {
         (true, true) | (false, false) => ReadWriteFlags::empty(),
         (true, false) => ReadWriteFlags::APPEND,
@@ -292,4 +338,21 @@ fn write_at(file: &OpenFile, data: RawSlice<'_>, offset: u64, flags: u32) -> Res
         how |= ReadWriteFlags::DSYNC;
     }
     rustix::io::retry_on_intr(|| sys::write(file.as_fd(), data, offset, how))
+}
+
+fn read_translated(contents: &dyn Contents, size: usize, offset: u64) -> Result<Vec<u8>> {
+    let mut data = vec![0; size];
+    let count = contents.read(&mut data, offset)?;
+    data.truncate(count);
+    Ok(data)
+}
+
+/// Computes the result of `lseek` in a file of `size` bytes that has no holes.
+fn seek_without_holes(size: u64, from: SeekFrom) -> Result<u64> {
+    match from {
+        SeekFrom::Data(offset) if offset < size => Ok(offset),
+        SeekFrom::Hole(offset) if offset < size => Ok(size),
+        SeekFrom::End(offset) => size.checked_add_signed(offset).ok_or(Errno::INVAL),
+        _ => Err(Errno::NXIO),
+    }
 }

@@ -3,21 +3,25 @@
 //! Cookies come from home's file system unchanged, so any position can be resumed at any time, however large
 //! the directory. Entries that were read from the kernel but did not fit in a reply are buffered for the next
 //! sequential request.
+//!
+//! If a layer supplies the listing, the cookies are hashes of the names, which are just as stable.
 
 use std::ffi::CStr;
+use std::hash::{DefaultHasher, Hasher};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{DirectoryEntry, DirectoryEntryPlus, EntryReply, ReadRequest, entry_bytes};
-use rustix::fs::{SeekFrom, Statx, StatxAttributes};
+use rustix::fs::{FileType, SeekFrom, Statx, StatxAttributes};
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor, stat_name};
+use super::inodes::{Identity, Inode, PathDescriptor, Pin};
 use super::validity::Cacheability;
 use super::{DATA_BYTES_MAX, FileService, Result, sys};
+use crate::chain::{Level, Listed};
 use crate::coherence::LogPosition;
 
 /// Buffer size for one `getdents64` call.
@@ -118,11 +122,29 @@ impl<'a> Record<'a> {
 }
 
 impl Listing {
-    /// Seeks to a cookie. Seeking to the start always rereads the directory, as `rewinddir` requires.
-    fn seek(&mut self, directory: BorrowedFd<'_>, position: u64) -> Result<()> {
-        if position == self.position && position != 0 {
-            return Ok(());
+    /// Buffers the part of a layer's listing that follows the cookie `position`.
+    fn replace(&mut self, entries: &[Listed], position: u64) {
+        let all = entries.iter().map(|entry| (cookie_after(&entry.name), entry));
+        let mut rest: Vec<_> = all.filter(|(cookie, _)| *cookie > position).collect();
+        rest.sort_unstable_by_key(|(cookie, _)| *cookie);
+        self.records.clear();
+        for (cookie, entry) in rest {
+            let name = entry.name.to_bytes_with_nul();
+            self.records.extend(entry.inode.to_ne_bytes());
+            self.records.extend(cookie.to_ne_bytes());
+            self.records
+                .extend(((RECORD_HEAD_BYTES + name.len()) as u16).to_ne_bytes());
+            self.records.push(match entry.kind {
+                FileType::Unknown => libc::DT_UNKNOWN,
+                kind => (kind.as_raw_mode() >> 12) as u8,
+            });
+            self.records.extend(name);
         }
+        (self.position, self.start, self.ended) = (position, 0, true);
+    }
+
+    /// Discards the buffered entries and seeks to a cookie.
+    fn seek(&mut self, directory: BorrowedFd<'_>, position: u64) -> Result<()> {
         self.start = 0;
         self.records.clear();
         self.ended = false;
@@ -163,19 +185,23 @@ impl FileService {
         let directory = self.open_listing(record.handle, request.header.node)?;
         let capacity = (record.size as usize).min(DATA_BYTES_MAX);
         let mut listing = directory.listing.lock().unwrap_or_else(PoisonError::into_inner);
-        listing.seek(directory.as_fd(), record.offset)?;
+        let file = self.inodes.descriptor(&directory.node.0, &self.credentials)?;
+        // Seeking to the start always rereads the directory, as `rewinddir` requires.
+        if record.offset != listing.position || record.offset == 0 {
+            listing.filled = self.coherence().map(|session| session.begin());
+            match self.layers_for(request.header.pid).list(&file.file)? {
+                Some(entries) => listing.replace(&entries, record.offset),
+                None => listing.seek(directory.as_fd(), record.offset)?,
+            }
+        }
         let head = if plus {
             size_of::<DirectoryEntryPlus>()
         } else {
             size_of::<DirectoryEntry>()
         };
-        let named = plus
-            && self
-                .inodes
-                .descriptor(&directory.node.0, &self.credentials)
-                .is_ok_and(|file| self.are_entries_cacheable(&directory.node.0, &file));
+        let named = plus && self.are_entries_cacheable(&directory.node.0, &file);
         loop {
-            if listing.start >= listing.records.len() {
+            if listing.start >= listing.records.len() && !listing.ended {
                 listing.filled = self.coherence().map(|session| session.begin());
             }
             match listing.fill(directory.as_fd()) {
@@ -197,7 +223,7 @@ impl FileService {
                 };
             }
             if plus {
-                reply.record(&self.entry_of(&directory, entry.name, named));
+                reply.record(&self.entry_of(&directory, &file, entry.name, named));
             }
             reply.record(&DirectoryEntry {
                 inode: self.devices.inode(directory.node.0.identity.device, entry.inode),
@@ -216,13 +242,23 @@ impl FileService {
 
     /// Looks up a listed entry and increments its lookup count. Returns inode ID zero for "." and "..", mount
     /// points and entries that cannot be examined; the kernel looks those up on demand.
-    fn entry_of(&self, directory: &OpenDirectory, name: &CStr, named: bool) -> EntryReply {
+    fn entry_of(
+        &self,
+        directory: &OpenDirectory,
+        file: &PathDescriptor,
+        name: &CStr,
+        named: bool,
+    ) -> EntryReply {
         let nothing = EntryReply::default();
         if matches!(name.to_bytes(), b"." | b"..") || self.is_mount_point(name.to_bytes()) {
             return nothing;
         }
+        // An observing layer must see which of the entries a guest looks up.
+        if self.inodes.chain.has(Level::Observe) {
+            return nothing;
+        }
         let stamp = self.stamp();
-        let Ok(stat) = stat_name(directory.as_fd(), name) else {
+        let Ok(stat) = self.layers().stat_entry(&file.entry(name)) else {
             return nothing;
         };
         // Probing for writers opens the file, which watchers at home would see. That is acceptable for a
@@ -235,7 +271,7 @@ impl FileService {
         let identity = Identity::of(&stat);
         self.inodes.supersede(&identity);
         let node = self.inodes.enter(identity, place);
-        let (stat, standing) = self.watch_and_stat_by_name(directory, name, &node, stat, stamp);
+        let (stat, standing) = self.watch_and_stat_by_name(file, name, &node, stat, stamp);
         self.entry(node.id, &stat, standing, named)
     }
 
@@ -243,7 +279,7 @@ impl FileService {
     /// The name must still refer to the same inode.
     fn watch_and_stat_by_name(
         &self,
-        directory: &OpenDirectory,
+        directory: &PathDescriptor,
         name: &CStr,
         node: &Arc<Inode>,
         stat: Statx,
@@ -252,21 +288,19 @@ impl FileService {
         if self.coherence().is_none() || node.is_unwatchable() {
             return (stat, Cacheability::default());
         }
-        let resident = node.resident();
-        let opened = match &resident {
-            Some(_) => None,
-            None => open_path(directory.as_fd(), name).ok(),
-        };
-        let file = match (&resident, &opened) {
-            (Some(file), _) => file.as_fd(),
-            (None, Some(file)) => file.as_fd(),
-            (None, None) => return (stat, Cacheability::default()),
-        };
-        let same = |stat: &Statx| Identity::of(stat) == node.identity;
-        if opened.is_some() && !stat_descriptor(file).is_ok_and(|stat| same(&stat)) {
+        let layers = self.layers();
+        let file = node.resident().map(|resident| resident.file.clone()).or_else(|| {
+            let file = layers.lookup(&directory.entry(name)).ok()?;
+            (Identity::of(&layers.stat(&file).ok()?) == node.identity).then_some(file)
+        });
+        let Some(file) = file else {
             return (stat, Cacheability::default());
+        };
+        if !self.inodes.chain.is_transparent() {
+            // Watching needs the layers' file, and would look it up again.
+            self.inodes.cache_descriptor(node, file.clone());
         }
-        self.watch_and_stat(node, file, stat, stamp)
+        self.watch_and_stat(node, &file, stat, stamp)
             .unwrap_or((stat, Cacheability::default()))
     }
 }
@@ -278,4 +312,17 @@ fn is_recently_changed(stat: &Statx) -> bool {
         .unwrap_or(i64::MAX)
         .saturating_sub(stat.stx_ctime.tv_sec);
     age <= RECENT_CHANGE_SECONDS
+}
+
+/// Returns the position that follows `name` in a listing that a layer supplies.
+fn cookie_after(name: &CStr) -> u64 {
+    match name.to_bytes() {
+        b"." => 1,
+        b".." => 2,
+        name => {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(name);
+            (hasher.finish() >> 2) + 3
+        }
+    }
 }

@@ -12,7 +12,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 
@@ -26,6 +26,7 @@ use super::credentials::Credentials;
 use super::devices::Devices;
 use super::hash::Mixing;
 use super::open::OpenFile;
+use crate::chain::{self, Chain, File, NameMap, Next};
 use crate::coherence::{InodeAccess, Mark};
 
 /// Maximum number of path components reopened to reach one inode.
@@ -82,16 +83,30 @@ pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
     rustix::fs::statx(directory, name, flags, STATX_WANTED)
 }
 
-/// An `O_PATH` descriptor that counts against the descriptor cache limit.
+/// A reference to a file that counts against the descriptor cache limit.
 #[derive(Debug)]
 pub struct PathDescriptor {
-    descriptor: OwnedFd,
+    pub(crate) file: File,
     count: Arc<AtomicUsize>,
+}
+
+impl PathDescriptor {
+    /// Returns the entry `name` of this directory.
+    pub(crate) fn entry<'a>(&'a self, name: &'a CStr) -> chain::Entry<'a> {
+        chain::Entry::new(&self.file, name)
+    }
+
+    /// Returns the file's original, if a layer now stores the file elsewhere.
+    pub(crate) fn copied_from(&self) -> Option<BorrowedFd<'_>> {
+        self.file
+            .origin()
+            .filter(|origin| origin.as_raw_fd() != self.as_fd().as_raw_fd())
+    }
 }
 
 impl AsFd for PathDescriptor {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.descriptor.as_fd()
+        self.file.as_fd()
     }
 }
 
@@ -105,6 +120,25 @@ impl Drop for PathDescriptor {
 struct Location {
     parent: u64,
     name: CString,
+}
+
+/// How an inode is watched for changes.
+#[derive(Default)]
+pub struct Watch {
+    /// The fanotify mark on the file that stores the inode.
+    pub mark: Option<Arc<Mark>>,
+    /// Whether `mark` is on a layer's copy of the file.
+    pub is_on_copy: bool,
+    /// The mark on the original of a merged directory.
+    pub origin: Option<Arc<Mark>>,
+    /// The layers' translation of the names in a directory's events.
+    pub names: Option<NameMap>,
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.mark.fmt(formatter)
+    }
 }
 
 /// An inode that the node's kernel knows.
@@ -127,8 +161,7 @@ pub struct Inode {
     /// The inode table's logical clock when this inode was last used. The least recently used descriptors are
     /// closed first.
     touched: AtomicU64,
-    /// The fanotify mark that watches this inode.
-    mark: Mutex<Option<Arc<Mark>>>,
+    watch: Mutex<Watch>,
     /// The most recent read-only open of this inode.
     reader: Mutex<Weak<OpenFile>>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
@@ -148,7 +181,7 @@ impl Inode {
             pins: AtomicU32::new(0),
             nameless: AtomicBool::new(false),
             touched: AtomicU64::new(0),
-            mark: Mutex::new(None),
+            watch: Mutex::default(),
             reader: Mutex::default(),
             unwatchable: AtomicBool::new(false),
             sent_version: AtomicU64::new(0),
@@ -165,9 +198,12 @@ impl Inode {
         lock(&self.location).as_ref().map(|place| place.name.clone())
     }
 
-    /// Returns the inode's fanotify mark, which may no longer be active.
+    /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if a layer has
+    /// copied the file since it was marked.
     pub fn mark(&self) -> Option<Arc<Mark>> {
-        lock(&self.mark).clone()
+        let is_copy = self.resident().is_some_and(|file| file.copied_from().is_some());
+        let watch = self.watch();
+        watch.mark.clone().filter(|_| watch.is_on_copy || !is_copy)
     }
 
     /// Records a read-only open of this inode.
@@ -175,9 +211,9 @@ impl Inode {
         *lock(&self.reader) = Arc::downgrade(reader);
     }
 
-    /// Records the fanotify mark that now watches this inode.
-    pub fn set_mark(&self, mark: &Arc<Mark>) {
-        *lock(&self.mark) = Some(Arc::clone(mark));
+    /// Locks the inode's fanotify marks. No other lock may be taken meanwhile.
+    pub fn watch(&self) -> MutexGuard<'_, Watch> {
+        lock(&self.watch)
     }
 
     /// Returns true if an attempt to watch this inode has failed.
@@ -247,6 +283,8 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 /// shard.
 #[derive(Debug)]
 pub struct InodeTable {
+    /// The layers through which inodes are reached.
+    pub chain: Chain,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
     /// Inode IDs by last known parent directory. Locked after an inode's `location`.
@@ -270,8 +308,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl InodeTable {
     /// Creates a table that contains only the root and caches about `budget` descriptors.
-    pub fn new(root: OwnedFd, identity: Identity, budget: usize, devices: Arc<Devices>) -> Self {
+    pub fn new(root: File, identity: Identity, budget: usize, devices: Arc<Devices>, chain: Chain) -> Self {
         let nodes = Self {
+            chain,
             by_id: Default::default(),
             by_identity: Default::default(),
             by_directory: Default::default(),
@@ -485,14 +524,15 @@ impl InodeTable {
             .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
         match node.resident() {
             Some(descriptor) => Ok(descriptor),
-            None => credentials.as_service(|| self.reopen(node)),
+            None => credentials.as_service(|| self.reopen(self.chain.enter(0, credentials), node)),
         }
     }
 
     /// Stats an inode through its cached descriptor, or else by name.
     pub fn stat(&self, node: &Arc<Inode>, credentials: &Credentials) -> Result<Statx> {
+        let layers = self.chain.enter(0, credentials);
         if let Some(descriptor) = node.resident() {
-            return stat_descriptor(&*descriptor);
+            return layers.stat(&descriptor.file);
         }
         let found = match &*lock(&node.location) {
             Some(place) => (place.parent, place.name.clone()),
@@ -501,22 +541,23 @@ impl InodeTable {
         let (parent, name) = found;
         let parent = self.get(parent)?;
         let directory = self.descriptor(&parent, credentials)?;
-        let stat = credentials.as_service(|| stat_name(&*directory, &name).map_err(gone_is_stale))?;
+        let stat =
+            credentials.as_service(|| layers.stat_entry(&directory.entry(&name)).map_err(gone_is_stale))?;
         if Identity::of(&stat) == node.identity {
             return Ok(stat);
         }
         // Another thread may have opened the inode just before its name was replaced.
         match node.resident() {
-            Some(descriptor) => stat_descriptor(&*descriptor),
+            Some(descriptor) => layers.stat(&descriptor.file),
             None => Err(Errno::STALE),
         }
     }
 
-    /// Caches `descriptor` unless the inode already has one, and returns the cached descriptor.
-    pub fn cache_descriptor(&self, node: &Inode, descriptor: OwnedFd) -> Arc<PathDescriptor> {
+    /// Caches `file` unless the inode already has one, and returns the cached descriptor.
+    pub fn cache_descriptor(&self, node: &Inode, file: File) -> Arc<PathDescriptor> {
         self.open_count.fetch_add(1, Ordering::Relaxed);
         let fresh = Arc::new(PathDescriptor {
-            descriptor,
+            file,
             count: Arc::clone(&self.open_count),
         });
         let clock = self.clock.fetch_add(1, Ordering::Relaxed);
@@ -587,6 +628,17 @@ impl InodeTable {
             .sum()
     }
 
+    /// Returns the cached descriptors of all inodes of type `kind` (`S_IFMT` bits).
+    pub fn residents(&self, kind: u32) -> Vec<Arc<PathDescriptor>> {
+        let mut all = Vec::new();
+        for shard in &self.by_id {
+            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let nodes = shard.values().filter(|node| node.identity.kind == kind);
+            all.extend(nodes.filter_map(|node| node.resident()));
+        }
+        all
+    }
+
     /// Returns the inodes whose descriptors are evictable and were last used before `limit`.
     fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
         let mut all = Vec::new();
@@ -615,7 +667,7 @@ impl InodeTable {
         }
     }
 
-    fn reopen(&self, node: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {
+    fn reopen(&self, layers: Next<'_>, node: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {
         let mut chain = Vec::new();
         let mut current = Arc::clone(node);
         let mut descriptor = loop {
@@ -633,8 +685,8 @@ impl InodeTable {
             current = self.get(parent)?;
         };
         while let Some((next, name)) = chain.pop() {
-            let opened = open_path(&*descriptor, &name).map_err(gone_is_stale)?;
-            if Identity::of(&stat_descriptor(&opened)?) != next.identity {
+            let opened = layers.lookup(&descriptor.entry(&name)).map_err(gone_is_stale)?;
+            if Identity::of(&layers.stat(&opened)?) != next.identity {
                 return Err(Errno::STALE);
             }
             descriptor = self.cache_descriptor(&next, opened);
@@ -654,12 +706,24 @@ impl InodeAccess for InodeTable {
         reader.map(|reader| inspect((*reader).as_fd())).is_some()
     }
 
+    fn name_map(&self, directory: u64) -> Option<NameMap> {
+        if self.chain.is_transparent() {
+            return None;
+        }
+        match self.get(directory) {
+            Ok(node) => node.watch().names.clone(),
+            // The directory is being forgotten, and its names may be hidden.
+            Err(_) => Some(Arc::new(|_| None)),
+        }
+    }
+
     fn current_attributes(&self, node: u64) -> Option<Attributes> {
         let node = self.get(node).ok()?;
         if node.identity.kind != libc::S_IFREG {
             return None;
         }
-        let stat = stat_descriptor(&*node.resident()?).ok()?;
+        let file = node.resident()?;
+        let stat = self.chain.top().stat(&file.file).ok()?;
         Some(attributes(
             &stat,
             self.devices.inode(device_of(&stat), stat.stx_ino),

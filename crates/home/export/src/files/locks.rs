@@ -5,7 +5,6 @@
 //! process: the caller's deputy takes them on a duplicate of the handle's descriptor, and releases them by
 //! closing that duplicate ([`Outcome::Flush`]).
 
-use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{FileLock, LOCK_ASYNC, LOCK_FLOCK, LockReply, LockRequest, Opcode, ReplyHeader};
@@ -58,10 +57,10 @@ impl LockWait {
     /// Waits for the lock and appends the reply. Run this on a dedicated thread; a signal to that thread,
     /// handled without `SA_RESTART`, ends the wait with `EINTR`.
     pub fn run(mut self, reply: &mut Vec<u8>) {
-        let result = match &mut self.what {
-            PendingLock::Flock(operation) => rustix::fs::flock(self.open.as_fd(), *operation),
-            PendingLock::Description(lock) => sys::ofd_lock(self.open.as_fd(), libc::F_OFD_SETLKW, lock),
-        };
+        let result = self.open.lockable().and_then(|file| match &mut self.what {
+            PendingLock::Flock(operation) => rustix::fs::flock(file, *operation),
+            PendingLock::Description(lock) => sys::ofd_lock(file, libc::F_OFD_SETLKW, lock),
+        });
         Reply::new(reply, self.unique).finish(result);
     }
 }
@@ -124,7 +123,7 @@ impl FileService {
                 pid: request.header.pid,
                 owner: record.owner,
                 node,
-                descriptor: rustix::io::fcntl_dupfd_cloexec(file.as_fd(), 0)?,
+                descriptor: rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)?,
                 kind: match opcode {
                     _ if behind => LockKind::Unlock,
                     Opcode::GetLock => LockKind::Get,
@@ -138,13 +137,13 @@ impl FileService {
         // OFD lock commands require `l_pid` to be zero.
         lock.l_pid = 0;
         if opcode == Opcode::GetLock {
-            sys::ofd_lock(file.as_fd(), libc::F_OFD_GETLK, &mut lock)?;
+            sys::ofd_lock(file.handle.lockable()?, libc::F_OFD_GETLK, &mut lock)?;
             reply.record(&LockReply {
                 lock: from_home(&lock),
             });
             return Ok(Outcome::Reply);
         }
-        match sys::ofd_lock(file.as_fd(), libc::F_OFD_SETLK, &mut lock) {
+        match sys::ofd_lock(file.handle.lockable()?, libc::F_OFD_SETLK, &mut lock) {
             Err(Errno::AGAIN | Errno::ACCESS) if wait => Ok(Outcome::Wait(LockWait {
                 unique: request.header.unique,
                 open: Open::File(file),
@@ -165,7 +164,7 @@ fn flock(request: &Request<'_>, record: &LockRequest, wait: bool, open: Open) ->
         libc::F_UNLCK => (FlockOperation::NonBlockingUnlock, FlockOperation::Unlock),
         _ => return Err(Errno::INVAL),
     };
-    match rustix::fs::flock(open.as_fd(), now) {
+    match rustix::fs::flock(open.lockable()?, now) {
         Err(Errno::AGAIN) if wait => Ok(Outcome::Wait(LockWait {
             unique: request.header.unique,
             open,

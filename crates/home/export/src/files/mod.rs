@@ -1,7 +1,7 @@
 //! Home's file service, which executes file requests from a node's kernel on home's file tree.
 //!
 //! Requests and replies are FUSE messages ([`afield_abi::fuse`]) carried over the link. The service
-//! translates them into system calls on descriptors and single path components, and returns home's results
+//! passes them through its [chain of layers](crate::chain) to home's file system, and returns home's results
 //! and errors. All input is untrusted: every inode ID, handle, length and name is validated, and home's
 //! kernel enforces permissions.
 //!
@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `decode` | request parsing and reply construction |
 //! | `inodes` | inode table and descriptor cache |
+//! | `layered` | access to the chain of layers; sessions that share one |
 //! | `devices` | several home file systems under one mount |
 //! | `credentials` | impersonation of callers |
 //! | `write_behind` | writes acknowledged before they are executed |
@@ -29,21 +30,22 @@ mod atime;
 mod attributes;
 mod cgroup;
 mod contents;
-mod credentials;
+pub(crate) mod credentials;
 mod data;
 mod decode;
 mod devices;
 mod directory;
 mod hash;
 pub mod init;
-mod inodes;
+pub(crate) mod inodes;
+pub(crate) mod layered;
 pub mod locks;
 mod names;
 mod open;
 mod post_op;
 pub mod prefetch;
 pub mod rights;
-mod sys;
+pub(crate) mod sys;
 #[cfg(test)]
 mod tests;
 mod validity;
@@ -66,6 +68,7 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::chain::{Chain, Level};
 use crate::coherence::{self, Coherence};
 use crate::mounts::MountNames;
 use atime::Mounts;
@@ -75,6 +78,7 @@ use decode::{Reply, Request};
 use devices::Devices;
 pub use inodes::PathDescriptor;
 use inodes::{Identity, InodeTable};
+pub use layered::ShownFile;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 use open::Handles;
 use prefetch::{PrefetchBudget, PrefetchState};
@@ -96,9 +100,6 @@ const COPY_BYTES_MAX: u64 = 128 << 20;
 
 /// Linux's maximum size of an xattr value or list.
 const EXTENDED_BYTES_MAX: usize = 64 << 10;
-
-/// Linux's maximum length of a symbolic link target.
-const READLINK_BYTES_MAX: usize = 4096;
 
 /// Maximum number of cached inode descriptors, regardless of resource limits.
 const BUDGET_MAX: usize = 64 << 10;
@@ -198,18 +199,42 @@ impl FileService {
     /// Creates a service that exports the directory `root`. Raises the process's soft limits on open files
     /// and file size to the hard limits. Without `coherence`, nodes may cache nothing.
     pub fn new(root: &Path, coherence: Option<&Arc<Coherence>>) -> io::Result<Self> {
+        Self::layered(root, coherence, Chain::default())
+    }
+
+    /// Like [`new`](Self::new), but passes all requests through the layers of `chain`.
+    pub fn layered(root: &Path, coherence: Option<&Arc<Coherence>>, chain: Chain) -> io::Result<Self> {
         let files = raise_limit(Resource::Nofile);
         raise_limit(Resource::Fsize);
         // Leave the other half of the descriptors for open files and the agent.
-        Self::with_budget(root, (files / 2).min(BUDGET_MAX), coherence)
+        // A layer that redirects a file may need several descriptors for it.
+        let share = if chain.redirects() { 6 } else { 2 };
+        Self::build(root, (files / share).min(BUDGET_MAX), coherence, chain)
     }
 
+    #[cfg(test)]
     fn with_budget(root: &Path, budget: usize, coherence: Option<&Arc<Coherence>>) -> io::Result<Self> {
+        Self::build(root, budget, coherence, Chain::default())
+    }
+
+    fn build(
+        root: &Path,
+        budget: usize,
+        coherence: Option<&Arc<Coherence>>,
+        chain: Chain,
+    ) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = rustix::fs::open(root, flags, Mode::empty())?;
-        let identity = Identity::of(&inodes::stat_descriptor(&root)?);
+        let root = chain.top().root(rustix::fs::open(root, flags, Mode::empty())?)?;
+        let identity = Identity::of(&chain.top().stat(&root)?);
         let devices = Arc::new(Devices::new(identity.device));
-        let nodes = Arc::new(InodeTable::new(root, identity, budget, Arc::clone(&devices)));
+        let nodes = Arc::new(InodeTable::new(
+            root,
+            identity,
+            budget,
+            Arc::clone(&devices),
+            chain,
+        ));
+        nodes.chain.peers.add(&nodes);
         let ways: Weak<InodeTable> = Arc::downgrade(&nodes);
         Ok(Self {
             devices,
@@ -253,6 +278,9 @@ impl FileService {
     /// query (such as reading an xattr) on several files of a directory prefetches the answers for its other
     /// files.
     pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
+        if self.inodes.chain.has(Level::Observe) {
+            return self;
+        }
         let early = PrefetchState::new(budget, siblings);
         Self {
             prefetch: early,
@@ -339,8 +367,8 @@ impl FileService {
         self.watched.load(Ordering::Relaxed) & events != 0
     }
 
-    /// Returns an `O_PATH` descriptor of an inode, through which a deputy can open a special file (via
-    /// `/proc/self/fd`).
+    /// Returns an `O_PATH` descriptor of the file that stores an inode, without asking the layers. Use
+    /// [`expose`](Self::expose) if it is to be read or changed for a guest.
     pub fn path_descriptor(&self, node: u64) -> std::result::Result<OwnedFd, i32> {
         let copy = || rustix::io::fcntl_dupfd_cloexec(&*self.descriptor(node)?, 0);
         copy().map_err(Errno::raw_os_error)
@@ -357,15 +385,21 @@ impl FileService {
     pub fn transfer_locked_file(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
         let give = || {
             let file = self.open_file(handle, node)?;
+            if file.handle.contents().is_some() {
+                return Err(Errno::OPNOTSUPP);
+            }
             file.transferred.store(true, Ordering::Relaxed);
-            rustix::io::fcntl_dupfd_cloexec(file.as_fd(), 0)
+            rustix::io::fcntl_dupfd_cloexec(file.handle.lockable()?, 0)
         };
         give().map_err(Errno::raw_os_error)
     }
 
     /// Returns the FUSE inode ID of `file`, if the node's kernel has looked it up.
     pub fn inode_id_of(&self, file: impl AsFd) -> Option<u64> {
-        let status = inodes::stat_descriptor(file).ok()?;
+        let status = match self.stored_in(&file) {
+            Some(file) => self.layers().stat(&file).ok()?,
+            None => inodes::stat_descriptor(file).ok()?,
+        };
         Some(self.inodes.find(&Identity::of(&status))?.id)
     }
 
@@ -465,6 +499,9 @@ impl FileService {
             Opcode::Init | Opcode::BlockMap | Opcode::SetupMapping | Opcode::RemoveMapping => {
                 return Err(Errno::NOSYS);
             }
+        }
+        if matches!(opcode, Opcode::SetExtended | Opcode::RemoveExtended) {
+            self.notify_peers(header.node, None);
         }
         Ok(Outcome::Reply)
     }

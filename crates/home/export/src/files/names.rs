@@ -1,7 +1,7 @@
 //! Handlers that look up, create, rename and remove directory entries.
 
 use std::ffi::CStr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,27 +14,30 @@ use rustix::io::Errno;
 
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
-use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor, stat_name};
+use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor};
 use super::validity::{Cacheability, cache_timeout};
-use super::{FileService, READLINK_BYTES_MAX, Result, proc_path};
+use super::{FileService, Result};
+use crate::chain::{NewFile, Next, host_file};
 
 impl FileService {
     /// Looks up a name in a directory and increments the inode's lookup count.
     pub(super) fn find(
         &self,
+        layers: Next<'_>,
         parent: u64,
         directory: &Arc<PathDescriptor>,
         name: &CStr,
     ) -> Result<(Arc<Inode>, Statx, Cacheability)> {
         let stamp = self.stamp();
-        let mut stat = match stat_name(&**directory, name) {
+        let entry = directory.entry(name);
+        let mut stat = match layers.stat_entry(&entry) {
             Err(Errno::NOENT) => {
                 let descriptor = open_namespace(directory, name).ok_or(Errno::NOENT)?;
                 let stat = stat_descriptor(&descriptor)?;
                 let identity = Identity::of(&stat);
                 self.devices.preserve_inode_numbers(identity.device);
                 let node = self.inodes.enter(identity, None);
-                self.inodes.cache_descriptor(&node, descriptor);
+                self.inodes.cache_descriptor(&node, host_file(descriptor));
                 return Ok((node, stat, Cacheability::default()));
             }
             stat => stat?,
@@ -44,7 +47,7 @@ impl FileService {
             // itself.
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             if rustix::fs::openat(&**directory, name, flags, Mode::empty()).is_ok() {
-                stat = stat_name(&**directory, name)?;
+                stat = layers.stat_entry(&entry)?;
             }
         }
         // An inode with a cached descriptor needs only the `statx` above. Others are opened to pin their
@@ -54,8 +57,8 @@ impl FileService {
         if let Some(node) = self.inodes.enter_resident(&identity, (parent, name)) {
             return self.finish_lookup(node, None, stat, stamp);
         }
-        let descriptor = open_path(&**directory, name)?;
-        let stat = stat_descriptor(&descriptor)?;
+        let descriptor = layers.lookup(&entry)?;
+        let stat = layers.stat(&descriptor)?;
         let node = self.inodes.enter(Identity::of(&stat), Some((parent, name)));
         let descriptor = self.inodes.cache_descriptor(&node, descriptor);
         self.finish_lookup(node, Some(descriptor), stat, stamp)
@@ -72,7 +75,7 @@ impl FileService {
         let Some(file) = file.or_else(|| node.resident()) else {
             return Ok((node, stat, Cacheability::default()));
         };
-        match self.watch_and_stat(&node, file.as_fd(), stat, stamp) {
+        match self.watch_and_stat(&node, &file.file, stat, stamp) {
             Ok((stat, standing)) => Ok((node, stat, standing)),
             Err(errno) => {
                 self.forget_inode(node.id, 1);
@@ -98,10 +101,11 @@ impl FileService {
     pub(super) fn lookup(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let name = request.component()?;
         let parent = self.inodes.get(request.header.node)?;
+        let layers = self.layers_for(request.header.pid);
         let hidden = self.starts.find(request.header.pid, parent.id, name);
         if let Some(node) = hidden.or_else(|| self.aliases.find(name)) {
             let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
-            let stat = stat_descriptor(&*descriptor)?;
+            let stat = layers.stat(&descriptor.file)?;
             self.inodes.enter_again(&node);
             // Not cacheable: only the starting job may see this entry.
             reply.record(&self.entry(node.id, &stat, Cacheability::default(), false));
@@ -111,18 +115,27 @@ impl FileService {
         let named = self.are_entries_cacheable(&parent, &directory);
         let (node, stat, standing) = match name.to_bytes() {
             b".." if parent.id != ROOT_INODE => {
-                let descriptor = open_path(&*directory, name)?;
-                let stat = stat_descriptor(&descriptor)?;
+                let descriptor = if self.inodes.chain.is_transparent() {
+                    host_file(open_path(&*directory, name)?)
+                } else {
+                    let path = layers.path(&directory.file)?;
+                    self.resolve(
+                        0,
+                        path.parent().ok_or(Errno::NOENT)?.as_os_str().as_encoded_bytes(),
+                        false,
+                    )?
+                };
+                let stat = layers.stat(&descriptor)?;
                 let node = self.inodes.enter(Identity::of(&stat), None);
                 self.inodes.cache_descriptor(&node, descriptor);
                 (node, stat, Cacheability::default())
             }
             b"." | b".." => {
-                let stat = stat_descriptor(&*directory)?;
+                let stat = layers.stat(&directory.file)?;
                 self.inodes.enter_again(&parent);
                 (Arc::clone(&parent), stat, Cacheability::default())
             }
-            _ => match self.find(parent.id, &directory, name) {
+            _ => match self.find(layers, parent.id, &directory, name) {
                 Err(Errno::NOENT) if named => {
                     // A negative entry, valid until home invalidates it.
                     reply.record(&EntryReply {
@@ -154,7 +167,8 @@ impl FileService {
         reply: &mut Reply<'_>,
     ) -> Result<()> {
         let named = self.are_entries_cacheable(&self.inodes.get(parent)?, directory);
-        match self.find(parent, directory, name) {
+        self.notify_peers(parent, Some(name));
+        match self.find(self.layers(), parent, directory, name) {
             Ok((node, _, _)) if node.identity.kind != kind => self.forget_inode(node.id, 1),
             Ok((node, stat, standing)) => {
                 reply.record(&self.entry(node.id, &stat, standing, named));
@@ -195,9 +209,11 @@ impl FileService {
             return Err(Errno::INVAL);
         }
         let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
-        let mut target = [0; READLINK_BYTES_MAX];
-        let count = rustix::fs::readlinkat_raw(&*descriptor, c"", &mut target)?;
-        reply.bytes(&target[..count]);
+        reply.bytes(
+            self.layers_for(request.header.pid)
+                .read_link(&descriptor.file)?
+                .as_bytes(),
+        );
         Ok(())
     }
 
@@ -205,7 +221,8 @@ impl FileService {
         let (name, target) = (request.name()?, request.text()?);
         let parent = request.header.node;
         let directory = self.descriptor(parent)?;
-        rustix::fs::symlinkat(target, &*directory, name)?;
+        self.layers_for(request.header.pid)
+            .make(&directory.entry(name), NewFile::Symlink(target))?;
         self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
@@ -220,7 +237,9 @@ impl FileService {
         };
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         let (major, minor) = device_parts(record.device);
-        rustix::fs::mknodat(&*directory, name, kind, mode, rustix::fs::makedev(major, minor))?;
+        let new = NewFile::Special(kind, mode, rustix::fs::makedev(major, minor));
+        self.layers_for(request.header.pid)
+            .make(&directory.entry(name), new)?;
         self.reply_created(parent, &directory, name, kind.as_raw_mode(), reply)
     }
 
@@ -230,14 +249,15 @@ impl FileService {
         let parent = request.header.node;
         let directory = self.descriptor(parent)?;
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
-        rustix::fs::mkdirat(&*directory, name, mode)?;
+        self.layers_for(request.header.pid)
+            .make(&directory.entry(name), NewFile::Directory(mode))?;
         self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 
     /// Pins an inode's descriptor before its name is removed, since the node's kernel may still use the
     /// inode.
     fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Inode>> {
-        let stat = stat_name(&**directory, name).ok()?;
+        let stat = self.layers().stat_entry(&directory.entry(name)).ok()?;
         self.inodes
             .survive_unlink(&Identity::of(&stat), &self.credentials)
     }
@@ -246,7 +266,9 @@ impl FileService {
         let name = request.name()?;
         let directory = self.descriptor(request.header.node)?;
         let kept = self.keep_reachable(&directory, name);
-        rustix::fs::unlinkat(&*directory, name, flags)?;
+        self.layers_for(request.header.pid)
+            .remove(&directory.entry(name), flags)?;
+        self.notify_peers(request.header.node, Some(name));
         if let Some(node) = kept {
             self.inodes.unlinked(&node);
         }
@@ -278,7 +300,13 @@ impl FileService {
         } else {
             None
         };
-        rustix::fs::renameat_with(&*old_directory, old, &*new_directory, new, flags)?;
+        self.layers_for(request.header.pid).rename(
+            &old_directory.entry(old),
+            &new_directory.entry(new),
+            flags,
+        )?;
+        self.notify_peers(old_parent, Some(old));
+        self.notify_peers(new_parent, Some(new));
         if let Some(node) = replaced {
             self.inodes.unlinked(&node);
         }
@@ -292,7 +320,7 @@ impl FileService {
 
     /// Updates the recorded location of the inode now at `name`, after a rename.
     fn update_location(&self, parent: u64, directory: &Arc<PathDescriptor>, name: &CStr) {
-        let stat = stat_name(&**directory, name);
+        let stat = self.layers().stat_entry(&directory.entry(name));
         let node = stat.ok().and_then(|stat| self.inodes.find(&Identity::of(&stat)));
         if let Some(node) = node {
             self.inodes.set_location(&node, Some((parent, name)));
@@ -306,14 +334,9 @@ impl FileService {
         let old_node = self.inodes.get(record.old_node)?;
         let old = self.inodes.descriptor(&old_node, &self.credentials)?;
         let directory = self.descriptor(parent)?;
-        // Following the link in /proc leads to the inode itself, even if that is a symbolic link.
-        rustix::fs::linkat(
-            rustix::fs::CWD,
-            &*proc_path(&*old),
-            &*directory,
-            name,
-            AtFlags::SYMLINK_FOLLOW,
-        )?;
+        self.layers_for(request.header.pid)
+            .link(&old.file, &directory.entry(name))?;
+        self.notify_peers(old_node.id, None);
         self.reply_created(parent, &directory, name, old_node.identity.kind, reply)
     }
 }
@@ -334,6 +357,10 @@ fn is_dentry_cacheable(stat: &Statx) -> bool {
 fn open_namespace(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedFd> {
     const NSFS_MAGIC: i64 = 0x6e73_6673;
     let (link, number) = name.to_str().ok()?.strip_suffix(']')?.split_once(":[")?;
+    // Elsewhere, the link could be one that a guest has made.
+    if rustix::fs::fstatfs(&**directory).ok()?.f_type != rustix::fs::PROC_SUPER_MAGIC {
+        return None;
+    }
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let found = rustix::fs::openat(&**directory, link, flags, Mode::empty()).ok()?;
     let is_namespace = rustix::fs::fstatfs(&found).ok()?.f_type as i64 == NSFS_MAGIC;

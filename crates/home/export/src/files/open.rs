@@ -1,9 +1,7 @@
 //! The handle table, and the handlers that open and release files and directories.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,7 +11,7 @@ use afield_abi::fuse::{
     LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, ReplyHeader,
     SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag, write_flag,
 };
-use rustix::fs::{Access, AtFlags, FlockOperation, Mode, OFlags};
+use rustix::fs::{Access, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
@@ -24,7 +22,8 @@ use super::directory::OpenDirectory;
 use super::hash::Mixing;
 use super::inodes::{Identity, Inode, Pin, stat_descriptor};
 use super::validity::Cacheability;
-use super::{FileService, Outcome, Result, proc_path, sys, write_behind};
+use super::{FileService, Outcome, Result, sys, write_behind};
+use crate::chain::{Contents, File, Handle, Intent, Next};
 use crate::coherence;
 
 /// Request flags that are passed to `open` at home. Creation flags follow from the opcode, and the node's
@@ -45,16 +44,16 @@ const REOPEN_FLAGS: OFlags = OFlags::NONBLOCK
     .union(OFlags::NOATIME)
     .union(OFlags::DIRECTORY);
 
-/// Flags added to every open.
-const OPEN_ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
-
 /// Maximum number of create-or-open attempts while other processes concurrently create and remove the file.
 const CREATE_ATTEMPTS_MAX: usize = 100;
 
 /// An open regular file.
 #[derive(Debug)]
 pub struct OpenFile {
-    descriptor: OwnedFd,
+    /// The open file as the top layer presents it.
+    pub handle: Box<dyn Handle>,
+    /// Whether the file is open for reading.
+    reads: bool,
     /// Whether the file was opened with `O_APPEND`, regardless of later flag changes on the node.
     pub appends: bool,
     /// Whether the file is open for writing.
@@ -72,11 +71,21 @@ pub struct OpenFile {
 
 impl AsFd for OpenFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.descriptor.as_fd()
+        self.handle.as_fd()
     }
 }
 
 impl OpenFile {
+    /// Returns a layer's translation of the data, if any, after checking the access mode: the layer may have
+    /// opened the stored file with more rights than the guest has.
+    pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
+        let is_allowed = if for_writing { self.writes } else { self.reads };
+        match self.handle.contents() {
+            Some(_) if !is_allowed => Err(Errno::BADF),
+            contents => Ok(contents),
+        }
+    }
+
     /// Returns true if the file is open for writing.
     pub fn writes(&self) -> bool {
         self.writes
@@ -99,9 +108,15 @@ impl Open {
             Self::Directory(directory) => directory.node.0.id,
         }
     }
-}
 
-impl Open {
+    /// Returns the open file description on which locks are taken.
+    pub fn lockable(&self) -> Result<BorrowedFd<'_>> {
+        match self {
+            Self::File(file) => file.handle.lockable(),
+            Self::Directory(directory) => Ok(directory.as_fd()),
+        }
+    }
+
     /// Returns true if this open file can be closed until its next use: only the handle table and the caller
     /// refer to it, and no file lock was ever requested on it.
     fn is_idle(&self) -> bool {
@@ -240,13 +255,14 @@ impl FileService {
     /// permission to cache it that the original open granted.
     fn reopen(&self, resting: &SuspendedHandle, pin: Pin) -> Result<Open> {
         let reached = self.inodes.descriptor(&resting.node.0, &self.credentials)?;
-        let (path, flags) = (proc_path(&*reached), resting.flags);
-        let open = || rustix::fs::openat(rustix::fs::CWD, &*path, flags | OPEN_ALWAYS, Mode::empty());
+        let (layers, flags) = (self.layers(), resting.flags);
         if pin.0.is_directory() {
-            return Ok(Open::Directory(Arc::new(OpenDirectory::new(open()?, pin, true))));
+            let open = layers.open_directory(&reached.file, flags)?;
+            return Ok(Open::Directory(Arc::new(OpenDirectory::new(open, pin, true))));
         }
         let file = Arc::new(OpenFile {
-            descriptor: self.open_past_probes(flags, open)?,
+            handle: self.open_past_probes(flags, || layers.open(&reached.file, flags))?,
+            reads: true,
             cached: true,
             appends: false,
             writes: false,
@@ -299,7 +315,7 @@ impl FileService {
     }
 
     /// Completes an open by adding the file to the handle table.
-    fn opened(&self, pin: Pin, descriptor: OwnedFd, flags: OFlags, fresh: bool) -> Result<OpenReply> {
+    fn opened(&self, pin: Pin, descriptor: Box<dyn Handle>, flags: OFlags, fresh: bool) -> Result<OpenReply> {
         if flags.contains(OFlags::DIRECT) {
             // The node's kernel bypasses its cache and home's kernel has accepted `O_DIRECT`. Clear the flag
             // now, because the service's buffers are not suitably aligned.
@@ -327,7 +343,8 @@ impl FileService {
             open_flags |= open_reply_flag::KEEP_CACHE;
         }
         let file = Arc::new(OpenFile {
-            descriptor,
+            handle: descriptor,
+            reads: !flags.contains(OFlags::WRONLY),
             cached,
             appends: flags.contains(OFlags::APPEND),
             writes,
@@ -346,7 +363,7 @@ impl FileService {
     }
 
     /// Opens an inode at home, regardless of its current name.
-    fn open_inode(&self, node: &Arc<Inode>, flags: u32) -> Result<OpenReply> {
+    fn open_inode(&self, layers: Next<'_>, node: &Arc<Inode>, flags: u32) -> Result<OpenReply> {
         match node.identity.kind {
             libc::S_IFREG => {}
             libc::S_IFDIR => return Err(Errno::ISDIR),
@@ -356,16 +373,16 @@ impl FileService {
         }
         let pin = node.pin();
         let reached = self.inodes.descriptor(node, &self.credentials)?;
-        let path = proc_path(&*reached);
         if flags & OPEN_FOR_EXECUTION != 0 {
-            rustix::fs::accessat(rustix::fs::CWD, &*path, Access::EXEC_OK, AtFlags::EACCESS)?;
+            layers.access(&reached.file, Access::EXEC_OK)?;
         }
         let asked = flags;
         let flags = OFlags::from_bits_retain(flags) & OPEN_FLAGS;
-        let file = self.open_past_probes(flags, || {
-            rustix::fs::openat(rustix::fs::CWD, &*path, flags | OPEN_ALWAYS, Mode::empty())
-        })?;
-        if asked & OPEN_FOR_EXECUTION != 0 && is_32_bit(&file) {
+        let file = self.open_past_probes(flags, || layers.open(&reached.file, flags))?;
+        if Intent::of_open(flags) == Intent::Change {
+            self.notify_peers(node.id, None);
+        }
+        if asked & OPEN_FOR_EXECUTION != 0 && is_32_bit(&*file) {
             return Err(Errno::NOEXEC);
         }
         self.inodes.restore(node, &reached);
@@ -380,7 +397,7 @@ impl FileService {
             // Must not block: later requests are queued behind this one.
             flags |= libc::O_NONBLOCK as u32;
         }
-        let mut open = self.open_inode(&node, flags)?;
+        let mut open = self.open_inode(self.layers_for(request.header.pid), &node, flags)?;
         if flags & libc::O_ACCMODE as u32 == libc::O_RDONLY as u32
             && open.open_flags & open_reply_flag::KEEP_CACHE == 0
             && let Some(file) = self.limit_file(&node, request.header.pid)
@@ -417,10 +434,8 @@ impl FileService {
         let header = request.header;
         let _assumed = self.credentials.assume(header.uid, header.gid, header.pid).ok()?;
         let reached = self.descriptor(header.node).ok()?;
-        let path = proc_path(&*reached);
-        rustix::fs::accessat(rustix::fs::CWD, &*path, Access::EXEC_OK, AtFlags::EACCESS).ok()?;
-        let name = rustix::fs::readlink(&*path, Vec::new()).ok()?;
-        Some((PathBuf::from(OsString::from_vec(name.into_bytes())), why))
+        self.layers().access(&reached.file, Access::EXEC_OK).ok()?;
+        Some((self.layers().path(&reached.file).ok()?, why))
     }
 
     pub(super) fn create(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
@@ -433,26 +448,27 @@ impl FileService {
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         // Always create with `O_EXCL`. An entry that appeared concurrently is then handled like any existing
         // file, so a FIFO or symlink does no harm.
-        let make = OPEN_ALWAYS | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW;
+        let layers = self.layers_for(request.header.pid);
         for _ in 0..CREATE_ATTEMPTS_MAX {
-            match rustix::fs::openat(&*directory, name, flags | make, mode) {
-                Ok(file) => {
+            match layers.create(&directory.entry(name), flags, mode) {
+                Ok((file, handle)) => {
+                    self.notify_peers(parent, Some(name));
                     let locks = record.open_flags & CREATE_LOCKED != 0;
-                    let locked =
-                        locks && rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
-                    return self.created(file, flags, locked, Some((parent, name)), reply);
+                    let lock = |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
+                    let locked = locks && handle.lockable().and_then(lock).is_ok();
+                    return self.created((file, handle), flags, locked, Some((parent, name)), reply);
                 }
                 Err(Errno::EXIST) if !asked.contains(OFlags::EXCL) => {}
                 Err(errno) => return Err(errno),
             }
-            let (node, stat, standing) = match self.find(parent, &directory, name) {
+            let (node, stat, standing) = match self.find(layers, parent, &directory, name) {
                 Ok(found) => found,
                 // Removed concurrently; retry.
                 Err(Errno::NOENT) => continue,
                 Err(errno) => return Err(errno),
             };
             let opened = match node.identity.kind {
-                libc::S_IFREG => self.open_inode(&node, record.flags),
+                libc::S_IFREG => self.open_inode(layers, &node, record.flags),
                 libc::S_IFDIR => Err(Errno::ISDIR),
                 // `ESTALE` makes the node's kernel repeat the lookup, and follow or open the result.
                 _ => Err(Errno::STALE),
@@ -478,23 +494,23 @@ impl FileService {
         let asked = OFlags::from_bits_retain(record.flags);
         // With `O_TMPFILE`, `O_EXCL` means that the file can never be linked.
         let flags = asked & OPEN_FLAGS.difference(OFlags::TRUNC);
-        let make = OPEN_ALWAYS | OFlags::TMPFILE | (asked & OFlags::EXCL);
+        let make = asked & OFlags::EXCL;
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
-        let file = rustix::fs::openat(&*directory, c".", flags | make, mode)?;
+        let file = self
+            .layers_for(request.header.pid)
+            .create_unnamed(&directory.file, flags | make, mode)?;
         self.created(file, flags, false, None, reply)
     }
 
     fn created(
         &self,
-        file: OwnedFd,
+        (reached, file): (File, Box<dyn Handle>),
         flags: OFlags,
         locked: bool,
         place: Option<(u64, &std::ffi::CStr)>,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
-        let stat = stat_descriptor(&file)?;
-        let path_flags = OFlags::PATH | OFlags::CLOEXEC;
-        let reached = rustix::fs::openat(rustix::fs::CWD, &*proc_path(&file), path_flags, Mode::empty())?;
+        let stat = self.layers().stat(&reached)?;
         let node = self.inodes.enter(Identity::of(&stat), place);
         let pin = node.pin();
         let reached = self.inodes.cache_descriptor(&node, reached);
@@ -508,7 +524,7 @@ impl FileService {
                 }
                 _ => false,
             };
-            let (stat, standing) = self.watch_and_stat(&node, reached.as_fd(), stat, 0)?;
+            let (stat, standing) = self.watch_and_stat(&node, &reached.file, stat, 0)?;
             Ok::<_, Errno>(self.entry(node.id, &stat, standing, named))
         };
         match opened {
@@ -539,8 +555,9 @@ impl FileService {
         let pin = node.pin();
         let reached = self.inodes.descriptor(&node, &self.credentials)?;
         let flags = OFlags::from_bits_retain(record.flags) & OFlags::NOATIME;
-        let flags = flags | OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let descriptor = rustix::fs::openat(rustix::fs::CWD, &*proc_path(&*reached), flags, Mode::empty())?;
+        let descriptor = self
+            .layers_for(request.header.pid)
+            .open_directory(&reached.file, flags)?;
         self.inodes.restore(&node, &reached);
         let cached = self.cacheability(&node, Some(reached.as_fd())).contents;
         let directory = OpenDirectory::new(descriptor, pin, cached);
@@ -573,7 +590,9 @@ impl FileService {
         }
         // A deputy may hold the same open file for its record locks, so closing is not enough.
         if record.release_flags & release_flag::FLOCK_UNLOCK != 0 {
-            let _ = rustix::fs::flock(open.as_fd(), FlockOperation::Unlock);
+            let _ = open
+                .lockable()
+                .and_then(|file| rustix::fs::flock(file, FlockOperation::Unlock));
         }
         if let Open::File(file) = &open
             && file.locks.load(Ordering::Relaxed)
@@ -585,7 +604,9 @@ impl FileService {
                 l_len: 0,
                 l_pid: 0,
             };
-            let _ = sys::ofd_lock(file.as_fd(), libc::F_OFD_SETLK, &mut all);
+            let _ = open
+                .lockable()
+                .and_then(|file| sys::ofd_lock(file, libc::F_OFD_SETLK, &mut all));
         }
         drop(open);
         // Closing may write to a network file system; it happens here, outside of the table's lock.
@@ -645,7 +666,7 @@ impl FileService {
         };
         // Closing an unlinked file frees its blocks, which can be slow and is not observable.
         file.locks.load(Ordering::Relaxed)
-            || file.writes && stat_descriptor(&file.descriptor).is_ok_and(|status| status.stx_nlink > 0)
+            || file.writes && stat_descriptor(&file.handle).is_ok_and(|status| status.stx_nlink > 0)
     }
 
     pub(super) fn flush(&self, request: &mut Request<'_>) -> Result<Outcome> {
@@ -664,8 +685,12 @@ impl FileService {
 }
 
 /// Returns true for a 32-bit ELF program, whose system calls the sandbox's filter would reject.
-fn is_32_bit(file: &OwnedFd) -> bool {
+fn is_32_bit(file: &dyn Handle) -> bool {
     let mut head = [0; 5];
+    let count = match file.contents() {
+        Some(contents) => contents.read(&mut head, 0),
+        None => rustix::io::pread(file, &mut head, 0),
+    };
     // `ELFCLASS32`.
-    rustix::io::pread(file, &mut head, 0) == Ok(5) && head == *b"\x7fELF\x01"
+    count == Ok(5) && head == *b"\x7fELF\x01"
 }

@@ -10,12 +10,12 @@ use afield_abi::fuse::{
 use afield_link::post_op::{
     EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes, WRITABLE,
 };
-use rustix::fs::{Dir, Mode, OFlags, StatxFlags};
+use rustix::fs::{OFlags, StatxFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::decode::Request;
-use super::inodes::{Identity, stat_name};
+use super::inodes::Identity;
 use super::{FileService, Result};
 
 /// Name of the xattr that stores file capabilities.
@@ -162,14 +162,10 @@ impl FileService {
     }
 
     fn is_empty(&self, node: u64) -> Result<bool> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
-        let directory = rustix::fs::openat(&*self.descriptor(node)?, c".", flags, Mode::empty())?;
-        for entry in Dir::new(directory)? {
-            if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let entries = self.layers().entries(&self.descriptor(node)?.file)?;
+        Ok(entries
+            .iter()
+            .all(|entry| matches!(entry.name.to_bytes(), b"." | b"..")))
     }
 
     /// Returns the post-operation attributes of a file opened for writing or truncation. `reply` starts with
@@ -202,7 +198,8 @@ impl FileService {
         let Ok((old, new)) = names else {
             return [None; 3].into_iter().flatten();
         };
-        let inspect = |directory: u64, name: &CStr| stat_name(&*self.descriptor(directory)?, name);
+        let inspect =
+            |directory: u64, name: &CStr| self.layers().stat_entry(&self.descriptor(directory)?.entry(name));
         if let Some(from) = &mut from
             && !matches!(inspect(node, old), Err(Errno::NOENT))
         {

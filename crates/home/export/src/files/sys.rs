@@ -46,6 +46,22 @@ pub fn read_to(file: BorrowedFd<'_>, buffer: &RawSliceMut<'_>, offset: u64) -> R
     check(count as libc::c_long)
 }
 
+/// Copies a buffer that may be in shared memory.
+pub fn copy_from(source: RawSlice<'_>) -> Vec<u8> {
+    let mut copy = vec![0; source.length()];
+    // SAFETY: `source` is readable for its length, and `copy` is a separate allocation of that length.
+    unsafe { std::ptr::copy_nonoverlapping(source.start(), copy.as_mut_ptr(), copy.len()) };
+    copy
+}
+
+/// Copies as much of `data` as fits into a buffer that may be in shared memory. Returns the count.
+pub fn copy_to(target: &RawSliceMut<'_>, data: &[u8]) -> usize {
+    let count = data.len().min(target.length());
+    // SAFETY: both buffers have at least `count` bytes, and no reference points into `target`.
+    unsafe { std::ptr::copy_nonoverlapping(data.as_ptr(), target.start(), count) };
+    count
+}
+
 /// `pwrite`, or `pwritev2` with flags.
 pub fn write(file: BorrowedFd<'_>, data: RawSlice<'_>, offset: u64, how: ReadWriteFlags) -> Result<usize> {
     let piece = libc::iovec {

@@ -12,10 +12,11 @@ use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 
 use super::decode::Request;
-use super::inodes::{Inode, PathDescriptor, stat_descriptor};
+use super::inodes::{Inode, PathDescriptor};
 use super::open::OpenFile;
 use super::rights::{CapabilityOverrides, Rights};
 use super::{FileService, Result};
+use crate::chain::File;
 use crate::coherence::{self, LogPosition, Mark, Writers};
 
 /// Returns the cache timeout for a FUSE reply: unlimited if the reply stays valid until home invalidates it
@@ -167,29 +168,34 @@ impl FileService {
             return None;
         }
         let descriptor;
-        let file = match file {
-            Some(file) => file,
-            None => {
+        let (origin, file) = match file {
+            Some(file) if self.inodes.chain.is_transparent() => (None, file),
+            _ => {
                 descriptor = self.inodes.descriptor(node, &self.credentials).ok()?;
-                descriptor.as_fd()
+                if node.is_directory() {
+                    let names = self.layers().name_map(&descriptor.file).ok()?;
+                    node.watch().names = names;
+                }
+                (descriptor.copied_from(), descriptor.as_fd())
             }
         };
-        let Some(on) = self.devices.watchable(node.identity.device, file) else {
-            node.set_unwatchable();
-            return None;
+        let mark = self.add_mark(session, node, file)?;
+        let origin_mark = match origin.filter(|_| node.is_directory()) {
+            Some(origin) => Some(self.add_mark(session, node, origin)?),
+            None => None,
         };
-        let mut made = None;
-        self.credentials
-            .as_service(|| {
-                made = session.watch(node.id, node.identity.kind, on, file);
-                Ok(())
-            })
-            .ok()?;
-        let Some(mark) = made else {
-            node.set_unwatchable();
-            return None;
-        };
-        node.set_mark(&mark);
+        let mut watch = node.watch();
+        let previous = watch.mark.replace(Arc::clone(&mark));
+        let is_new_copy = origin.is_some() && !watch.is_on_copy;
+        (watch.is_on_copy, watch.origin) = (origin.is_some(), origin_mark);
+        drop(watch);
+        if let Some(previous) = previous
+            && is_new_copy
+            && !node.is_directory()
+            && !Arc::ptr_eq(&previous, &mark)
+        {
+            session.unwatch(node.id, &previous, origin);
+        }
         // If the inode was forgotten concurrently, the watch would leak.
         if !self
             .inodes
@@ -200,6 +206,26 @@ impl FileService {
             return None;
         }
         Some(mark)
+    }
+
+    /// Puts a fanotify mark on `file` for an inode, or records that the inode cannot be watched.
+    fn add_mark(
+        &self,
+        session: &coherence::Session,
+        node: &Inode,
+        file: BorrowedFd<'_>,
+    ) -> Option<Arc<Mark>> {
+        let on = match self.inodes.chain.redirects() {
+            // The file may be stored on another device than the one that guests see.
+            true => coherence::FileSystem::of(file),
+            false => self.devices.watchable(node.identity.device, file),
+        };
+        let watch = || Ok(on.and_then(|on| session.watch(node.id, node.identity.kind, on, file)));
+        let mark = self.credentials.as_service(watch).ok()?;
+        if mark.is_none() {
+            node.set_unwatchable();
+        }
+        mark
     }
 
     /// Watches an inode and determines what the node may cache. `file` is its `O_PATH` descriptor, if
@@ -280,7 +306,7 @@ impl FileService {
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
-        file: BorrowedFd<'_>,
+        file: &File,
         stat: Statx,
         stamp: u64,
     ) -> Result<(Statx, Cacheability)> {
@@ -288,11 +314,11 @@ impl FileService {
             return Ok((stat, Cacheability::default()));
         }
         let held = node.mark().is_some_and(|mark| mark.is_active_since(stamp));
-        let standing = self.cacheability(node, Some(file));
+        let standing = self.cacheability(node, Some(file.as_fd()));
         if held || !standing.attributes {
             return Ok((stat, standing));
         }
-        Ok((stat_descriptor(file)?, standing))
+        Ok((self.layers().stat(file)?, standing))
     }
 
     /// Decreases an inode's lookup count, and stops watching the inode at zero.
@@ -300,13 +326,13 @@ impl FileService {
         let Some(node) = self.inodes.forget(id, lookups) else {
             return;
         };
-        if let (Some(session), Some(mark)) = (&self.session, node.mark()) {
-            let descriptor = node.resident();
-            session.unwatch(
-                id,
-                &mark,
-                descriptor.as_ref().map(|descriptor| descriptor.as_fd()),
-            );
+        let Some(session) = &self.session else { return };
+        let descriptor = node.resident().filter(|file| file.copied_from().is_none());
+        let watch = node.watch();
+        let marks = [watch.mark.clone(), watch.origin.clone()];
+        drop(watch);
+        for mark in marks.iter().flatten() {
+            session.unwatch(id, mark, descriptor.as_ref().map(|descriptor| descriptor.as_fd()));
         }
     }
 

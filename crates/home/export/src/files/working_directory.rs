@@ -14,12 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_abi::fuse::{ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, ROOT_INODE};
-use rustix::fs::{Access, AtFlags};
+use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::decode::Request;
 use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor};
-use super::{FileService, Outcome, Result, proc_path};
+use super::{FileService, Outcome, Result};
+use crate::chain::host_file;
 
 /// Guard that keeps a process's working directory reachable.
 #[derive(Debug, Clone)]
@@ -96,6 +97,13 @@ impl FileService {
     ///
     /// Returns the errno for a component that is unreachable from both the root and the directory.
     pub fn begin_start(&self, pid: u32, directory: OwnedFd, path: &[u8]) -> std::result::Result<(), i32> {
+        if !self.inodes.chain.is_transparent() {
+            // A reconstructed path would bypass the layers.
+            return self
+                .resolve(pid, path, true)
+                .map(drop)
+                .map_err(Errno::raw_os_error);
+        }
         let way = self
             .reconstruct_path(directory, path)
             .map_err(Errno::raw_os_error)?;
@@ -181,7 +189,7 @@ impl FileService {
             0 => ROOT_INODE,
             _ => {
                 let node = self.inodes.enter(Identity::of(&stat_descriptor(&held)?), None);
-                self.inodes.cache_descriptor(&node, held);
+                self.inodes.cache_descriptor(&node, host_file(held));
                 let id = node.id;
                 // The node will look this directory up; until then its inode ID must stay the same.
                 way.push(Step {
@@ -197,7 +205,7 @@ impl FileService {
             held = directory;
             let identity = Identity::of(&stat_descriptor(&held)?);
             let node = self.inodes.enter(identity, Some((parent, name)));
-            self.inodes.cache_descriptor(&node, held);
+            self.inodes.cache_descriptor(&node, host_file(held));
             let step = Step {
                 parent,
                 name: name.clone(),
@@ -230,12 +238,7 @@ impl FileService {
             });
         }
         // The service has already assumed the request's IDs as its effective ones.
-        rustix::fs::accessat(
-            rustix::fs::CWD,
-            &*proc_path(&*descriptor),
-            access,
-            AtFlags::EACCESS,
-        )?;
+        self.layers_for(pid).access(&descriptor.file, access)?;
         if !enters {
             return Ok(Outcome::Reply);
         }

@@ -1,12 +1,11 @@
-//! Extended attributes. Files are accessed through `/proc/thread-self/fd`, which resolves to the inode
-//! itself, so symbolic links are treated as by the `l*xattr` calls.
+//! Handlers for extended attributes. Symbolic links are treated as by the `l*xattr` calls.
 
 use afield_abi::fuse::{GetExtendedReply, GetExtendedRequest, SetExtendedRequest};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::decode::{Reply, Request};
-use super::{EXTENDED_BYTES_MAX, FileService, Result, proc_path};
+use super::{EXTENDED_BYTES_MAX, FileService, Result};
 
 impl FileService {
     /// Handles `SETXATTR`. Requests use the extended record layout, which the session negotiates in `INIT`.
@@ -16,36 +15,34 @@ impl FileService {
         let value = request.data(record.size)?;
         let flags = XattrFlags::from_bits(record.flags).ok_or(Errno::INVAL)?;
         let descriptor = self.descriptor(request.header.node)?;
-        rustix::fs::setxattr(&*proc_path(&*descriptor), name, value, flags)
+        self.layers_for(request.header.pid)
+            .set_xattr(&descriptor.file, name, value, flags)
     }
 
     pub(super) fn get_extended(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: GetExtendedRequest = request.record()?;
         let name = request.text()?;
         let descriptor = self.descriptor(request.header.node)?;
-        let path = proc_path(&*descriptor);
-        if record.size == 0 {
-            return answer_size(reply, rustix::fs::getxattr_query(&*path, name)?);
-        }
+        let layers = self.layers_for(request.header.pid);
         answer(reply, record.size, |space| {
-            rustix::fs::getxattr(&*path, name, space)
+            layers.get_xattr(&descriptor.file, name, space)
         })
     }
 
     pub(super) fn list_extended(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let record: GetExtendedRequest = request.record()?;
         let descriptor = self.descriptor(request.header.node)?;
-        let path = proc_path(&*descriptor);
-        if record.size == 0 {
-            return answer_size(reply, rustix::fs::listxattr_query(&*path)?);
-        }
-        answer(reply, record.size, |space| rustix::fs::listxattr(&*path, space))
+        let layers = self.layers_for(request.header.pid);
+        answer(reply, record.size, |space| {
+            layers.list_xattrs(&descriptor.file, space)
+        })
     }
 
     pub(super) fn remove_extended(&self, request: &mut Request<'_>) -> Result<()> {
         let name = request.text()?;
         let descriptor = self.descriptor(request.header.node)?;
-        rustix::fs::removexattr(&*proc_path(&*descriptor), name)
+        self.layers_for(request.header.pid)
+            .remove_xattr(&descriptor.file, name)
     }
 }
 
@@ -60,6 +57,9 @@ fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
 
 /// Replies with the data that `read` stores in a buffer of `size` bytes.
 fn answer(reply: &mut Reply<'_>, size: u32, read: impl FnOnce(&mut [u8]) -> Result<usize>) -> Result<()> {
+    if size == 0 {
+        return answer_size(reply, read(&mut [])?);
+    }
     let space = (size as usize).min(EXTENDED_BYTES_MAX);
     let buffer = reply.buffer();
     let start = buffer.len();

@@ -40,6 +40,7 @@ mod walk;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -56,8 +57,9 @@ use rustix::fs::OFlags;
 use tracing::{debug, trace};
 use zerocopy::FromBytes;
 
+use super::FileService;
 use super::decode::Request;
-use super::{FileService, proc_path};
+use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
 use round::{Round, merge_adjacent};
 pub use traces::Program;
@@ -352,7 +354,7 @@ impl FileService {
         let mut path = self.path_of(request.header.node)?.to_vec();
         if let Operation::Name = what {
             let name = request.component().ok()?.to_bytes();
-            if matches!(name, b"." | b"..") {
+            if matches!(name, b"." | b"..") || self.inodes.chain.has(Level::Translate) {
                 return None;
             }
             if path.len() > 1 {
@@ -370,8 +372,12 @@ impl FileService {
     /// Returns an inode's absolute path, if it has a cached descriptor.
     fn path_of(&self, node: u64) -> Option<Program> {
         let way = self.inodes.get(node).ok()?.resident()?;
-        let path = rustix::fs::readlinkat(rustix::fs::CWD, &*proc_path(&*way), Vec::new()).ok()?;
-        let path = path.to_bytes();
+        let path = self.layers().path(&way.file).ok()?;
+        // Traces are saved to disk, so they must not contain decrypted names.
+        if self.inodes.chain.has(Level::Translate) && Next::HOST.path(&way.file).ok()? != path {
+            return None;
+        }
+        let path = path.as_os_str().as_bytes();
         (path.starts_with(b"/") && path.len() < PATH_BYTES_MAX).then(|| path.into())
     }
 
@@ -425,7 +431,10 @@ impl FileService {
             round.bytes,
             String::from_utf8_lossy(program)
         );
-        lock(&TRACES).remove(program, &round.obsolete);
+        // A file that layers hide may still exist for other sessions.
+        if self.inodes.chain.is_transparent() {
+            lock(&TRACES).remove(program, &round.obsolete);
+        }
         round.finish(send)
     }
 

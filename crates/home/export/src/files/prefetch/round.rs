@@ -141,6 +141,10 @@ impl<'a> Round<'a> {
         let body = self.execute(Opcode::Lookup, directory, [name, &[0], &[]]).ok()?;
         let (entry, _) = EntryReply::read_from_prefix(&body).ok()?;
         let nothing = entry.node == 0;
+        // Traces come from all sessions, so a negative entry could reveal the name of a hidden file.
+        if nothing && self.files.is_hidden(directory, name) {
+            return None;
+        }
         if entry.entry_valid == 0 || !nothing && entry.attributes_valid == 0 {
             if !nothing {
                 self.files.forget_inode(entry.node, 1);
@@ -319,6 +323,8 @@ impl<'a> Round<'a> {
         if !known.is_directory()
             || files.starts.differs(node)
             || !way.is_ok_and(|way| files.are_entries_cacheable(&known, &way))
+// The node would answer lookups of hidden names itself, and home could not report them.
+|| files.hides_entries(node)
         {
             return;
         }

@@ -21,9 +21,9 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::round::Round;
 use super::{PAYLOAD_BYTES, PrefetchBatch, RECENT_MAX, REPEAT_INTERVAL, lock};
+use crate::files::FileService;
 use crate::files::decode::Request;
 use crate::files::inodes::Inode;
-use crate::files::{FileService, proc_path};
 
 /// Maximum number of files in one directory for which metadata, such as symlink targets or ACLs, is
 /// prefetched.
@@ -276,7 +276,7 @@ impl Round<'_> {
             return;
         }
         if let Err(errno @ (Errno::NODATA | Errno::OPNOTSUPP)) =
-            rustix::fs::getxattr(&*proc_path(&*way), name, &mut [0_u8; 0][..])
+            files.layers().get_xattr(&way.file, name, &mut [])
         {
             let (node, name) = (node.id, name.to_bytes());
             let question = PrefetchedRequest::Xattr { inode: node, name };

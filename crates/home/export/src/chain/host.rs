@@ -1,0 +1,191 @@
+//! The end of every chain: system calls on home's file system.
+//!
+//! Each call acts on a descriptor and at most one path component, and never follows a symbolic link. Where a
+//! call has no variant for `O_PATH` descriptors, it uses the link in `/proc/thread-self/fd`, which resolves to
+//! the inode itself.
+
+use std::ffi::{CStr, CString, OsString};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustix::fs::{self, Access, AtFlags, CWD, Mode, OFlags, RenameFlags, Statx, XattrFlags};
+
+use super::{Attribute, Entry, File, Handle, Intent, Layer, Listed, NameMap, NewFile, Next, Object, Result};
+use crate::files::inodes::{Identity, open_path, stat_descriptor, stat_name};
+use crate::files::{proc_path, sys};
+
+/// Flags added to every open.
+const OPEN_ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
+
+/// What the kernel appends to the path of an unlinked file.
+const DELETED: &[u8] = b" (deleted)";
+
+impl Object for OwnedFd {}
+
+/// Wraps an `O_PATH` descriptor as a file of home's file system.
+pub fn host_file(descriptor: OwnedFd) -> File {
+    Arc::new(descriptor)
+}
+
+#[derive(Debug)]
+pub(super) struct Host;
+
+fn reopen(file: impl AsFd, flags: OFlags) -> Result<OwnedFd> {
+    fs::openat(CWD, &*proc_path(file), flags | OPEN_ALWAYS, Mode::empty())
+}
+
+fn create_at(directory: &File, name: &CStr, flags: OFlags, mode: Mode) -> Result<(File, Box<dyn Handle>)> {
+    let open = fs::openat(directory, name, flags | OPEN_ALWAYS, mode)?;
+    Ok((host_file(reopen(&open, OFlags::PATH)?), Box::new(open)))
+}
+
+impl Layer for Host {
+    fn root(&self, _: Next<'_>, exported: OwnedFd) -> Result<File> {
+        Ok(host_file(exported))
+    }
+
+    fn path(&self, _: Next<'_>, file: &File) -> Result<PathBuf> {
+        let link = fs::readlinkat(CWD, &*proc_path(file), Vec::new())?;
+        // The suffix can also be part of a real name.
+        let is_unlinked = link.as_bytes().ends_with(DELETED)
+            && stat_name(CWD, &link).map(|stat| Identity::of(&stat))
+                != Ok(Identity::of(&stat_descriptor(file)?));
+        let mut path = link.into_bytes();
+        if is_unlinked {
+            path.truncate(path.len() - DELETED.len());
+        }
+        Ok(OsString::from_vec(path).into())
+    }
+
+    fn lookup(&self, _: Next<'_>, entry: &Entry<'_>) -> Result<File> {
+        open_path(&*entry.directory, &entry.name).map(host_file)
+    }
+
+    fn stat(&self, _: Next<'_>, file: &File) -> Result<Statx> {
+        stat_descriptor(file)
+    }
+
+    fn stat_entry(&self, _: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
+        stat_name(&*entry.directory, &entry.name)
+    }
+
+    fn access(&self, _: Next<'_>, file: &File, access: Access) -> Result<()> {
+        fs::accessat(CWD, &*proc_path(file), access, AtFlags::EACCESS)
+    }
+
+    fn read_link(&self, _: Next<'_>, file: &File) -> Result<CString> {
+        fs::readlinkat(file, c"", Vec::new())
+    }
+
+    fn open(&self, _: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
+        Ok(Box::new(reopen(file, flags)?))
+    }
+
+    fn open_directory(&self, _: Next<'_>, directory: &File, flags: OFlags) -> Result<OwnedFd> {
+        reopen(directory, flags | OFlags::DIRECTORY)
+    }
+
+    fn list(&self, _: Next<'_>, _: &File) -> Result<Option<Vec<Listed>>> {
+        Ok(None)
+    }
+
+    fn name_map(&self, _: Next<'_>, _: &File) -> Result<Option<NameMap>> {
+        Ok(None)
+    }
+
+    fn create(
+        &self,
+        _: Next<'_>,
+        entry: &Entry<'_>,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let flags = flags | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW;
+        create_at(&entry.directory, &entry.name, flags, mode)
+    }
+
+    fn create_unnamed(
+        &self,
+        _: Next<'_>,
+        directory: &File,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        create_at(directory, c".", flags | OFlags::TMPFILE, mode)
+    }
+
+    fn make(&self, _: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
+        let (directory, name) = (&*entry.directory, &*entry.name);
+        match new {
+            NewFile::Directory(mode) => fs::mkdirat(directory, name, mode),
+            NewFile::Symlink(target) => fs::symlinkat(target, directory, name),
+            NewFile::Special(kind, mode, device) => fs::mknodat(directory, name, kind, mode, device),
+        }
+    }
+
+    fn link(&self, _: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
+        fs::linkat(
+            CWD,
+            &*proc_path(file),
+            &*entry.directory,
+            &*entry.name,
+            AtFlags::SYMLINK_FOLLOW,
+        )
+    }
+
+    fn remove(&self, _: Next<'_>, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
+        fs::unlinkat(&*entry.directory, &*entry.name, flags)
+    }
+
+    fn rename(&self, _: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        fs::renameat_with(&*from.directory, &*from.name, &*to.directory, &*to.name, flags)
+    }
+
+    fn set_attribute(&self, _: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
+        match attribute {
+            Attribute::Size(size) => sys::truncate(&proc_path(file), size),
+            Attribute::Owner(user, group) => fs::chownat(file, c"", user, group, AtFlags::EMPTY_PATH),
+            Attribute::Mode(mode) => fs::chmodat(CWD, &*proc_path(file), mode, AtFlags::empty()),
+            Attribute::Times(times) => fs::utimensat(file, c"", times, AtFlags::EMPTY_PATH),
+        }
+    }
+
+    fn get_xattr(&self, _: Next<'_>, file: &File, name: &CStr, value: &mut [u8]) -> Result<usize> {
+        match value.is_empty() {
+            true => fs::getxattr_query(&*proc_path(file), name),
+            false => fs::getxattr(&*proc_path(file), name, value),
+        }
+    }
+
+    fn list_xattrs(&self, _: Next<'_>, file: &File, names: &mut [u8]) -> Result<usize> {
+        match names.is_empty() {
+            true => fs::listxattr_query(&*proc_path(file)),
+            false => fs::listxattr(&*proc_path(file), names),
+        }
+    }
+
+    fn set_xattr(
+        &self,
+        _: Next<'_>,
+        file: &File,
+        name: &CStr,
+        value: &[u8],
+        flags: XattrFlags,
+    ) -> Result<()> {
+        fs::setxattr(&*proc_path(file), name, value, flags)
+    }
+
+    fn remove_xattr(&self, _: Next<'_>, file: &File, name: &CStr) -> Result<()> {
+        fs::removexattr(&*proc_path(file), name)
+    }
+
+    fn expose(&self, _: Next<'_>, file: &File, _: Intent) -> Result<OwnedFd> {
+        rustix::io::fcntl_dupfd_cloexec(file, 0)
+    }
+
+    fn executed(&self, _: Next<'_>, _: &[u8]) {}
+
+    fn exited(&self, _: Next<'_>) {}
+}

@@ -1,0 +1,214 @@
+//! The file-system interface that every layer implements.
+
+use std::borrow::Cow;
+use std::ffi::{CStr, CString};
+use std::fmt::Debug;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+use rustix::fs::{Access, AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
+
+use super::host::Host;
+use super::{Attribute, Entry, EntryIntent, File, Handle, Intent, Listed, NameMap, NewFile, Next, Result};
+
+/// Declares each operation twice: as a method of `Layer` with the given default, and as a method of `Next`
+/// that calls the following layer.
+macro_rules! operations {
+    ($(
+        $(#[$doc:meta])*
+        fn $name:ident(&$this:ident, $next:ident $(, $argument:ident: $type:ty)*) $(-> $output:ty)? $default:block
+    )*) => {
+        /// A file system that is stacked on another. Each method passes its request on to `next`, changes it,
+        /// or answers it.
+        ///
+        /// By default, an operation translates its arguments with [`lower`](Self::lower) or
+        /// [`lower_entry`](Self::lower_entry) and passes them on. A check in those two methods therefore
+        /// covers every operation that the layer does not override.
+        pub trait Layer: Debug + Send + Sync {
+            /// Returns the file that stands for `file` in the next layer, or refuses the request.
+            fn lower<'a>(&self, _next: Next<'_>, file: &'a File, _intent: Intent) -> Result<Cow<'a, File>> {
+                Ok(Cow::Borrowed(file))
+            }
+
+            /// Returns the directory entry that stands for `entry` in the next layer, or refuses the request.
+            fn lower_entry<'a>(
+                &self,
+                next: Next<'_>,
+                entry: &'a Entry<'_>,
+                intent: EntryIntent,
+            ) -> Result<Entry<'a>> {
+                let intent = match intent {
+                    EntryIntent::Find => Intent::Inspect,
+                    _ => Intent::Change,
+                };
+                Ok(Entry {
+                    directory: self.lower(next, &entry.directory, intent)?,
+                    name: Cow::Borrowed(&entry.name),
+                })
+            }
+
+            $(
+                $(#[$doc])*
+                fn $name(&$this, $next: Next<'_> $(, $argument: $type)*) $(-> $output)? $default
+            )*
+        }
+
+        impl Next<'_> {
+            $(
+                $(#[$doc])*
+                pub fn $name(self $(, $argument: $type)*) $(-> $output)? {
+                    match self.layers.split_first() {
+                        Some(((_, layer), layers)) => layer.$name(Self { layers, ..self } $(, $argument)*),
+                        None => Host.$name(self $(, $argument)*),
+                    }
+                }
+            )*
+        }
+    };
+}
+
+operations! {
+    /// Returns the root directory, given the directory that home exports.
+    fn root(&self, next, exported: OwnedFd) -> Result<File> {
+        next.root(exported)
+    }
+
+    /// Returns a file's absolute path as guests see it, or its last path if it has been unlinked.
+    fn path(&self, next, file: &File) -> Result<PathBuf> {
+        next.path(&*self.lower(next, file, Intent::Inspect)?)
+    }
+
+    /// Finds the file that a directory entry names, without following a symbolic link.
+    fn lookup(&self, next, entry: &Entry<'_>) -> Result<File> {
+        next.lookup(&self.lower_entry(next, entry, EntryIntent::Find)?)
+    }
+
+    /// Returns a file's attributes. The mount ID, device, inode number, birth time and type identify the
+    /// file, and must not change while it exists.
+    fn stat(&self, next, file: &File) -> Result<Statx> {
+        next.stat(&*self.lower(next, file, Intent::Inspect)?)
+    }
+
+    /// Does `lookup` and `stat` in one step. A layer that changes the result of either must override this
+    /// too.
+    fn stat_entry(&self, next, entry: &Entry<'_>) -> Result<Statx> {
+        next.stat_entry(&self.lower_entry(next, entry, EntryIntent::Find)?)
+    }
+
+    /// Checks the caller's permissions, like `faccessat` with `AT_EACCESS`.
+    fn access(&self, next, file: &File, access: Access) -> Result<()> {
+        next.access(&*self.lower(next, file, Intent::Inspect)?, access)
+    }
+
+    /// Returns the target of a symbolic link.
+    fn read_link(&self, next, file: &File) -> Result<CString> {
+        next.read_link(&*self.lower(next, file, Intent::Read)?)
+    }
+
+    /// Opens an existing regular file.
+    fn open(&self, next, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
+        next.open(&*self.lower(next, file, Intent::of_open(flags))?, flags)
+    }
+
+    /// Opens a directory for reading, locking and syncing.
+    fn open_directory(&self, next, directory: &File, flags: OFlags) -> Result<OwnedFd> {
+        next.open_directory(&*self.lower(next, directory, Intent::Read)?, flags)
+    }
+
+    /// Returns all entries of a directory in any order, including `.` and `..`. Returns `None` if they are
+    /// those that `getdents` reads from the open directory, which is cheaper. [`Next::entries`] covers both
+    /// cases.
+    fn list(&self, next, directory: &File) -> Result<Option<Vec<Listed>>> {
+        next.list(&*self.lower(next, directory, Intent::Read)?)
+    }
+
+    /// Returns the translation for names in change notifications about a directory, if it needs one. A layer
+    /// applies its own translation to the results of the next layer's.
+    fn name_map(&self, next, directory: &File) -> Result<Option<NameMap>> {
+        next.name_map(&*self.lower(next, directory, Intent::Inspect)?)
+    }
+
+    /// Creates and opens a regular file. Fails with `EEXIST` if the name exists, regardless of `flags`.
+    fn create(&self, next, entry: &Entry<'_>, flags: OFlags, mode: Mode) -> Result<(File, Box<dyn Handle>)> {
+        next.create(&self.lower_entry(next, entry, EntryIntent::Add)?, flags, mode)
+    }
+
+    /// Creates and opens a regular file without a name, like `O_TMPFILE`.
+    fn create_unnamed(&self, next, directory: &File, flags: OFlags, mode: Mode) -> Result<(File, Box<dyn Handle>)> {
+        next.create_unnamed(&*self.lower(next, directory, Intent::Change)?, flags, mode)
+    }
+
+    /// Creates a directory, symbolic link or special file.
+    fn make(&self, next, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
+        next.make(&self.lower_entry(next, entry, EntryIntent::Add)?, new)
+    }
+
+    /// Creates a hard link to `file`.
+    fn link(&self, next, file: &File, entry: &Entry<'_>) -> Result<()> {
+        let entry = self.lower_entry(next, entry, EntryIntent::Add)?;
+        next.link(&*self.lower(next, file, Intent::Change)?, &entry)
+    }
+
+    /// Removes a directory entry, like `unlinkat`.
+    fn remove(&self, next, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
+        next.remove(&self.lower_entry(next, entry, EntryIntent::Remove)?, flags)
+    }
+
+    /// Renames or exchanges directory entries, like `renameat2`.
+    fn rename(&self, next, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        let from = self.lower_entry(next, from, EntryIntent::Remove)?;
+        next.rename(&from, &self.lower_entry(next, to, EntryIntent::Replace)?, flags)
+    }
+
+    /// Changes a file's size, owner, mode or times.
+    fn set_attribute(&self, next, file: &File, attribute: Attribute<'_>) -> Result<()> {
+        next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
+    }
+
+    /// Reads an extended attribute and returns its size. An empty buffer only queries the size.
+    fn get_xattr(&self, next, file: &File, name: &CStr, value: &mut [u8]) -> Result<usize> {
+        next.get_xattr(&*self.lower(next, file, Intent::Inspect)?, name, value)
+    }
+
+    /// Reads the names of the extended attributes and returns their size. An empty buffer only queries the
+    /// size.
+    fn list_xattrs(&self, next, file: &File, names: &mut [u8]) -> Result<usize> {
+        next.list_xattrs(&*self.lower(next, file, Intent::Inspect)?, names)
+    }
+
+    /// Creates or replaces an extended attribute, like `lsetxattr`.
+    fn set_xattr(&self, next, file: &File, name: &CStr, value: &[u8], flags: XattrFlags) -> Result<()> {
+        next.set_xattr(&*self.lower(next, file, Intent::Change)?, name, value, flags)
+    }
+
+    /// Removes an extended attribute, like `lremovexattr`.
+    fn remove_xattr(&self, next, file: &File, name: &CStr) -> Result<()> {
+        next.remove_xattr(&*self.lower(next, file, Intent::Change)?, name)
+    }
+
+    /// Returns an `O_PATH` descriptor for access that bypasses the layers, such as opening a FIFO or setting
+    /// inode flags. A layer must refuse if such access with `intent` would defeat it.
+    fn expose(&self, next, file: &File, intent: Intent) -> Result<OwnedFd> {
+        next.expose(&*self.lower(next, file, intent)?, intent)
+    }
+
+    /// Announces that the calling guest has executed a program. `arguments` are separated by NUL bytes.
+    fn executed(&self, next, arguments: &[u8]) {
+        next.executed(arguments);
+    }
+
+    /// Announces that the calling guest has exited, before any process at home can learn of it.
+    fn exited(&self, next) {
+        next.exited();
+    }
+}
+
+impl Intent {
+    /// Returns whether an `open` with these flags reads or changes the file.
+    pub fn of_open(flags: OFlags) -> Self {
+        match flags.intersects(OFlags::RWMODE | OFlags::TRUNC) {
+            true => Self::Change,
+            false => Self::Read,
+        }
+    }
+}

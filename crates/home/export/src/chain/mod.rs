@@ -1,0 +1,191 @@
+//! The chain of layers between the file service and home's file system.
+//!
+//! The file service decodes each request into calls of the [`Layer`] interface. They pass through a session's
+//! layers in the order of their [`Level`], and become system calls at the end. Without layers, the system
+//! calls are made directly.
+//!
+//! Inode IDs, handles, caching, prefetching, locks and write-behind stay in the file service, above all
+//! layers. A layer that only checks or observes requests passes files on as they are. One that redirects or
+//! translates them returns its own [`Object`] and [`Handle`] types for the paths that it covers.
+
+mod host;
+mod layer;
+mod objects;
+mod resolve;
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use rustix::fs::{Dir, OFlags};
+use rustix::io::Errno;
+
+use crate::files::credentials::Credentials;
+use crate::files::layered::Peers;
+pub use host::host_file;
+pub use layer::Layer;
+pub use objects::{
+    Attribute, Contents, Entry, EntryIntent, File, Handle, Intent, Listed, NameMap, NewFile, Object,
+};
+
+/// The result of a file operation. An error is returned to the guest.
+pub type Result<T> = std::result::Result<T, Errno>;
+
+/// A bit that a layer can set in `stx_mnt_id` to present a hard link as a separate inode, as a bind mount
+/// would.
+pub const SEPARATE_MOUNT: u64 = 1 << 63;
+
+/// A layer's position in a chain. Requests pass through the levels in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Records requests as guests make them. This disables prefetching, so that the first use of each file
+    /// reaches home.
+    Observe,
+    /// Decides which files exist for guests.
+    Visibility,
+    /// Decides which files guests may change.
+    Permission,
+    /// Translates names and contents.
+    Translate,
+    /// Decides where changes are stored.
+    Store,
+    /// Records requests as they reach home's file system.
+    Journal,
+}
+
+/// An ordered list of layers. Clones share the layers.
+#[derive(Debug, Clone, Default)]
+pub struct Chain {
+    layers: Vec<(Level, Arc<dyn Layer>)>,
+    pub(crate) peers: Arc<Peers>,
+}
+
+impl Chain {
+    /// Adds a layer below those that already have this level.
+    pub fn register(&mut self, level: Level, layer: Arc<dyn Layer>) {
+        let index = self.layers.partition_point(|(other, _)| *other <= level);
+        self.layers.insert(index, (level, layer));
+    }
+
+    /// Returns a reference to the chain that does not keep its layers alive.
+    pub fn downgrade(&self) -> WeakChain {
+        WeakChain {
+            layers: self
+                .layers
+                .iter()
+                .map(|(level, layer)| (*level, Arc::downgrade(layer)))
+                .collect(),
+            peers: Arc::downgrade(&self.peers),
+        }
+    }
+
+    /// Returns the entry point for operations that are made on behalf of no guest.
+    pub fn top(&self) -> Next<'_> {
+        Next {
+            layers: &self.layers,
+            ..Next::HOST
+        }
+    }
+
+    pub(crate) fn enter<'a>(&'a self, pid: u32, credentials: &'a Credentials) -> Next<'a> {
+        Next {
+            layers: &self.layers,
+            pid,
+            credentials: Some(credentials),
+        }
+    }
+
+    pub(crate) fn has(&self, level: Level) -> bool {
+        self.layers.iter().any(|(other, _)| *other == level)
+    }
+
+    /// Returns true if files may be stored under other names or with other contents than guests see.
+    pub(crate) fn redirects(&self) -> bool {
+        self.has(Level::Translate) || self.has(Level::Store)
+    }
+
+    /// Returns true if guests see home's files as they are, because the layers only record requests.
+    pub(crate) fn is_transparent(&self) -> bool {
+        self.layers
+            .iter()
+            .all(|(level, _)| matches!(level, Level::Observe | Level::Journal))
+    }
+}
+
+/// A non-owning reference to a [`Chain`].
+#[derive(Debug)]
+pub struct WeakChain {
+    layers: Vec<(Level, Weak<dyn Layer>)>,
+    peers: Weak<Peers>,
+}
+
+impl WeakChain {
+    /// Returns the chain, unless all of its clones have been dropped.
+    pub fn upgrade(&self) -> Option<Chain> {
+        let layers = self
+            .layers
+            .iter()
+            .map(|(level, layer)| Some((*level, layer.upgrade()?)));
+        Some(Chain {
+            layers: layers.collect::<Option<_>>()?,
+            peers: self.peers.upgrade()?,
+        })
+    }
+}
+
+/// The remaining layers of a chain, ending in home's file system, together with the caller of a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Next<'a> {
+    layers: &'a [(Level, Arc<dyn Layer>)],
+    pid: u32,
+    credentials: Option<&'a Credentials>,
+}
+
+impl Next<'_> {
+    /// Home's file system without any layers.
+    pub const HOST: Next<'static> = Next {
+        layers: &[],
+        pid: 0,
+        credentials: None,
+    };
+
+    /// Returns the pid of the guest that made the request, as the node reports it. Returns 0 for prefetching
+    /// and the file service's own bookkeeping.
+    pub fn pid(self) -> u32 {
+        self.pid
+    }
+
+    /// Runs `work` with the file service's credentials instead of the guest's. They differ only if the
+    /// service runs as root.
+    pub fn as_service<T>(self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        match self.credentials {
+            Some(credentials) => credentials.as_service(work),
+            None => work(),
+        }
+    }
+
+    /// Returns the absolute path of a directory entry.
+    pub fn entry_path(self, entry: &Entry<'_>) -> Result<PathBuf> {
+        let mut path = self.path(&entry.directory)?;
+        path.push(OsStr::from_bytes(entry.name.to_bytes()));
+        Ok(path)
+    }
+
+    /// Returns all entries of a directory, including `.` and `..`. Preserves its atime where permitted.
+    pub fn entries(self, directory: &File) -> Result<Vec<Listed>> {
+        if let Some(entries) = self.list(directory)? {
+            return Ok(entries);
+        }
+        let open = match self.open_directory(directory, OFlags::NOATIME) {
+            Err(Errno::PERM) => self.open_directory(directory, OFlags::empty())?,
+            open => open?,
+        };
+        let listed = |entry: rustix::fs::DirEntry| Listed {
+            name: entry.file_name().to_owned(),
+            inode: entry.ino(),
+            kind: entry.file_type(),
+        };
+        Dir::new(open)?.map(|entry| entry.map(listed)).collect()
+    }
+}

@@ -1,0 +1,163 @@
+//! The values that layers exchange: files, open files, directory entries and attribute changes.
+
+use std::any::Any;
+use std::borrow::Cow;
+use std::ffi::{CStr, CString};
+use std::fmt::Debug;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use rustix::fs::{Dev, FallocateFlags, FileType, Gid, Mode, Timestamps, Uid};
+
+use super::Result;
+
+/// A reference to a file of any type, comparable to an `O_PATH` descriptor. It stays valid after a rename or
+/// unlink.
+///
+/// The file service may drop it and look the file up again, so several can exist for one file. A layer that
+/// keeps state for a file must share it among them.
+pub type File = Arc<dyn Object>;
+
+/// A layer's representation of a file. `as_fd` returns an `O_PATH` descriptor of the file at home that
+/// currently stores it, which the file service watches for changes.
+pub trait Object: AsFd + Any + Debug + Send + Sync {
+    /// Returns the original of a file that a layer has copied, or of a directory that it merges with other
+    /// entries. The file service also watches a directory's original.
+    fn origin(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
+}
+
+impl dyn Object {
+    /// Returns the file as a `T`, which is how a layer recognizes the files that it has wrapped.
+    pub fn downcast<T: Object>(&self) -> Option<&T> {
+        (self as &dyn Any).downcast_ref()
+    }
+}
+
+/// An open regular file. `as_fd` returns the open file at home that currently stores its data.
+pub trait Handle: AsFd + Debug + Send + Sync {
+    /// Returns the translation of the file's data, if guests see other bytes than those stored. Such data is
+    /// never hashed or offered to a node's on-disk cache.
+    fn contents(&self) -> Option<&dyn Contents> {
+        None
+    }
+
+    /// Returns true if `as_fd` will always return the same descriptor, so that a node on the home machine
+    /// may read from it directly.
+    fn is_fixed(&self) -> bool {
+        false
+    }
+
+    /// Returns the open file on which locks are taken.
+    fn lockable(&self) -> Result<BorrowedFd<'_>> {
+        Ok(self.as_fd())
+    }
+}
+
+impl Handle for OwnedFd {
+    fn is_fixed(&self) -> bool {
+        true
+    }
+}
+
+/// The data of an open file that a layer translates. Methods are called concurrently; the file service has
+/// checked the access mode.
+pub trait Contents {
+    /// Reads at `offset`. Returns the number of bytes, which is 0 at the end of the file.
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
+
+    /// Writes at `offset`, or appends if it is `None`. Returns the number of bytes written.
+    fn write(&self, data: &[u8], offset: Option<u64>) -> Result<usize>;
+
+    /// Returns the file size that guests see.
+    fn size(&self) -> Result<u64>;
+
+    /// Truncates or extends the file, like `ftruncate`.
+    fn set_size(&self, size: u64) -> Result<()>;
+
+    /// Allocates or deallocates a range, like `fallocate`.
+    fn allocate(&self, mode: FallocateFlags, offset: u64, length: u64) -> Result<()>;
+}
+
+/// A name in a directory, which need not exist. It is a single path component other than `.` and `..`.
+#[derive(Debug, Clone)]
+pub struct Entry<'a> {
+    /// The directory that contains the name.
+    pub directory: Cow<'a, File>,
+    /// The last component of the path.
+    pub name: Cow<'a, CStr>,
+}
+
+impl<'a> Entry<'a> {
+    /// Creates an entry that borrows its directory and name.
+    pub fn new(directory: &'a File, name: &'a CStr) -> Self {
+        Self {
+            directory: Cow::Borrowed(directory),
+            name: Cow::Borrowed(name),
+        }
+    }
+}
+
+/// One item of a directory listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listed {
+    /// The entry's name, which may be `.` or `..`.
+    pub name: CString,
+    /// The inode number, as in `d_ino`.
+    pub inode: u64,
+    /// The file type, as in `d_type`.
+    pub kind: FileType,
+}
+
+/// Translates a name stored in a directory at home into the name that guests see, or `None` if they see none.
+/// It is called for change notifications with a global lock held, and must not block.
+pub type NameMap = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
+
+/// What a request is about to do with a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// Read its metadata or, for a directory, look up a name.
+    Inspect,
+    /// Read its data, listing or link target.
+    Read,
+    /// Change its data, metadata or, for a directory, entries.
+    Change,
+}
+
+/// What a request is about to do with a directory entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryIntent {
+    /// Look it up.
+    Find,
+    /// Create it, or fail if it exists.
+    Add,
+    /// Unlink it, or rename it to another name.
+    Remove,
+    /// Rename another entry to it.
+    Replace,
+}
+
+/// A file to create without opening it. The calling thread has the guest's umask.
+#[derive(Debug, Clone, Copy)]
+pub enum NewFile<'a> {
+    /// A directory, as for `mkdir`.
+    Directory(Mode),
+    /// A symbolic link with this target.
+    Symlink(&'a CStr),
+    /// A FIFO, socket, device or empty regular file, as for `mknod`.
+    Special(FileType, Mode, Dev),
+}
+
+/// A change to a file's metadata.
+#[derive(Debug, Clone, Copy)]
+pub enum Attribute<'a> {
+    /// `truncate` by path. `ftruncate` acts on the [`Handle`] instead.
+    Size(u64),
+    /// `chown`; `None` leaves an ID unchanged.
+    Owner(Option<Uid>, Option<Gid>),
+    /// `chmod`.
+    Mode(Mode),
+    /// `utimensat`.
+    Times(&'a Timestamps),
+}

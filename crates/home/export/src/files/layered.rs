@@ -1,0 +1,150 @@
+//! Connects the file service to its chain of layers, and to the other sessions that share the chain.
+
+use std::ffi::CStr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+
+use afield_abi::fuse::ROOT_INODE;
+use afield_link::invalidation::Change;
+use rustix::io::Errno;
+
+use super::inodes::{Identity, InodeTable, stat_descriptor};
+use super::{FileService, Result};
+use crate::chain::{File, Intent, Level, Next};
+use crate::coherence::InodeAccess;
+
+/// The inode tables of the sessions that share a chain: one for each node on which a job runs.
+#[derive(Debug, Default)]
+pub(crate) struct Peers(RwLock<Vec<Weak<InodeTable>>>);
+
+impl Peers {
+    pub(super) fn add(&self, table: &Arc<InodeTable>) {
+        let mut tables = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        tables.retain(|table| table.strong_count() > 0);
+        tables.push(Arc::downgrade(table));
+    }
+
+    fn all(&self) -> Vec<Arc<InodeTable>> {
+        let tables = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        tables.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+impl FileService {
+    /// Returns the top of the chain for a request of guest `pid`.
+    pub fn layers_for(&self, pid: u32) -> Next<'_> {
+        self.inodes.chain.enter(pid, &self.credentials)
+    }
+
+    /// Returns the top of the chain for the service's own bookkeeping.
+    pub(super) fn layers(&self) -> Next<'_> {
+        self.layers_for(0)
+    }
+
+    /// Resolves an absolute path as guest `pid` sees it. `follow` applies to a symbolic link at its end.
+    pub fn resolve(&self, pid: u32, path: &[u8], follow: bool) -> Result<File> {
+        self.layers_for(pid)
+            .resolve(&self.descriptor(ROOT_INODE)?.file, path, follow)
+    }
+
+    /// Returns an `O_PATH` descriptor of an inode for the deputy of guest `pid`, if the layers allow direct
+    /// access with this intent.
+    pub fn expose(&self, pid: u32, node: u64, intent: Intent) -> std::result::Result<OwnedFd, i32> {
+        let expose = || self.layers_for(pid).expose(&self.descriptor(node)?.file, intent);
+        let descriptor = expose().map_err(Errno::raw_os_error)?;
+        if intent == Intent::Change {
+            // A layer may have copied the file, and the deputy's writes to the copy must be noticed.
+            self.cacheability_by_id(node);
+            self.notify_peers(node, None);
+        }
+        Ok(descriptor)
+    }
+
+    /// Returns true if the layers may be hiding `name` in a watched directory.
+    pub(super) fn is_hidden(&self, directory: u64, name: &[u8]) -> bool {
+        self.inodes
+            .name_map(directory)
+            .is_some_and(|map| map(name).is_none())
+    }
+
+    /// Returns true if the layers hide any entry of a watched directory.
+    pub(super) fn hides_entries(&self, directory: u64) -> bool {
+        let stored = || Next::HOST.entries(&self.descriptor(directory)?.file);
+        self.inodes.chain.has(Level::Visibility)
+            && stored().is_ok_and(|entries| {
+                entries
+                    .iter()
+                    .any(|entry| self.is_hidden(directory, entry.name.to_bytes()))
+            })
+    }
+
+    /// Finds the file that a layer stores in `backing`, among those that the chain's sessions are using.
+    pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
+        let chain = &self.inodes.chain;
+        if !chain.redirects() {
+            return None;
+        }
+        let wanted = Identity::of(&stat_descriptor(backing).ok()?);
+        chain.peers.all().iter().find_map(|table| {
+            let same = table.find(&wanted).and_then(|node| node.resident());
+            let found = same.or_else(|| {
+                let mut files = table.residents(wanted.kind).into_iter();
+                files.find(|file| stat_descriptor(file).is_ok_and(|stat| Identity::of(&stat) == wanted))
+            });
+            found.map(|found| found.file.clone())
+        })
+    }
+
+    /// Describes the file that a layer stores in `backing`. Returns `None` if guests see `backing` itself.
+    pub fn shown_as(&self, backing: impl AsFd) -> Option<ShownFile> {
+        let (layers, file) = (self.layers(), self.stored_in(backing)?);
+        let (path, stat) = (layers.path(&file).ok()?, layers.stat(&file).ok()?);
+        let named = self
+            .resolve(0, path.as_os_str().as_bytes(), false)
+            .and_then(|file| layers.stat(&file));
+        Some(ShownFile {
+            is_linked: named.is_ok_and(|named| Identity::of(&named) == Identity::of(&stat)),
+            inode: self.attributes(&stat).inode,
+            path,
+        })
+    }
+
+    /// Reports a change to an inode, or to its entry `name`, to the other sessions that share the chain.
+    /// They may be watching only an original that a layer has left untouched.
+    pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
+        let chain = &self.inodes.chain;
+        if !chain.redirects() {
+            return;
+        }
+        let (Some(session), Ok(node)) = (&self.session, self.inodes.get(node)) else {
+            return;
+        };
+        for table in chain.peers.all() {
+            if !Arc::ptr_eq(&table, &self.inodes)
+                && let Some(theirs) = table.find(&node.identity)
+            {
+                let change = match name {
+                    Some(name) => Change::Name {
+                        directory: theirs.id,
+                        name: name.to_bytes(),
+                    },
+                    None => Change::Contents { inode: theirs.id },
+                };
+                session.notify_other(&*table, change);
+            }
+        }
+    }
+}
+
+/// How guests see a file that a layer stores under another name.
+#[derive(Debug)]
+pub struct ShownFile {
+    /// The file's current or last path.
+    pub path: PathBuf,
+    /// Whether `path` still leads to the file.
+    pub is_linked: bool,
+    /// The inode number that `stat` reports on the node.
+    pub inode: u64,
+}

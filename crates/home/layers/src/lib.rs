@@ -1,0 +1,51 @@
+//! The layers of home's file service.
+//!
+//! Each module has one implementation of [`Layer`](afield_export::chain::Layer), and a function `register`
+//! that adds it to a chain at its level if the view asks for it.
+
+mod audit;
+mod hide;
+mod read_only;
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use afield_export::chain::{Chain, Next, Result, WeakChain};
+use afield_view::{Access, Guard, View};
+use rustix::io::Errno;
+
+/// Builds the chain for a session with the view of `guard`. It is empty if the view has no file layers.
+pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
+    let mut chain = shared_layers(guard.view())?;
+    hide::register(&mut chain, guard);
+    read_only::register(&mut chain, guard);
+    Ok(chain)
+}
+
+/// Returns the layers that keep state. All sessions with one view share them, so that a job can use several
+/// nodes.
+fn shared_layers(view: &View) -> io::Result<Chain> {
+    static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
+    let mut in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+    in_use.retain(|(_, chain)| chain.upgrade().is_some());
+    let known = in_use.iter().find(|(other, _)| other == view);
+    if let Some(chain) = known.and_then(|(_, chain)| chain.upgrade()) {
+        return Ok(chain);
+    }
+    let mut chain = Chain::default();
+    audit::register(&mut chain, view)?;
+    in_use.push((view.clone(), chain.downgrade()));
+    Ok(chain)
+}
+
+/// Checks that a request may have `wanted` access to `path`. A denial is reported only if a guest made the
+/// request.
+fn check(guard: &Guard, next: Next<'_>, path: &Path, wanted: Access) -> Result<()> {
+    match next.pid() {
+        0 if guard.access(path) >= wanted => Ok(()),
+        0 if wanted == Access::Write => Err(Errno::ROFS),
+        0 => Err(Errno::NOENT),
+        _ => guard.check(path, wanted).map_err(Errno::from_raw_os_error),
+    }
+}

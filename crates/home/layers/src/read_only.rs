@@ -1,0 +1,183 @@
+//! Refuses changes outside the writable paths: `--read-only`, hidden files, and a restricted node's grant.
+//!
+//! Rules apply to paths, so no request may carry a file from one rule to another. A hard link needs write
+//! access at both ends, and a directory that contains a protected path cannot be renamed or replaced.
+
+use std::borrow::Cow;
+use std::ffi::CStr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use afield_export::chain::{
+    Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, NewFile, Next, Result,
+    SEPARATE_MOUNT,
+};
+use afield_view::{Access, Guard};
+use rustix::fs::{self, FileType, Mode, OFlags, RenameFlags, Statx, XattrFlags};
+use rustix::io::Errno;
+
+use crate::check;
+
+pub(crate) fn register(chain: &mut Chain, guard: &Arc<Guard>) {
+    if guard.view().limits_paths() {
+        chain.register(
+            Level::Permission,
+            Arc::new(ReadOnly {
+                guard: Arc::clone(guard),
+            }),
+        );
+    }
+}
+
+#[derive(Debug)]
+struct ReadOnly {
+    guard: Arc<Guard>,
+}
+
+fn is_directory(stat: &Statx) -> bool {
+    FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Directory
+}
+
+impl ReadOnly {
+    /// Presents the read-only names of a file as another inode than its writable names. Otherwise the name
+    /// that was looked up first would decide for all.
+    fn separate(&self, mut stat: Statx, path: impl FnOnce() -> Result<PathBuf>) -> Result<Statx> {
+        if stat.stx_nlink > 1 && !is_directory(&stat) && self.guard.access(&path()?) < Access::Write {
+            stat.stx_mnt_id |= SEPARATE_MOUNT;
+        }
+        Ok(stat)
+    }
+
+    /// Refuses to let a restricted node leave a program that lends the user's privileges to others.
+    fn refuse_privilege(&self, is_privileged: bool) -> Result<()> {
+        match is_privileged && !self.guard.view().restrictions.is_empty() {
+            true => Err(Errno::PERM),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks an entry that is about to lead to other files than before, as must all paths below it.
+    fn check_tree(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
+        self.guard
+            .check_rename(&next.entry_path(entry)?)
+            .map_err(Errno::from_raw_os_error)
+    }
+}
+
+const SET_ID: Mode = Mode::SUID.union(Mode::SGID);
+
+impl Layer for ReadOnly {
+    fn lower<'a>(&self, next: Next<'_>, file: &'a File, intent: Intent) -> Result<Cow<'a, File>> {
+        if intent == Intent::Change {
+            check(&self.guard, next, &next.path(file)?, Access::Write)?;
+        }
+        Ok(Cow::Borrowed(file))
+    }
+
+    fn lower_entry<'a>(
+        &self,
+        next: Next<'_>,
+        entry: &'a Entry<'_>,
+        intent: EntryIntent,
+    ) -> Result<Entry<'a>> {
+        if intent != EntryIntent::Find {
+            let path = next.entry_path(entry)?;
+            // Linux reports an existing name first, and `mkdir -p` relies on that.
+            if intent == EntryIntent::Add
+                && matches!(self.guard.access(&path), Access::Traverse | Access::Read)
+                && next.stat_entry(entry).is_ok()
+            {
+                return Err(Errno::EXIST);
+            }
+            check(&self.guard, next, &path, Access::Write)?;
+        }
+        Ok(entry.clone())
+    }
+
+    fn stat(&self, next: Next<'_>, file: &File) -> Result<Statx> {
+        self.separate(next.stat(file)?, || next.path(file))
+    }
+
+    fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
+        self.separate(next.stat_entry(entry)?, || next.entry_path(entry))
+    }
+
+    fn access(&self, next: Next<'_>, file: &File, access: fs::Access) -> Result<()> {
+        next.access(file, access)?;
+        match access.contains(fs::Access::WRITE_OK) && self.guard.access(&next.path(file)?) < Access::Write {
+            true => Err(Errno::ROFS),
+            false => Ok(()),
+        }
+    }
+
+    fn create(
+        &self,
+        next: Next<'_>,
+        entry: &Entry<'_>,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        self.refuse_privilege(mode.intersects(SET_ID))?;
+        next.create(&self.lower_entry(next, entry, EntryIntent::Add)?, flags, mode)
+    }
+
+    fn create_unnamed(
+        &self,
+        next: Next<'_>,
+        directory: &File,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        self.refuse_privilege(mode.intersects(SET_ID))?;
+        next.create_unnamed(&*self.lower(next, directory, Intent::Change)?, flags, mode)
+    }
+
+    fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
+        let entry = self.lower_entry(next, entry, EntryIntent::Add)?;
+        match new {
+            // A device file would give access to a whole disk under a writable name.
+            NewFile::Special(FileType::BlockDevice | FileType::CharacterDevice, ..) => {
+                return Err(Errno::PERM);
+            }
+            NewFile::Special(_, mode, _) => self.refuse_privilege(mode.intersects(SET_ID))?,
+            NewFile::Symlink(_) => self.check_tree(next, &entry)?,
+            NewFile::Directory(_) => {}
+        }
+        next.make(&entry, new)
+    }
+
+    fn link(&self, next: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
+        let entry = self.lower_entry(next, entry, EntryIntent::Add)?;
+        self.check_tree(next, &entry)?;
+        match self.guard.access(&next.path(file)?) {
+            Access::Write => next.link(file, &entry),
+            // As between mounts, so that programs copy the file instead.
+            _ => Err(Errno::XDEV),
+        }
+    }
+
+    fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        self.check_tree(next, from)?;
+        self.check_tree(next, to)?;
+        next.rename(from, to, flags)
+    }
+
+    fn set_attribute(&self, next: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
+        if let Attribute::Mode(mode) = attribute {
+            self.refuse_privilege(mode.intersects(SET_ID) && !is_directory(&next.stat(file)?))?;
+        }
+        next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
+    }
+
+    fn set_xattr(
+        &self,
+        next: Next<'_>,
+        file: &File,
+        name: &CStr,
+        value: &[u8],
+        flags: XattrFlags,
+    ) -> Result<()> {
+        self.refuse_privilege(name == c"security.capability")?;
+        next.set_xattr(&*self.lower(next, file, Intent::Change)?, name, value, flags)
+    }
+}
