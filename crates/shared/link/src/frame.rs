@@ -69,6 +69,10 @@ pub enum Kind {
     /// Node to home: a [`wire::DirectMessage`](crate::wire::DirectMessage) for each mailbox message that a
     /// guest read without going through home. Precedes any later request from that guest.
     DirectMessages = 15,
+    /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
+    Compressed = 16,
+    /// Measures the link's rate. The peer's transport answers an even id with the next odd one.
+    Probe = 17,
 }
 
 impl Kind {
@@ -89,6 +93,8 @@ impl Kind {
             13 => Self::Streams,
             14 => Self::Memory,
             15 => Self::DirectMessages,
+            16 => Self::Compressed,
+            17 => Self::Probe,
             _ => return None,
         })
     }
@@ -106,6 +112,9 @@ pub enum FrameError {
     /// Reserved bytes are not zero.
     #[error("reserved bytes of a frame header are set")]
     Reserved,
+    /// A compressed payload does not match its header.
+    #[error("a compressed frame is damaged")]
+    Compression,
 }
 
 /// A validated frame header.

@@ -133,6 +133,8 @@ impl Session {
             Kind::DirectMessages => self.note_passed(&frame.payload)?,
             Kind::Hello
             | Kind::Welcome
+            | Kind::Compressed
+            | Kind::Probe
             | Kind::CallReply
             | Kind::FileReply
             | Kind::HandleReply

@@ -13,6 +13,7 @@
 //! authenticated, so an address change or a half-open connection does no harm. A session that stays
 //! disconnected for the grace period (`link.grace_seconds`) is dead on both sides.
 
+mod compression;
 mod handshake;
 mod maintenance;
 #[cfg(test)]
@@ -154,6 +155,7 @@ type OnEvent = Box<dyn FnMut(LinkEvent) + Send>;
 
 struct Inner {
     core: Core,
+    compression: compression::Policy,
     stream: Option<Arc<dyn ByteStream>>,
     /// Incremented whenever the connection is lost or replaced.
     generation: u64,
@@ -242,6 +244,7 @@ impl Carrier {
             shared: Arc::new(Shared {
                 inner: Mutex::new(Inner {
                     core: Core::new(limits, Time::ZERO),
+                    compression: compression::Policy::default(),
                     stream: None,
                     generation: 0,
                     blocked: false,
@@ -351,6 +354,11 @@ impl Carrier {
         parts: &[&[u8]],
         mut around: FrameHooks<'_>,
     ) -> Result<(), CarrierError> {
+        let compressed = self.compress(kind, id, parts);
+        let compressed = compressed.as_deref().map(|payload| [payload]);
+        let (kind, parts) = compressed
+            .as_ref()
+            .map_or((kind, parts), |parts| (Kind::Compressed, &parts[..]));
         let length = parts.iter().map(|part| part.len()).sum();
         if length >= BULK_BYTES_MIN {
             self.shared.poll_acknowledgements();
@@ -374,11 +382,30 @@ impl Carrier {
         if let Some(payload) = around.after() {
             inner.core.send(Class::Fence, Kind::Invalidate, 0, &[&payload])?;
         }
+        let traffic = inner.core.traffic();
+        if (kind == Kind::Compressed || compression::is_eligible(kind, length))
+            && let Some(id) = inner.compression.start_probe(self.shared.now(), length, &traffic)
+        {
+            inner.core.send(class, Kind::Probe, id, &[])?;
+        }
         self.shared.pump(&mut inner);
         if waited && inner.blocked && !inner.writer_is_polling {
             self.shared.wake();
         }
         Ok(())
+    }
+
+    /// Compresses a frame if that is likely to save time. No lock is held meanwhile.
+    fn compress(&self, kind: Kind, id: u64, parts: &[&[u8]]) -> Option<Vec<u8>> {
+        let length = parts.iter().map(|part| part.len()).sum();
+        if !compression::is_eligible(kind, length) || !self.shared.lock().compression.should_compress(length)
+        {
+            return None;
+        }
+        let (payload, cost) = compression::compress(kind, id, parts);
+        let compressed = payload.as_ref().map_or(length, Vec::len);
+        self.shared.lock().compression.record(length, compressed, cost);
+        payload
     }
 
     /// Sends the pending updates, such as cache invalidations, that would otherwise accompany the next frame.
@@ -440,11 +467,21 @@ impl Carrier {
     /// Returns the next frame that is already buffered, if any.
     fn take_frame(&self) -> Result<Option<Frame>, CarrierError> {
         let mut inner = self.shared.lock();
-        if let Some(frame) = inner.core.next_frame() {
+        while let Some(frame) = inner.core.next_frame() {
+            if frame.kind == Kind::Probe {
+                inner.handle_probe(frame.id, self.shared.now())?;
+            }
             // Consuming a frame may produce a credit update for the peer.
             self.shared.pump(&mut inner);
             self.shared.clear_arrived(&mut inner);
-            return Ok(Some(frame));
+            match frame.kind {
+                Kind::Probe => {}
+                Kind::Compressed => {
+                    drop(inner);
+                    return Ok(Some(compression::decompress(&frame.payload)?));
+                }
+                _ => return Ok(Some(frame)),
+            }
         }
         match &inner.close_reason {
             Some(over) => Err(over.clone().into()),
@@ -554,6 +591,17 @@ fn nonce() -> io::Result<Nonce> {
 }
 
 impl Inner {
+    fn handle_probe(&mut self, id: u64, now: Time) -> Result<(), FrameError> {
+        if id % 2 == 1 {
+            let (_, least) = self.core.round_trip().unwrap_or_default();
+            self.compression.finish_probe(now, id, least);
+        } else if self.close_reason.is_none() && self.core.has_capacity(Class::Ordered, 0) {
+            // A reader must not block on the send queue, so the probe stays unanswered if that is full.
+            self.core.send(Class::Ordered, Kind::Probe, id + 1, &[])?;
+        }
+        Ok(())
+    }
+
     fn queue_event(&mut self, event: LinkEvent) {
         if self.has_callback {
             self.events.push_back(event);

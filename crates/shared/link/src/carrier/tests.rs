@@ -21,6 +21,8 @@ struct RelayState {
     closed: AtomicBool,
     /// Connections stay open, but no data is forwarded.
     silent: AtomicBool,
+    /// Data is forwarded at 1 MB/s at most.
+    slow: AtomicBool,
     connections: AtomicUsize,
     passed_bytes: AtomicUsize,
 }
@@ -49,6 +51,9 @@ impl Relay {
                         while let Ok(count @ 1..) = from.read(&mut buffer) {
                             while shared.silent.load(Ordering::SeqCst) {
                                 std::thread::sleep(Duration::from_millis(1));
+                            }
+                            if shared.slow.load(Ordering::SeqCst) {
+                                std::thread::sleep(Duration::from_micros(count as u64));
                             }
                             if to.write_all(&buffer[..count]).is_err() {
                                 break;
@@ -304,4 +309,22 @@ fn wrong_secret_is_rejected() {
     exchange_once(&home, &node);
     assert_eq!(node.status().traffic.resumes, 0);
     home.shutdown();
+}
+
+#[test]
+fn file_data_is_compressed_on_a_slow_link() {
+    let (home, node, relay) = pair(&Limits::default());
+    relay.shared.slow.store(true, Ordering::SeqCst);
+    let text = "movq %rsp, %rbp\n".repeat(4096).into_bytes();
+    let mut sent = Vec::new();
+    for (id, kind) in (0..).zip([Kind::FileReply; 8].into_iter().chain([Kind::HandleReply])) {
+        let before = home.status().traffic.bytes_out;
+        home.write_frame(Class::Ordered, kind, id, &[&text]).unwrap();
+        let frame = node.read_frame(Some(Duration::from_secs(30))).unwrap();
+        assert!((frame.kind, frame.id, &frame.payload) == (kind, id, &text));
+        node.write_frame(Class::Ordered, Kind::File, id, &[]).unwrap();
+        assert_eq!(home.read_frame(Some(Duration::from_secs(30))).unwrap().id, id);
+        sent.push(home.status().traffic.bytes_out - before);
+    }
+    assert!(sent[0] > 65_536 && sent[7] < 1000 && sent[8] > 65_536, "{sent:?}");
 }

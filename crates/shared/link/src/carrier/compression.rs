@@ -1,0 +1,196 @@
+//! Compresses file data and memory pages while that takes less time than sending the bytes that it saves.
+//!
+//! The link's rate is measured end to end, because the socket's own statistics end at the first relay, such as
+//! ssh. Now and then a large frame is followed by a [`Kind::Probe`], which the peer echoes. Scheduling delays
+//! only make the link look slower, so the best recent sample counts.
+//!
+//! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
+//! eavesdropper has chosen, and the compressed length would then reveal them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Kind};
+use crate::resume::{Time, Traffic};
+
+const LEVEL: i32 = 1;
+const COMPRESSED_BYTES_MIN: usize = 1 << 10;
+
+/// The CPU time for compressing and decompressing, relative to that for compressing alone.
+const COST_FACTOR: f64 = 1.4;
+
+/// While compression does not pay, it is still tried on one byte in this many.
+const BACKOFF_MAX: usize = 256;
+
+/// Smaller frames cross the link too quickly for measuring its rate.
+const PROBED_BYTES_MIN: usize = 16 << 10;
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+const SAMPLES_MIN: usize = 2;
+const SAMPLES_MAX: usize = 64;
+
+/// A measurement of the link's rate that has been started.
+#[derive(Debug, Clone, Copy)]
+struct Probe {
+    sent: Time,
+    /// Size of the frame whose transfer is timed.
+    frame_bytes: usize,
+    /// Total number of bytes written to the connection when the measurement began.
+    bytes_out: u64,
+}
+
+/// Decides which outgoing frames to compress.
+#[derive(Debug, Default)]
+pub(super) struct Policy {
+    pending: Option<Probe>,
+    previous: Option<Probe>,
+    /// The frame id of the latest probe, which is even.
+    probe_id: u64,
+    /// Recent lower bounds of the link's rate, in bytes per second.
+    samples: VecDeque<f64>,
+    /// Number of bytes to send uncompressed before the next attempt.
+    skip_bytes: usize,
+    backoff: usize,
+}
+
+pub(super) fn is_eligible(kind: Kind, length: usize) -> bool {
+    length >= COMPRESSED_BYTES_MIN
+        && matches!(kind, Kind::File | Kind::FileReply | Kind::Prefetch | Kind::Memory)
+}
+
+impl Policy {
+    pub(super) fn should_compress(&mut self, length: usize) -> bool {
+        self.skip_bytes = self.skip_bytes.saturating_sub(length);
+        self.skip_bytes == 0 && self.samples.len() >= SAMPLES_MIN
+    }
+
+    /// Records that compressing `length` bytes to `compressed` bytes took `cost` of CPU time.
+    pub(super) fn record(&mut self, length: usize, compressed: usize, cost: Duration) {
+        let rate = self.samples.iter().copied().fold(0.0, f64::max);
+        let pays = length.saturating_sub(compressed) as f64 > rate * cost.as_secs_f64() * COST_FACTOR;
+        self.backoff = if pays {
+            0
+        } else {
+            (2 * self.backoff + 1).min(BACKOFF_MAX)
+        };
+        self.skip_bytes = length * self.backoff;
+    }
+
+    /// Starts timing the frame that was just queued, if a measurement is due. Returns the id of the probe to send.
+    pub(super) fn start_probe(&mut self, now: Time, frame_bytes: usize, traffic: &Traffic) -> Option<u64> {
+        let is_recent = |probe: Probe| self.samples.len() >= SAMPLES_MIN && now < probe.sent + PROBE_INTERVAL;
+        if frame_bytes < PROBED_BYTES_MIN
+            || self.pending.is_some_and(|probe| now < probe.sent + PROBE_TIMEOUT)
+            || self.previous.is_some_and(is_recent)
+        {
+            return None;
+        }
+        self.pending = Some(Probe {
+            sent: now,
+            frame_bytes,
+            bytes_out: traffic.bytes_out,
+        });
+        self.probe_id += 2;
+        Some(self.probe_id)
+    }
+
+    /// Completes a measurement of the link's rate. `round_trip` is the latency of the idle link.
+    pub(super) fn finish_probe(&mut self, now: Time, reply_id: u64, round_trip: Duration) {
+        let Some(probe) = self.pending.take_if(|_| reply_id == self.probe_id + 1) else {
+            return;
+        };
+        let elapsed = now.saturating_sub(probe.sent);
+        // A small difference between two latencies is mostly noise.
+        let transfer = elapsed.saturating_sub(round_trip).max(elapsed / 16);
+        let single = probe.frame_bytes as f64 / transfer.as_secs_f64();
+        // On a saturated link the frame waits behind others, and the total is the better bound.
+        let sustained = self.previous.replace(probe).map_or(0.0, |previous| {
+            (probe.bytes_out - previous.bytes_out) as f64 / now.saturating_sub(previous.sent).as_secs_f64()
+        });
+        self.samples.truncate(SAMPLES_MAX - 1);
+        self.samples.push_front(single.max(sustained));
+    }
+}
+
+/// Builds the payload of a [`Kind::Compressed`] frame, unless it would be no smaller than the original. Also
+/// returns the CPU time spent.
+pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>, Duration) {
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let (began, plain) = (cpu_time(), parts.concat());
+    let head = frame::encode_head(kind, id, plain.len()).ok();
+    let payload = head
+        .zip(zstd::bulk::compress(&plain, LEVEL).ok())
+        .filter(|(_, body)| HEADER_BYTES + body.len() < plain.len())
+        .map(|(head, body)| [&head[..], &body].concat());
+    (payload, cpu_time().saturating_sub(began))
+}
+
+/// Recovers the frame in the payload of a [`Kind::Compressed`] frame.
+pub(super) fn decompress(payload: &[u8]) -> Result<Frame, FrameError> {
+    let (head, body) = payload.split_first_chunk().ok_or(FrameError::Compression)?;
+    let frame::Head { kind, id, length } = frame::decode_head(head)?;
+    match zstd::bulk::decompress(body, length) {
+        Ok(payload) if payload.len() == length && is_eligible(kind, length) => {
+            Ok(Frame { kind, id, payload })
+        }
+        _ => Err(FrameError::Compression),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends 2,000 frames over a simulated link with a compressor of 400 MB/s, and counts the attempts to compress.
+    fn attempts(rate: f64, round_trip: Duration, ratio: usize) -> usize {
+        const LENGTH: usize = 256 << 10;
+        let (mut policy, mut now, mut traffic) = (Policy::default(), Time::ZERO, Traffic::default());
+        let send = |_: &u32| {
+            let compresses = policy.should_compress(LENGTH);
+            let bytes = if compresses { LENGTH / ratio } else { LENGTH };
+            if compresses {
+                policy.record(LENGTH, bytes, Duration::from_secs_f64(LENGTH as f64 / 400e6));
+            }
+            policy.start_probe(now, bytes, &traffic);
+            traffic.bytes_out += bytes as u64;
+            now += round_trip + Duration::from_secs_f64(bytes as f64 / rate);
+            policy.finish_probe(now, policy.probe_id + 1, round_trip);
+            compresses
+        };
+        (0..2000).filter(send).count()
+    }
+
+    #[test]
+    fn only_compressible_data_on_slow_links_is_compressed() {
+        let (near, far) = (Duration::from_micros(200), Duration::from_millis(20));
+        assert_eq!(attempts(12e6, far, 3), 2000 - SAMPLES_MIN);
+        assert_eq!(attempts(117e6, near, 3), 2000 - SAMPLES_MIN);
+        assert!(attempts(1200e6, near, 7) < 20);
+        assert!(attempts(12e6, far, 1) < 20);
+    }
+
+    #[test]
+    fn damaged_payloads_never_exceed_their_stated_length() {
+        let text: String = (0..2000)
+            .map(|number| format!("movl ${number}, %eax\n"))
+            .collect();
+        let payload = compress(Kind::File, 7, &[b"head", text.as_bytes()]).0.unwrap();
+        let frame = decompress(&payload).unwrap();
+        assert_eq!((frame.kind, frame.id), (Kind::File, 7));
+        assert_eq!(frame.payload, format!("head{text}").as_bytes());
+        let mut seed = 1_u32;
+        for at in 0..payload.len() {
+            assert!(decompress(&payload[..at]).is_err());
+            seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            let mut damaged = payload.clone();
+            damaged[at] = (seed >> 24) as u8;
+            assert!(
+                decompress(&damaged)
+                    .ok()
+                    .is_none_or(|other| other.payload.len() == frame.payload.len())
+            );
+        }
+    }
+}
