@@ -290,6 +290,27 @@ impl Node for StubPeer {
         Ok(())
     }
 
+    fn next_round(&self, _: u32, _: u64, _: u64, _: Answer<Result<Option<u64>, String>>) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn swap(
+        &self,
+        _: u32,
+        _: afield_link::migration::SwapStep,
+        _: Answer<Result<(), String>>,
+    ) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn pause(&self, _: u64, _: Vec<u32>) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn unpause(&self, _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
     fn round(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), ()> {
         answer.send(&Ok(())).map_err(|_| ())
     }
@@ -437,6 +458,10 @@ impl Home for StubPeer {
     }
 
     fn notice(&self, _: u32, _: String) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn evict(&self, _: u32, _: u64, _: Answer<Result<(), String>>) -> Result<(), ()> {
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
 
-use crate::admission::{Limits, Quota, resident_bytes};
+use crate::admission::{Limits, Quota, bytes_at_most, resident_bytes};
 
 /// Maximum age of the previous CPU time sample for it to serve as the start of a load measurement. The
 /// minimum age is [`SPAN_MIN`].
@@ -135,7 +135,7 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuS
         let resident = guests
             .leaders()
             .into_iter()
-            .map(|(_, leader)| resident_bytes(leader));
+            .map(|(_, leader)| bytes_at_most(leader));
         memory_total = memory_total.min(most);
         memory_free = memory_free.min(most.saturating_sub(resident.sum()));
     }

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use afield_intercept::{SupervisorState, circuits};
 use afield_link::control::{GuestUsage, Load, MailSocket, Node, Statistics};
-use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
 use afield_mount::fs::handles::ReadinessSample;
 use afield_rpc::Answer;
-use afield_trace::{Order, Session as _, Tracer};
+use afield_trace::{Order, Pause, Session as _, Tracer};
 use serde::Serialize;
 use tracing::debug;
 
@@ -191,6 +191,36 @@ impl Node for Server {
 
     fn round(&self, pid: u32, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
         self.moves.step(pid, Step::Round(answer));
+        Ok(())
+    }
+
+    fn next_round(
+        &self,
+        pid: u32,
+        least: u64,
+        most: u64,
+        answer: Answer<Result<Option<u64>, String>>,
+    ) -> Result<(), SessionError> {
+        self.moves.step(pid, Step::NextRound(least..=most, answer));
+        Ok(())
+    }
+
+    fn swap(&self, pid: u32, step: SwapStep, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
+        self.moves.step(pid, Step::Swap(step, answer));
+        Ok(())
+    }
+
+    fn pause(&self, id: u64, pids: Vec<u32>) -> Result<(), SessionError> {
+        let pause = Box::new(move |tracer: &mut Tracer| tracer.pause(Pause::Home(id), &pids));
+        self.supervisor.tracer.send(Order::Do(afield_trace::Task(pause)));
+        Ok(())
+    }
+
+    fn unpause(&self, id: u64) -> Result<(), SessionError> {
+        let unpause = Box::new(move |tracer: &mut Tracer| tracer.unpause(Pause::Home(id)));
+        self.supervisor
+            .tracer
+            .send(Order::Do(afield_trace::Task(unpause)));
         Ok(())
     }
 

@@ -309,10 +309,11 @@ fn serve_sandbox(
     }
     if let Some(most_bytes) = limits.memory_bytes {
         mount.files.home.limit_files.limit_memory(most_bytes);
-        let watching = Arc::clone(&mount);
-        start("memory limit", move || {
-            admission::watch_memory(&watching, most_bytes)
-        })?;
+    }
+    // The embedded node has home's memory, so nothing is gained by moving its guests home.
+    if terms.key.is_some() {
+        let (watching, limit) = (Arc::clone(&supervisor), limits.memory_bytes);
+        start("memory limit", move || admission::watch_memory(&watching, limit))?;
     }
     let (tracer, around) = (Arc::clone(&supervisor.tracer), Arc::clone(&supervisor));
     let seats = quota.clone();

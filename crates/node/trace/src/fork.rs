@@ -318,6 +318,7 @@ impl Tracer {
                 let process = super::Process {
                     executed: true,
                     held: born.held,
+                    pauses: parent.map(|parent| parent.pauses.clone()).unwrap_or_default(),
                     reads_stop: parent.is_some_and(|parent| parent.reads_stop),
                     writes_stop: parent.is_some_and(|parent| parent.writes_stop),
                     watches: parent.map(|parent| parent.watches).unwrap_or_default(),
@@ -327,6 +328,9 @@ impl Tracer {
                 };
                 if let Some(parent) = parent {
                     parent.exempt.inherit(child);
+                }
+                if !process.pauses.is_empty() {
+                    self.pausing.insert(home_pid);
                 }
                 self.processes.insert(home_pid, process);
             }

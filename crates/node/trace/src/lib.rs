@@ -28,6 +28,7 @@ mod open_retry;
 mod orders;
 mod parent_death;
 mod partial_writes;
+mod pause;
 mod precopy;
 mod quiesce;
 mod received_paths;
@@ -62,6 +63,7 @@ pub use injected::{BlockedThread, OnInjected};
 pub use migration::CaptureError;
 use migration::MigrationState;
 pub use orders::{CallAnswer, Order, Orders, Task};
+pub use pause::Pause;
 pub use precopy::PrecopyState;
 pub use quiesce::{InjectedCall, OnQuiesced};
 pub use received_paths::Received;
@@ -180,6 +182,8 @@ enum PendingOperation {
 struct Process {
     /// The process is paused for a job-control stop.
     held: bool,
+    /// The reasons, other than job control, for which the process is paused.
+    pauses: Vec<Pause>,
     /// The process has executed its program. An earlier exit is not reported as a guest's exit.
     executed: bool,
     /// The new guest has reached its first `execve`, so only the tracer can still tell home whether it
@@ -267,6 +271,8 @@ pub struct Tracer {
     is_invalidating: bool,
     /// Guests that are quiesced or being quiesced.
     quiesced: HashSet<u32>,
+    /// Paused guests whose threads have yet to be interrupted.
+    pausing: HashSet<u32>,
     quiesce_request: Option<quiesce::QuiesceRequest>,
 }
 
@@ -296,6 +302,7 @@ impl Tracer {
             frozen: false,
             is_invalidating: false,
             quiesced: HashSet::new(),
+            pausing: HashSet::new(),
             quiesce_request: None,
         }
     }
@@ -332,6 +339,7 @@ impl Tracer {
             }
             self.check_timers();
             self.check_frozen();
+            self.check_pausing();
             self.check_quiesced();
             self.check_attached();
         }

@@ -136,7 +136,7 @@ impl Tracer {
     }
 
     /// Stops all of a guest's threads, except `but`, before they return to user mode.
-    fn stop(&mut self, pid: u32, but: Option<i32>) {
+    pub(super) fn stop(&mut self, pid: u32, but: Option<i32>) {
         let threads = self.threads.iter_mut();
         let stopped: Vec<i32> = threads
             .filter(|(tid, thread)| thread.pid == pid && Some(**tid) != but && thread.can_be_stopped())
@@ -162,7 +162,8 @@ impl Tracer {
             let is_wanted = thread.attached.is_some()
                 || thread.dying
                 || matches!(thread.cpu_request, crate::cpu::CpuRequest::Pending(_))
-                || self.is_quiescing(thread.pid);
+                || self.is_quiescing(thread.pid)
+                || self.is_paused(thread.pid);
             is_wanted && !self.is_vfork_child(thread.pid)
         })
     }

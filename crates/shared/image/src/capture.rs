@@ -91,6 +91,13 @@ pub fn call_once(tid: i32, call: Call) -> Result<(i64, i32), Error> {
     made.map(|(result, was_stopped)| (result, if was_stopped { libc::SIGSTOP } else { 0 }))
 }
 
+/// Makes a stopped thread restart its system call if only the stop made that call fail with `EINTR`.
+pub(crate) fn hide_stop(tid: i32) -> Result<(), Error> {
+    let registers = ptrace::registers(tid).step("registers")?;
+    let interrupted = !registers.is_native() || has_handler_waiting(tid, &procfs::status(tid)?)?;
+    ptrace::set_registers(tid, &waits::resume_registers(&registers, interrupted)).step("registers")
+}
+
 fn has_handler_waiting(tid: i32, status: &Status) -> Result<bool, Error> {
     let deliverable = status.caught & !ptrace::blocked(tid).step("blocked signals")?;
     let waits = |signal: &Signal| deliverable & 1 << ((signal.number() - 1) & 63) != 0;

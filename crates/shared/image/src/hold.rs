@@ -102,6 +102,14 @@ impl StoppedProcess {
         }
     }
 
+    /// Keeps calls such as `epoll_wait` from failing because of the stop. A capture does this too.
+    pub fn hide_stop(&self) {
+        for thread in &self.threads {
+            // This fails only if the thread has been killed.
+            let _ = crate::capture::hide_stop(thread.outer);
+        }
+    }
+
     /// Detaches from all threads, which resumes them.
     pub fn release(&self) {
         for thread in &self.threads {

@@ -99,6 +99,20 @@ pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) ->
     Ok(())
 }
 
+/// Returns the pages in `span` that were written since they were last write-protected, and protects them.
+pub(crate) fn take_written(pagemap: &File, span: Span) -> io::Result<Vec<Span>> {
+    let (mut at, mut found) = (span.start, Vec::new());
+    while at < span.end {
+        at = scan(
+            pagemap,
+            Span { start: at, ..span },
+            PageSelection::Written,
+            &mut found,
+        )?;
+    }
+    Ok(found)
+}
+
 /// Returns whether the error means that the kernel lacks `PAGEMAP_SCAN` or a page category.
 fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::EINVAL))
@@ -338,13 +352,13 @@ const COUNT_BYTES: usize = 4;
 /// Builds a chunk of memory pages in place, by moving the pages that must be transferred to the start of the
 /// buffer.
 #[derive(Default)]
-struct ChunkBuilder {
-    spans: Vec<Span>,
+pub(crate) struct ChunkBuilder {
+    pub(crate) spans: Vec<Span>,
     length: usize,
 }
 
 impl ChunkBuilder {
-    fn add(&mut self, address: u64, page: std::ops::Range<usize>, bytes: &mut [u8]) {
+    pub(crate) fn add(&mut self, address: u64, page: std::ops::Range<usize>, bytes: &mut [u8]) {
         let end = address + PAGE_BYTES;
         match self.spans.last_mut() {
             Some(last) if last.end == address => last.end = end,
@@ -358,7 +372,7 @@ impl ChunkBuilder {
 
     /// Completes a chunk of memory pages by appending their address ranges and the number of ranges. Returns
     /// false if the chunk has no pages.
-    fn finish(self, bytes: &mut Vec<u8>) -> bool {
+    pub(crate) fn finish(self, bytes: &mut Vec<u8>) -> bool {
         if self.spans.is_empty() {
             return false;
         }

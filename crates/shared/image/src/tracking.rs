@@ -80,6 +80,44 @@ impl Tracking {
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)
     }
 
+    /// Returns the amount of memory that the next round would copy. The process may be running.
+    pub fn dirty_bytes(&self) -> io::Result<u64> {
+        let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
+        let filter = Filter {
+            flags: 0,
+            all: pagemap::TRACKED | pagemap::WRITTEN,
+            any: pagemap::PRESENT | pagemap::SWAPPED,
+            none: pagemap::FILE | pagemap::ZERO,
+        };
+        let mut bytes = 0;
+        for &span in &self.tracked {
+            bytes += pages::scan_all(&pagemap, span, filter)?
+                .iter()
+                .map(Span::length)
+                .sum::<u64>();
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the pages written since the previous round. All threads must be stopped outside system calls
+    /// during this call, but may run while the pages are read.
+    ///
+    /// # Errors
+    /// After an error some writes may go unreported, so the pre-copy must be discarded.
+    pub fn next_round(&mut self) -> io::Result<Pages> {
+        let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
+        let mut written = Vec::new();
+        for &span in &self.tracked {
+            written.extend(pages::take_written(&pagemap, span)?);
+        }
+        let wanted = |span| ScanRange {
+            span,
+            selection: PageSelection::All,
+            skip_zero_pages: false,
+        };
+        Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
+    }
+
     /// Returns the remaining pages once the process has been stopped and captured. Also records the populated
     /// ranges in `image`, because some pre-copied pages may have been released.
     pub fn finish(self, image: &mut Image) -> io::Result<Pages> {

@@ -13,7 +13,7 @@ use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
 use crate::frame::{FrameError, Kind};
-use crate::migration::{MovedGuest, Refusal};
+use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::secure::Fingerprint;
 use crate::sharing::{SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};
@@ -119,6 +119,21 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
+    /// Starts a further pre-copy round if between `least` and `most` bytes are dirty. Returns for how many
+    /// nanoseconds that paused the guest, or `None` if no round was started.
+    #[at_most_once]
+    #[later]
+    fn next_round(&self, pid: u32, least: u64, most: u64) -> Result<Option<u64>, String>;
+    /// Performs one step in moving a stopped guest's memory to home's disk or back.
+    #[at_most_once]
+    #[later]
+    fn swap(&self, pid: u32, step: SwapStep) -> Result<(), String>;
+    /// Pauses guests, independently of job control, until [`unpause`](Self::unpause) is called with this `id`.
+    #[maybe]
+    fn pause(&self, id: u64, pids: Vec<u32>);
+    /// Ends the [pause](Self::pause) with this `id` for all guests.
+    #[maybe]
+    fn unpause(&self, id: u64);
     /// Stops a guest for a move to another node and returns its state. It remains stopped until
     /// [`stay`](Self::stay) or [`departed`](Self::departed).
     ///
@@ -264,6 +279,10 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn vacate(&self) -> u32;
+    /// Asks home to take away a paused guest, which uses `bytes` of memory that the node cannot spare.
+    #[at_most_once]
+    #[later]
+    fn evict(&self, pid: u32, bytes: u64) -> Result<(), String>;
     /// Reports why the node is ending the session.
     #[maybe]
     fn farewell(&self, why: String);

@@ -62,6 +62,17 @@ impl From<std::io::Error> for Refusal {
     }
 }
 
+/// A step in keeping the memory of a [stopped](crate::control::Node::depart) guest on home's disk.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
+pub enum SwapStep {
+    /// From now on, [`pages`](crate::control::Node::pages) sends the memory that can be released.
+    Save,
+    /// Discard the saved memory. The guest can still depart, as if that memory had been pre-copied.
+    Release,
+    /// Home has sent the memory back, so the guest can continue.
+    Resume,
+}
+
 /// Maximum size of a memory chunk. Several chunks fit in a link's send queue, which keeps the link busy.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 

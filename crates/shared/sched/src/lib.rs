@@ -16,7 +16,9 @@
 
 mod homeward;
 mod load;
+pub mod memory;
 mod planner;
+mod precopy;
 mod profiles;
 mod program;
 mod queues;
@@ -26,6 +28,7 @@ mod starts;
 pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
 pub use load::Load;
 pub use planner::{NodeId, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket};
+pub use precopy::PrecopyRounds;
 pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};
 pub use program::{CpuMatch, Program};
 pub use queues::{QueueKind, RunQueues};

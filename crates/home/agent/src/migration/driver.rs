@@ -1,13 +1,14 @@
 //! The steps of a migration, for any [`Source`] and [`Target`]. Processes that share memory migrate together,
 //! as a group.
 //!
-//! The memory of a single process is pre-copied while it runs. There is one round: a second would miss writes
-//! by system calls in progress. Then the group is stopped and recreated at the target, where its memory and
+//! The memory of a single process is pre-copied while it runs. Further rounds copy what it has written
+//! meanwhile, while that helps. Then the group is stopped and recreated at the target, where its memory and
 //! remaining state are restored. Each step is done for all members before the next, since each may bring
 //! memory that the others use. Until the first member is committed, any failure lets the group continue at
 //! the source.
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use afield_home_sys::process;
 use afield_image::{CpuMismatch, Image};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_proto::reports::{Moved, Progress};
+use afield_sched::PrecopyRounds;
 use tracing::debug;
 
 use super::group::{self, blame};
@@ -43,6 +45,15 @@ pub(super) trait Source {
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts tracking the pages that a running process writes. Also returns for how long that paused it.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
+    /// Makes the next `read` supply the pages written since the last one, if their size is in `dirty_bytes`.
+    /// Returns for how long that paused the tracked process, or `None` if no round was started.
+    fn next_round(
+        &mut self,
+        _pid: u32,
+        _dirty_bytes: RangeInclusive<u64>,
+    ) -> Result<Option<Duration>, String> {
+        Ok(None)
+    }
     /// Stops a process. Returns `true` if it may have begun to share memory since `sharers` was last called.
     fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
     /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
@@ -182,7 +193,7 @@ impl<'a> Driver<'a, '_> {
         reserved: &mut Vec<MigrationGuard<'a>>,
     ) -> Result<Moved, Refusal> {
         let found = group::members(source, &[self.pid])?;
-        let mut precopy = match found.len() == 1 && target.wants_precopy() {
+        let mut precopy = match found.len() == 1 && self.retry_policy.may_precopy && target.wants_precopy() {
             true => self.precopy(source, target)?,
             false => None,
         };
@@ -248,9 +259,24 @@ impl<'a> Driver<'a, '_> {
         };
         match prepared {
             Ok(pause) => {
-                let bytes = self.copy(source, target, self.pid, Progress::Precopy)?;
-                debug!("pre-copied {bytes} bytes of process {}", self.pid);
-                Ok(Some(Precopy { bytes, pause }))
+                let (mut total, mut rounds, mut next) =
+                    (Precopy::default(), PrecopyRounds::default(), Some(pause));
+                while let Some(pause) = next.take() {
+                    let begun = Instant::now();
+                    let bytes = self.copy(source, target, self.pid, |count| {
+                        Progress::Precopy(total.bytes + count)
+                    })?;
+                    debug!(
+                        "pre-copied {bytes} bytes of process {} after a pause of {pause:?}",
+                        self.pid
+                    );
+                    total.bytes += bytes;
+                    total.pause += pause;
+                    if let Some(helpful) = rounds.record(bytes, begun.elapsed(), pause) {
+                        next = source.next_round(self.pid, helpful)?;
+                    }
+                }
+                Ok(Some(total))
             }
             Err(why) => {
                 debug!("process {} is not pre-copied: {why}", self.pid);

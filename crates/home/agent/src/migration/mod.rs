@@ -18,6 +18,8 @@ pub(crate) mod in_progress;
 pub(crate) mod memory;
 mod native;
 mod node;
+pub(crate) mod pressure;
+mod refuges;
 mod removed;
 mod retry;
 pub(crate) mod returned;
@@ -62,7 +64,7 @@ pub type Watcher<'a> = dyn FnMut(Progress) -> Result<(), String> + 'a;
 pub(crate) enum ReturnReason<'a> {
     /// The migration was explicitly requested.
     Asked,
-    /// The guest's node is about to shut down.
+    /// The guest's node is about to shut down, or is short of memory.
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),

@@ -26,6 +26,8 @@ pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,
     pause: Duration,
+    /// Whether an attempt may copy memory before it stops the process.
+    pub(super) may_precopy: bool,
 }
 
 impl RetryPolicy {
@@ -34,6 +36,7 @@ impl RetryPolicy {
             time,
             until: Instant::now() + time,
             pause: PAUSE_FIRST,
+            may_precopy: true,
         }
     }
 
@@ -50,6 +53,14 @@ impl RetryPolicy {
     /// Returns a policy that makes one attempt and never retries.
     pub(crate) fn none() -> Self {
         Self::new(Duration::ZERO)
+    }
+
+    /// Makes each attempt stop the process at once, which finishes soonest.
+    pub(crate) fn without_precopy(self) -> Self {
+        Self {
+            may_precopy: false,
+            ..self
+        }
     }
 
     /// Returns whether the time for retrying a migration has run out, so that the current attempt is the

@@ -1,30 +1,38 @@
 //! Evacuates a node that its owner reclaims, migrating this home's guests to other nodes or home.
+//!
+//! The node may have only seconds left. Its guests are therefore paused, so that they do not compete with
+//! their own moves for the CPU, and are moved in parallel, the smallest first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
+use std::thread::Scope;
 use std::time::Duration;
 
 use afield_deputy::terminal;
 use afield_home_sys::proc;
 use afield_home_sys::thread::{lock, spawn};
-use afield_link::control::Availability;
 use afield_proto::messages::ToDeputy;
 use afield_proto::place::Place;
-use afield_proto::reports::Progress;
 use afield_rpc::Answer;
 use tracing::debug;
 
-use super::{HOME, RetryPolicy, ReturnReason};
+use super::refuges::Refuges;
+use super::{HOME, RetryPolicy};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Maximum time to wait for other nodes' load reports when choosing where to move the guests of a node that
-/// shuts down.
-const ASK_TIME_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of guests that leave a node at the same time.
+const PARALLEL_MAX: usize = 8;
+
+/// Maximum time for which a process that has come home stays paused, leaving home's CPUs to the other moves.
+const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// The id under which a draining node's guests are paused. Frozen jobs have ids from 1 on.
+const PAUSE_ID: u64 = 0;
 
 /// Maximum number of passes over the guests that remain on a node being evacuated. The first pass never
 /// waits, so guests that can leave do so at once.
@@ -38,13 +46,6 @@ impl fmt::Debug for KnownNodes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("KnownNodes")
     }
-}
-
-/// A node that can accept evacuated guests.
-struct Destination {
-    place: Place,
-    name: String,
-    free_cpus: f64,
 }
 
 /// The result of evacuating one job's processes.
@@ -86,12 +87,23 @@ impl Session {
         let agent = self.agent.get().and_then(Weak::upgrade);
         let session = Arc::clone(self);
         let work = move || {
-            if let Some(agent) = agent {
-                agent.vacate(&session);
-            }
-            if let Err(error) = answer.send(&(session.deputies.count() as u32)) {
-                debug!("node {}: {error}", session.name);
-            }
+            let reply = || {
+                if let Err(error) = answer.send(&(session.deputies.count() as u32)) {
+                    debug!("node {}: {error}", session.name);
+                }
+            };
+            let Some(agent) = agent.filter(|_| session.deputies.count() > 0) else {
+                return reply();
+            };
+            let pids = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
+            // If the link is gone, the session ends and reports that.
+            let _ = session.node.pause(PAUSE_ID, pids);
+            let refuges = Refuges::find(&agent, &session);
+            // The scope lasts until all processes run, which may take hours if home's clocks are behind.
+            std::thread::scope(|scope| {
+                agent.vacate(scope, &session, &refuges);
+                reply();
+            });
         };
         if let Err(error) = spawn("vacate", work) {
             // The node's wait for the reply times out.
@@ -100,48 +112,94 @@ impl Session {
     }
 }
 
-impl Agent {
-    fn vacate(self: &Arc<Self>, session: &Arc<Session>) {
-        let mut outcomes: BTreeMap<u32, Outcome> = BTreeMap::new();
-        let mut refuges = match session.deputies.count() {
-            0 => return,
-            _ => self.destinations(session),
+/// The pid of a guest, with the machine that it has moved to or the reason why it has not.
+type Attempt = (u32, Result<String, String>);
+
+/// Tries once to move each guest of a session. Guests that share memory move together.
+fn move_all<'a>(
+    scope: &'a Scope<'a, '_>,
+    session: &Session,
+    refuges: &'a Refuges<'_>,
+    retry: fn() -> RetryPolicy,
+) -> Vec<Attempt> {
+    let uses = session.node.uses().unwrap_or_default();
+    let sizes: HashMap<u32, u64> = uses.iter().map(|usage| (usage.pid, usage.resident)).collect();
+    let size = |pid: &u32| sizes.get(pid).copied().unwrap_or(0);
+    let mut pids: Vec<u32> = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
+    pids.sort_by_key(|pid| std::cmp::Reverse(size(pid)));
+    let ((sender, finished), mut attempts) = (channel::<Vec<Attempt>>(), Vec::new());
+    // Dropping these resumes the processes that have come home.
+    let mut gates: Vec<Sender<()>> = Vec::new();
+    while let Some(pid) = pids.pop() {
+        let mut group = session
+            .node
+            .sharers(vec![pid])
+            .map(|sharers| sharers.pids)
+            .unwrap_or_default();
+        group.retain(|other| pids.contains(other));
+        group.push(pid);
+        pids.retain(|other| !group.contains(other));
+        let bytes = group.iter().map(size).fold(0, u64::saturating_add);
+        if gates.len() >= attempts.len() + PARALLEL_MAX {
+            attempts.extend(finished.recv());
+        }
+        let (mut reporter, (gate, opened)) = (Some(sender.clone()), channel());
+        gates.push(gate);
+        let work = move || {
+            let mut report = |result: Result<String, String>| {
+                if let Some(reporter) = reporter.take() {
+                    let _ = reporter.send(group.iter().map(|&pid| (pid, result.clone())).collect());
+                }
+            };
+            let result = match refuges.move_to_node(pid, bytes, retry) {
+                Some(node) => Ok(node),
+                None => refuges.move_home(pid, retry(), || {
+                    report(Ok(HOME.to_owned()));
+                    let _ = opened.recv_timeout(YIELD_TIME_MAX);
+                }),
+            };
+            report(result);
         };
+        if let Err(error) = std::thread::Builder::new()
+            .name("vacate".to_owned())
+            .spawn_scoped(scope, work)
+        {
+            attempts.push(vec![(pid, Err(error.to_string()))]);
+        }
+    }
+    drop(sender);
+    attempts.extend(finished);
+    attempts.concat()
+}
+
+impl Agent {
+    fn vacate<'a>(&self, scope: &'a Scope<'a, '_>, session: &Session, refuges: &'a Refuges<'_>) {
+        let mut outcomes: BTreeMap<u32, Outcome> = BTreeMap::new();
         for round in 0..ROUNDS_MAX {
-            let mut deputies = session.all_deputies();
-            deputies.sort_by_key(|deputy| deputy.pid);
-            for outcome in outcomes.values_mut() {
-                outcome.stay.clear();
-            }
-            let mut has_changed = false;
-            for deputy in deputies {
-                let outcome = outcomes.entry(deputy.job).or_default();
-                if session.deputy(deputy.pid).is_none() {
-                    // The guest has exited, or has migrated with one that shares its memory.
-                    let last = lock(&deputy.status).moves.0.back().cloned();
-                    if let Some(moved) = last.filter(|moved| moved.from == session.name) {
-                        *outcome.moved.entry(moved.to).or_default() += 1;
-                    }
+            let deputies = session.all_deputies();
+            let retry = if round == 0 {
+                RetryPolicy::none
+            } else {
+                RetryPolicy::for_each
+            };
+            let attempts = move_all(scope, session, refuges, retry);
+            // The rest may have to run before they can move.
+            let _ = session.node.unpause(PAUSE_ID);
+            outcomes.values_mut().for_each(|outcome| outcome.stay.clear());
+            for (pid, result) in &attempts {
+                let Some(deputy) = deputies.iter().find(|deputy| deputy.pid == *pid) else {
                     continue;
-                }
-                let best = refuges
-                    .iter_mut()
-                    .max_by(|one, other| one.free_cpus.total_cmp(&other.free_cpus));
-                let retry_policy = || match round {
-                    0 => RetryPolicy::none(),
-                    _ => RetryPolicy::for_each(),
                 };
-                match self.evacuate(deputy.pid, best, retry_policy) {
-                    Ok(to) => {
-                        has_changed = true;
-                        *outcome.moved.entry(to).or_default() += 1;
-                    }
-                    // The guest may just have exited.
-                    Err(_) if session.deputy(deputy.pid).is_none() => {}
-                    Err(why) => outcome.stay.push((deputy.pid, why)),
+                let outcome = outcomes.entry(deputy.job);
+                match result {
+                    Ok(to) => *outcome.or_default().moved.entry(to.clone()).or_default() += 1,
+                    Err(_) if session.deputy(*pid).is_none() => {}
+                    Err(why) => outcome.or_default().stay.push((*pid, why.clone())),
                 }
             }
-            if !has_changed && round > 0 || session.deputies.count() == 0 {
+            if round > 0 && attempts.iter().all(|(_, result)| result.is_err())
+                || session.deputies.count() == 0
+            {
                 break;
             }
         }
@@ -150,63 +208,9 @@ impl Agent {
         }
     }
 
-    /// Migrates a guest to the node `refuge`, or home if there is none or that fails. Returns the name of its
-    /// new machine.
-    fn evacuate(
-        self: &Arc<Self>,
-        pid: u32,
-        refuge: Option<&mut Destination>,
-        retry_policy: impl Fn() -> RetryPolicy,
-    ) -> Result<String, String> {
-        let Some(refuge) = refuge else {
-            return self.rescue_home(pid, retry_policy());
-        };
-        let to = (&refuge.place, refuge.name.as_str());
-        match self.move_guest(pid, to, &[], (retry_policy(), &mut |_| Ok(()))) {
-            Ok(moved) => {
-                refuge.free_cpus -= 1.0;
-                Ok(moved.to)
-            }
-            Err(why) => {
-                debug!("cannot move process {pid} to {}: {why}", refuge.name);
-                self.rescue_home(pid, retry_policy())
-            }
-        }
-    }
-
-    /// Migrates a guest home from a node that is shutting down. If the process is then [paused](super) until
-    /// home's clocks catch up, returns without waiting, because other guests have to leave too.
-    fn rescue_home(self: &Arc<Self>, pid: u32, retry_policy: RetryPolicy) -> Result<String, String> {
-        let (agent, (sender, outcome)) = (Arc::clone(self), sync_channel(1));
-        let work = move || {
-            let mut is_copied = false;
-            let mut watcher = |progress| {
-                if let (true, Progress::Waiting(why)) = (is_copied, &progress) {
-                    agent.notify_job(pid, &format!("process {pid}: {why}"));
-                }
-                is_copied = matches!(progress, Progress::Copying(_));
-                Ok(())
-            };
-            let _ = sender.send(agent.bring_home(pid, ReturnReason::Drained, (retry_policy, &mut watcher)));
-        };
-        spawn("rescue", work).map_err(|error| error.to_string())?;
-        loop {
-            let has_left = self
-                .sessions()
-                .iter()
-                .all(|session| session.deputy(pid).is_none());
-            match outcome.recv_timeout(Duration::from_millis(250)) {
-                Ok(result) => return result.map(|moved| moved.to),
-                Err(RecvTimeoutError::Timeout) if has_left => return Ok(HOME.to_owned()),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(error) => return Err(error.to_string()),
-            }
-        }
-    }
-
     /// Returns the nodes to which guests can be evacuated from the node of `session`: other nodes in use, and
     /// reachable configured ones.
-    fn destinations(self: &Arc<Self>, session: &Arc<Session>) -> Vec<Destination> {
+    pub(super) fn other_nodes(&self, session: &Arc<Session>) -> Vec<(Place, String)> {
         let mut left = None;
         let mut nodes: Vec<(Place, String)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
@@ -232,20 +236,7 @@ impl Agent {
             places.push(place.clone());
             is_new
         });
-        let states = self.ask_nodes(nodes.clone(), Vec::new(), ASK_TIME_MAX);
-        let with_states = nodes.into_iter().zip(states);
-        let refuges = with_states.filter_map(|((place, name), state)| {
-            let load = state
-                .load
-                .ok()
-                .filter(|load| load.openness != Availability::Draining)?;
-            Some(Destination {
-                place,
-                name,
-                free_cpus: f64::from(load.cpus) - load.busy - f64::from(load.guests),
-            })
-        });
-        refuges.collect()
+        nodes
     }
 
     /// Prints a line on a job's terminal, if it has one.

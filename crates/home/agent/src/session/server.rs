@@ -189,6 +189,11 @@ impl Home for Server<'_> {
         self.session.notice(pid, &text)
     }
 
+    fn evict(&self, pid: u32, bytes: u64, answer: Answer<Result<(), String>>) -> Result<(), SessionError> {
+        crate::migration::pressure::evict(self.session, pid, bytes, answer);
+        Ok(())
+    }
+
     fn vacate(&self, answer: Answer<u32>) -> Result<(), SessionError> {
         self.session.vacate(answer);
         Ok(())

@@ -164,6 +164,33 @@ impl Asked for RecordedCalls {
         self.add(RecordedCall::Other("ahead".to_owned()))
     }
 
+    fn next_round(
+        &self,
+        _: u32,
+        _: u64,
+        _: u64,
+        _: Answer<Result<Option<u64>, String>>,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn swap(
+        &self,
+        _: u32,
+        _: afield_link::migration::SwapStep,
+        _: Answer<Result<(), String>>,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn pause(&self, _: u64, _: Vec<u32>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn unpause(&self, _: u64) -> Result<(), String> {
+        Ok(())
+    }
+
     fn round(&self, _: u32, answer: Answer<Result<(), String>>) -> Result<(), String> {
         drop(answer);
         self.add(RecordedCall::Other("round".to_owned()))

@@ -1,38 +1,217 @@
-//! Enforces the memory limit of a home's guests. An unprivileged node has no cgroup to bound their total, so
-//! usage is polled and the largest guest is killed when the limit is exceeded.
+//! Sheds guests when they exceed their home's memory limit, or when the machine runs short of memory.
+//!
+//! An unprivileged node has no cgroup to bound its guests, so usage is polled. Under pressure all guests of
+//! the session are paused, and home is asked to take the largest away. A guest is killed only if it cannot
+//! leave and the limit is exceeded.
 
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 use afield_guests::Guests;
 pub use afield_guests::status::resident_bytes;
 use afield_guests::sys::signals;
-use afield_mount::session::Shared;
+use afield_intercept::SupervisorState;
+use afield_link::machine;
+use afield_link::wire::presentable;
+use afield_sched::memory::reserve_bytes;
+use afield_trace::{Order, Pause, Task, Tracer};
 use tracing::{debug, warn};
+
+use crate::session::start;
 
 /// Bounds of the interval between checks of guests' memory usage. Guests can exceed their memory limit
 /// between checks.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+
+/// Interval between checks while the guests are paused, or while there is none that could leave.
+const PAUSE_IDLE: Duration = Duration::from_millis(50);
 
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
 const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 
-/// How long a killed guest is left out of the memory total, to give the kernel time to free its memory.
-const ENDING_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time that the kernel gets to free the memory of a guest that has left or was killed.
+const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// After each check of guests' memory usage, the thread sleeps at least this many times as long as the check
 /// took. This bounds its CPU use.
 const SLEEP_TO_POLL_RATIO: u32 = 20;
 
-/// Enforces the memory limit for the life of the session, polling more often as usage approaches it.
-pub fn watch(shared: &Arc<Shared>, most_bytes: u64) {
-    let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
-    let mut ended = None;
+/// Time that home gets to take a guest away.
+const EVICTION_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Time after which a guest that could not leave a machine under pressure is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Guests below this size stay on a machine under pressure, which they would hardly relieve.
+const EVICTED_BYTES_MIN: u64 = 16 << 20;
+
+/// A pause does not stop a system call or an arriving guest from allocating. Once usage exceeds twice the
+/// limit by this amount, the largest guest is killed without waiting for home.
+const EXCESS_BYTES_MAX: u64 = 1 << 30;
+
+/// The memory usage of one guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Usage {
+    bytes: u64,
+    pid: u32,
+    leader: i32,
+}
+
+/// A pending request to home to take a guest away.
+struct Eviction {
+    guest: Usage,
+    begun: Instant,
+    outcome: Receiver<Result<(), String>>,
+}
+
+struct Watcher<'a> {
+    supervisor: &'a SupervisorState,
+    limit_bytes: u64,
+    cpus: u64,
+    eviction: Option<Eviction>,
+    /// The pid of the guest that was last evicted or killed, and when.
+    ending: Option<(u32, Instant)>,
+    /// Guests that could not leave, and when they were tried.
+    unmovable: Vec<(u32, Instant)>,
+    is_paused: bool,
+}
+
+/// Watches memory for the life of the session, polling more often as it becomes scarce.
+pub fn watch(supervisor: &SupervisorState, limit_bytes: Option<u64>) {
+    let mut watcher = Watcher {
+        supervisor,
+        limit_bytes: limit_bytes.unwrap_or(u64::MAX),
+        cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
+        eviction: None,
+        ending: None,
+        unmovable: Vec::new(),
+        is_paused: false,
+    };
+    let cpu_time = || {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    };
     loop {
-        let began = Instant::now();
-        let left = enforce_limit(shared, most_bytes, &mut ended);
-        std::thread::sleep(pause(left, cpus).max(began.elapsed() * SLEEP_TO_POLL_RATIO));
+        let before = cpu_time();
+        let interval = watcher.check();
+        std::thread::sleep(interval.max((cpu_time() - before) * SLEEP_TO_POLL_RATIO));
+    }
+}
+
+impl Watcher<'_> {
+    /// Acts on the current memory usage, and returns the time until the next check.
+    fn check(&mut self) -> Duration {
+        // Before measuring, so that the measurement includes the eviction's effect.
+        let failure = self.poll_eviction();
+        let guests = &self.supervisor.mount.guests;
+        let (total, free) = machine::memory();
+        let spare = free.saturating_sub(reserve_bytes(total));
+        let mut usage = match self.limit_bytes {
+            u64::MAX => Vec::new(),
+            _ => measure(guests, bytes_at_most),
+        };
+        if spare == 0 || sum(&usage) > self.limit_bytes {
+            usage = measure(guests, own_bytes);
+        }
+        if sum(&usage)
+            > self
+                .limit_bytes
+                .saturating_mul(2)
+                .saturating_add(EXCESS_BYTES_MAX)
+            && let Some(&largest) = usage.iter().max()
+        {
+            self.kill(largest, sum(&usage), "that is too much to wait for a move");
+        }
+        // An arriving guest that does not fit is refused, and continues where it came from.
+        usage.retain(|guest| {
+            guests
+                .lock()
+                .process(guest.pid)
+                .is_some_and(|it| it.executed && !it.has_left)
+        });
+        let used = sum(&usage);
+        let is_over_limit = used > self.limit_bytes;
+        match failure {
+            Some((guest, _)) if guests.leader_of(guest.pid) != Some(guest.leader) => {}
+            Some((guest, why)) if is_over_limit => {
+                self.kill(guest, used, &format!("it cannot be moved: {why}"))
+            }
+            Some((guest, _)) => self.unmovable.push((guest.pid, Instant::now())),
+            None => {}
+        }
+        self.unmovable
+            .retain(|(_, tried)| tried.elapsed() < RETRY_INTERVAL);
+        self.ending
+            .take_if(|(pid, when)| guests.process(*pid).is_none() || when.elapsed() > ENDING_TIME_MAX);
+        let would_help = |guest: &&Usage| {
+            let is_movable = self.unmovable.iter().all(|(pid, _)| *pid != guest.pid);
+            is_over_limit || spare == 0 && guest.bytes >= EVICTED_BYTES_MIN && is_movable
+        };
+        let largest = usage.iter().filter(would_help).max().copied();
+        self.set_paused(largest.is_some(), &usage);
+        if let (Some(guest), None, None) = (largest, &self.eviction, self.ending) {
+            self.evict(guest);
+        }
+        match spare.min(self.limit_bytes.saturating_sub(used)) {
+            0 => PAUSE_IDLE,
+            left => pause(left, self.cpus),
+        }
+    }
+
+    fn set_paused(&mut self, is_paused: bool, guests: &[Usage]) {
+        if std::mem::replace(&mut self.is_paused, is_paused) || is_paused {
+            let pids: Vec<u32> = guests.iter().map(|guest| guest.pid).collect();
+            let apply = move |tracer: &mut Tracer| match is_paused {
+                true => tracer.pause(Pause::Memory, &pids),
+                false => tracer.unpause(Pause::Memory),
+            };
+            self.supervisor.tracer.send(Order::Do(Task(Box::new(apply))));
+        }
+    }
+
+    fn evict(&mut self, guest: Usage) {
+        let (mount, (sender, outcome)) = (Arc::clone(&self.supervisor.mount), sync_channel(1));
+        let ask = move || {
+            let reply = mount.home.evict(guest.pid, guest.bytes);
+            let _ = sender.send(reply.unwrap_or_else(|error| Err(error.to_string())));
+        };
+        // A failure drops the sender, which counts as a failed eviction.
+        let _ = start("evict", ask);
+        self.eviction = Some(Eviction {
+            guest,
+            begun: Instant::now(),
+            outcome,
+        });
+    }
+
+    /// Collects home's reply to the pending eviction. Returns the guest and the reason if it has failed.
+    fn poll_eviction(&mut self) -> Option<(Usage, String)> {
+        let eviction = self.eviction.as_ref()?;
+        let outcome = match eviction.outcome.try_recv() {
+            Ok(outcome) => outcome,
+            Err(TryRecvError::Empty) if eviction.begun.elapsed() < EVICTION_TIME_MAX => return None,
+            Err(_) => Err("home does not answer".to_owned()),
+        };
+        let guest = self.eviction.take()?.guest;
+        self.ending = outcome.is_ok().then(|| (guest.pid, Instant::now()));
+        Some((guest, presentable(&outcome.err()?)))
+    }
+
+    fn kill(&mut self, Usage { pid, leader, .. }: Usage, used_bytes: u64, why: &str) {
+        let [most, have] = [self.limit_bytes, used_bytes].map(|bytes| bytes >> 20);
+        let text = format!(
+            "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}; {why}"
+        );
+        warn!("{text}");
+        if let Err(error) = self.supervisor.mount.home.notice(pid, text) {
+            debug!("notifying home: {error}");
+        }
+        if let Err(error) = signals::kill(leader, libc::SIGKILL) {
+            debug!("ending {pid}: {error}");
+        }
+        self.ending = Some((pid, Instant::now()));
     }
 }
 
@@ -46,77 +225,65 @@ fn pause(left_bytes: u64, cpus: u64) -> Duration {
 /// Returns a message that refuses a newly arrived guest if, with it, the home's guests use more than
 /// `most_bytes` of memory.
 pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
-    let all: u64 = guests
-        .leaders()
-        .iter()
-        .map(|(_, leader)| own_bytes(*leader))
-        .sum();
+    let all = sum(&measure(guests, own_bytes));
     (all > most_bytes).then(|| {
         let [most, all] = [most_bytes, all].map(|bytes| bytes >> 20);
         format!("this home's guests are limited to {most} MiB of memory there, and would use {all}")
     })
 }
 
-/// Kills the largest guest if the guests' total memory exceeds `most_bytes`, and returns the bytes left under
-/// that limit. The most recently killed guest (`ended`) is not counted while it releases its memory.
-fn enforce_limit(shared: &Arc<Shared>, most_bytes: u64, ended: &mut Option<(i32, Instant)>) -> u64 {
-    let mut guests = shared.guests.leaders();
-    if let Some((gone, when)) = ended
-        && when.elapsed() < ENDING_TIME_MAX
-    {
-        guests.retain(|(_, leader)| leader != gone);
-    }
-    // RSS is cheap to read and serves as an upper bound (except for swapped-out memory).
-    let resident: u64 = guests.iter().map(|(_, leader)| resident_bytes(*leader)).sum();
-    if resident <= most_bytes {
-        return most_bytes - resident;
-    }
-    let own: Vec<(u64, u32, i32)> = guests
-        .iter()
-        .map(|(pid, leader)| (own_bytes(*leader), *pid, *leader))
-        .collect();
-    let all: u64 = own.iter().map(|(bytes, ..)| bytes).sum();
-    if all <= most_bytes {
-        return most_bytes - all;
-    }
-    let Some((_, pid, leader)) = own.into_iter().max() else {
-        return most_bytes;
+fn measure(guests: &Guests, bytes_of: fn(i32) -> u64) -> Vec<Usage> {
+    let usage = |(pid, leader)| Usage {
+        bytes: bytes_of(leader),
+        pid,
+        leader,
     };
-    let [most, have] = [most_bytes, all].map(|bytes| bytes >> 20);
-    let text = format!(
-        "killing process {pid}: this home's guests are limited to {most} MiB of memory there, and use {have}"
-    );
-    warn!("{text}");
-    if let Err(error) = shared.home.notice(pid, text) {
-        debug!("notifying home: {error}");
-    }
-    if let Err(error) = signals::kill(leader, libc::SIGKILL) {
-        debug!("ending {pid}: {error}");
-    }
-    *ended = Some((leader, Instant::now()));
-    0
+    guests.leaders().into_iter().map(usage).collect()
+}
+
+fn sum(usage: &[Usage]) -> u64 {
+    usage.iter().map(|guest| guest.bytes).sum()
+}
+
+/// Counters in `/proc/PID/status` whose sum is an upper bound on a process's share of memory.
+const BOUND_FIELDS: [&str; 3] = ["RssAnon:", "RssShmem:", "VmSwap:"];
+
+/// Returns a process's anonymous and shared memory, resident or swapped. Unlike the proportional share, this
+/// needs no walk of its page tables.
+pub fn bytes_at_most(pid: i32) -> u64 {
+    sum_fields(
+        &machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default(),
+        BOUND_FIELDS,
+    )
 }
 
 /// Returns a process's proportional share (PSS) of anonymous and shared memory, resident or swapped.
 fn own_bytes(pid: i32) -> u64 {
-    let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")) else {
-        return 0;
-    };
-    let kibibytes: u64 = text
+    let text = machine::read_proc(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
+    sum_fields(&text, ["Pss_Anon:", "Pss_Shmem:", "SwapPss:"])
+}
+
+/// Adds up the named lines of a `/proc` file, which count KiB, and returns bytes.
+fn sum_fields(text: &str, names: [&str; 3]) -> u64 {
+    let lines = text
         .lines()
-        .filter(|line| {
-            ["Pss_Anon:", "Pss_Shmem:", "SwapPss:"]
-                .iter()
-                .any(|name| line.starts_with(name))
-        })
+        .filter(|line| names.iter().any(|name| line.starts_with(name)));
+    lines
         .filter_map(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok())
-        .sum();
-    kibibytes << 10
+        .sum::<u64>()
+        << 10
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn swapped_memory_counts_against_the_limit() {
+        let status =
+            "VmRSS:\t 900 kB\nRssAnon:\t 20 kB\nRssFile:\t 876 kB\nRssShmem:\t 4 kB\nVmSwap:\t 1000 kB\n";
+        assert_eq!(sum_fields(status, BOUND_FIELDS), 1 << 20);
+    }
 
     #[test]
     fn poll_interval_shrinks_with_free_memory() {

@@ -27,7 +27,7 @@ use afield_link::secure::files::{self, FileError, OthersAccess};
 
 pub use afield_guests::quota::{Quota, QuotaPermit, QuotaTable, SESSIONS_MAX, limit_message};
 pub use hours::{Hours, Moment};
-pub use memory::{refusal as refuse_memory, resident_bytes, watch as watch_memory};
+pub use memory::{bytes_at_most, refusal as refuse_memory, resident_bytes, watch as watch_memory};
 
 /// Resource limits for one home on a node. The default is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use afield_image::{Image, Pages, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
 use afield_intercept::{SupervisorState, circuits, waits};
 use afield_link::frame::Kind;
-use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal};
+use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::wire::{DeviceNumbers, Spawn};
 use afield_mount::fs::{self, mapped};
 use afield_rpc::Answer;
@@ -39,11 +39,11 @@ pub(super) fn depart(
 ) -> Option<Tracking> {
     // Guest memory is sent in large frames.
     afield_link::sys::keep_freed_memory();
-    let (mut pages, image, given) = match leave(moves, pid, &mut precopy) {
+    let (mut pages, image, given, guest) = match leave(moves, pid, &mut precopy) {
         Ok((guest, pages, image)) => {
             let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
-            reply(answer, &Ok(guest));
-            (pages, image, given)
+            reply(answer, &Ok(guest.clone()));
+            (pages, image, given, guest)
         }
         Err(refusal) => {
             stay(moves, pid);
@@ -64,6 +64,10 @@ pub(super) fn depart(
             }
             Step::Stay => {
                 stay(moves, pid);
+                break;
+            }
+            Step::Swap(SwapStep::Save, answer) => {
+                super::swap::serve(moves, (&guest, &image), steps, answer);
                 break;
             }
             Step::Departed => {
@@ -108,7 +112,7 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
 
 /// Kills the local copy of a guest that now runs elsewhere. The descriptors that this closes stay open in the
 /// deputy at home.
-fn end(supervisor: &SupervisorState, pid: u32) {
+pub(super) fn end(supervisor: &SupervisorState, pid: u32) {
     sharing::disown_mutexes(&supervisor.mount.guests, pid);
     if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.end_copy(pid)) {
         debug!("{pid} has left: {refusal}");

@@ -14,14 +14,16 @@ mod descriptors;
 mod precopy;
 mod renewal;
 mod sharing;
+mod swap;
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use afield_guests::sys::process;
 use afield_intercept::SupervisorState;
-use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal};
+use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::sharing::SharedDescriptors;
 use afield_rpc::Answer;
 use tracing::debug;
@@ -35,6 +37,10 @@ pub use sharing::sharers;
 pub enum Step {
     /// Source: start the next pre-copy round.
     Round(Answer<Result<(), String>>),
+    /// Source: start a further pre-copy round if the number of dirty bytes is in this range.
+    NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),
+    /// Source: move the stopped guest's memory to home's disk or back.
+    Swap(SwapStep, Answer<Result<(), String>>),
     /// Source: end the pre-copy, then stop and capture the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),
     /// Source: all the listed guests, which share memory, are now stopped, so describe this guest's shared
@@ -65,7 +71,12 @@ impl Step {
             Self::Depart(answer) => reply(answer, &Err(why.into())),
             Self::Shared(_, answer) => reply(answer, &Err(why.into())),
             Self::Pages(answer) => reply(answer, &Err(why.to_owned())),
-            Self::Round(answer) | Self::Renew(_, answer) | Self::Filled(answer) | Self::Complete(answer) => {
+            Self::NextRound(_, answer) => reply(answer, &Err(why.to_owned())),
+            Self::Round(answer)
+            | Self::Swap(_, answer)
+            | Self::Renew(_, answer)
+            | Self::Filled(answer)
+            | Self::Complete(answer) => {
                 reply(answer, &Err(why.to_owned()));
             }
             Self::Fill(_) | Self::Stay | Self::Departed | Self::Run => debug!("{why}"),

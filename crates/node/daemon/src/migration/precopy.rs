@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
-use afield_image::{SleepSamples, Tracking};
+use afield_image::{Image, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::acquire_guard;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_rpc::Answer;
@@ -38,6 +38,19 @@ pub(super) fn send(
                 let begun = begun.map_err(|error| format!("its memory: {}", Refusal::from(error)));
                 reply(answer, &begun);
             }
+            Step::NextRound(helpful, answer) => {
+                let helps = tracking.dirty_bytes().is_ok_and(|bytes| helpful.contains(&bytes));
+                // If the guest cannot be stopped now, the final stop retries or reports that.
+                let begun = match helps.then(|| while_stopped(moves, pid, |_| tracking.next_round())) {
+                    Some(Ok((Ok(round), pause_ns))) => {
+                        pages = Some(round);
+                        Ok(Some(pause_ns))
+                    }
+                    Some(Ok((Err(error), _))) => Err(format!("its memory: {}", Refusal::from(error))),
+                    _ => Ok(None),
+                };
+                reply(answer, &begun);
+            }
             Step::Pages(answer) => {
                 let sent = match &mut pages {
                     Some(pages) => departure::send(&moves.supervisor, pid, pages, &mut piece),
@@ -63,21 +76,14 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
     let supervisor = &moves.supervisor;
     let guest = DepartingGuest::from_registry(supervisor, pid)?;
     common::promote_descriptors(supervisor, (pid, guest.leader))?;
-    let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
-        .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
-    moves.set_priority_boost(pid, true);
-    let sleepers = Arc::new(SleepSamples::sample(guest.leader));
-    let begun = Instant::now();
-    let looked = pause_guest(&turn, pid).and_then(|()| {
-        let image = Arc::new(capture(supervisor, pid, &sleepers)?);
-        let tracked = Arc::clone(&image);
-        let tracking = supervisor.tracer.run(move |tracer| tracer.track(pid, &tracked))?;
-        Ok((image, tracking.map_err(Refusal::new)?))
-    });
-    drop(turn);
-    stay(moves, pid);
-    let still_ns = begun.elapsed().as_nanos() as u64;
-    let (image, tracking) = looked?;
+    let track = |image: Image| {
+        supervisor
+            .tracer
+            .run(move |tracer| (tracer.track(pid, &image), image))
+    };
+    let (tracked, still_ns) = while_stopped(moves, pid, track)?;
+    let (tracking, image) = tracked?;
+    let tracking = tracking?;
     if image.files.iter().any(|file| file.memory)
         && !super::sharing::deferred(supervisor, (pid, guest.leader)).is_empty()
     {
@@ -88,4 +94,21 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
         closed_on_execve: Vec::new(),
     };
     Ok((guest.describe(supervisor, &image, open)?, still_ns, tracking))
+}
+
+/// Captures a guest, and runs `work` before resuming it. Also returns the pause in nanoseconds.
+fn while_stopped<T>(moves: &Moves, pid: u32, work: impl FnOnce(Image) -> T) -> Result<(T, u64), Refusal> {
+    let supervisor = &moves.supervisor;
+    let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
+    let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
+        .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
+    moves.set_priority_boost(pid, true);
+    let sleepers = Arc::new(SleepSamples::sample(leader));
+    let begun = Instant::now();
+    let result = pause_guest(&turn, pid)
+        .and_then(|()| capture(supervisor, pid, &sleepers))
+        .map(work);
+    drop(turn);
+    stay(moves, pid);
+    Ok((result?, begun.elapsed().as_nanos() as u64))
 }

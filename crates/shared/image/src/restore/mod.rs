@@ -149,7 +149,7 @@ pub(crate) fn leave_exec(tid: i32) -> Result<(), Error> {
 /// Writes pages into a process that is being restored.
 #[derive(Debug, Clone, Copy)]
 pub struct Filler {
-    tid: i32,
+    pub(crate) tid: i32,
 }
 
 impl Filler {

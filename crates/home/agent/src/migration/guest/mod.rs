@@ -4,6 +4,7 @@ pub(super) mod deputy;
 pub(super) mod locks;
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,6 +132,14 @@ impl Source for Guests<'_> {
         let (guest, pause_ns) = flatten_refusal(&source.name, source.node.precopy(pid))?;
         flatten_reply(&source.name, source.node.round(pid))?;
         Ok((self.snapshot(&deputy, guest)?, Duration::from_nanos(pause_ns)))
+    }
+
+    fn next_round(&mut self, pid: u32, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, String> {
+        let begun = self
+            .source
+            .node
+            .next_round(pid, *dirty_bytes.start(), *dirty_bytes.end());
+        Ok(flatten_reply(self.name(), begun)?.map(Duration::from_nanos))
     }
 
     fn stop(&mut self, pid: u32) -> Result<bool, Failure> {

@@ -302,11 +302,10 @@ impl InboundMigration<'_> {
             }
             let filler = restore.filler();
             let failed = |error: std::io::Error| format!("writing its memory: {error}");
-            while let Some(piece) = guest.precopy.pop_front() {
-                filler.fill_within(&piece, &present).map_err(failed)?;
-            }
+            filler.fill_in_parallel(guest.precopy, &present).map_err(failed)?;
             while let Some(piece) = guest.pieces.pop_front() {
                 filler.fill(&piece).map_err(failed)?;
+                afield_image::sys::memory::free(piece);
             }
             Ok(())
         };

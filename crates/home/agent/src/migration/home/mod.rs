@@ -16,8 +16,8 @@ use std::sync::Arc;
 use afield_abi::arch::native::cpu::Cpu;
 use afield_coordination::events;
 use afield_home_sys::thread::lock;
-use afield_image::ThreadId;
 use afield_image::sys::ptrace;
+use afield_image::{PageBuffer, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_proto::reports::{Explained, Moved, Progress};
@@ -60,7 +60,7 @@ pub(super) struct Home<'a, 'b> {
 /// `created` to `completed` to `threads`.
 #[derive(Default)]
 struct Group<'a> {
-    precopy: VecDeque<Vec<u8>>,
+    precopy: PageBuffer,
     created: HashMap<u32, (InboundMigration<'a>, Snapshot, VecDeque<Vec<u8>>)>,
     completed: HashMap<u32, (InboundMigration<'a>, Guest)>,
     /// The restored threads, starting with those of the process whose migration was requested. `outer` is a
@@ -98,11 +98,11 @@ impl Target for Home<'_, '_> {
         afield_image::local_cpu()
     }
 
-    /// Returns whether to copy memory while the guest still runs, which is done only for a user's request or
-    /// a node's shutdown. A guest that migrates for a system call is blocked anyway, and one that mostly
+    /// Returns whether to copy memory while the guest still runs, which is done only for a user's request.
+    /// A guest that migrates for a system call is blocked anyway, and one that mostly
     /// waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
-        matches!(self.why, ReturnReason::Asked | ReturnReason::Drained)
+        matches!(self.why, ReturnReason::Asked)
     }
 
     fn prepare(&mut self, _: Snapshot) -> Result<(), String> {
@@ -134,8 +134,12 @@ impl Target for Home<'_, '_> {
         pid: u32,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let created = self.group.created.get_mut(&pid);
-        let pieces = created.map_or(&mut self.group.precopy, |(.., pieces)| pieces);
+        let Some((.., pieces)) = self.group.created.get_mut(&pid) else {
+            return read(&mut |piece| {
+                let stored = self.group.precopy.insert(std::mem::take(piece));
+                stored.map_err(|error| format!("its memory: {error}"))
+            });
+        };
         read(&mut |piece| {
             pieces.push_back(std::mem::take(piece));
             Ok(())
@@ -150,7 +154,7 @@ impl Target for Home<'_, '_> {
             .extend(Pause::plan(pid, &mut snapshot.image, Pause::limit(self.why))?);
         let mut guest = member.unpack(
             snapshot,
-            (std::mem::take(&mut group.precopy), pieces),
+            (std::mem::take(&mut group.precopy).into_chunks(), pieces),
             &mut group.shared,
         )?;
         member.rehearse(&mut guest)?;

@@ -11,6 +11,7 @@ mod sharing;
 
 use std::collections::HashMap;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -211,6 +212,20 @@ impl Source for Natives<'_> {
             },
             begun.elapsed(),
         ))
+    }
+
+    fn next_round(&mut self, pid: u32, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, String> {
+        let tracking = self.tracking.as_mut().ok_or("it is not tracked")?;
+        if !dirty_bytes.contains(&tracking.dirty_bytes().map_err(read_error)?) {
+            return Ok(None);
+        }
+        let (process, begun) = (Process::stop(pid)?, Instant::now());
+        // The capture preserves interrupted calls and timeouts. If it fails, the final one reports why.
+        if process.held.image().is_err() {
+            return Ok(None);
+        }
+        self.pages.insert(pid, tracking.next_round().map_err(read_error)?);
+        Ok(Some(begun.elapsed()))
     }
 
     fn stop(&mut self, pid: u32) -> Result<bool, Failure> {

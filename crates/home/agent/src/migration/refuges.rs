@@ -1,0 +1,128 @@
+//! Chooses machines for guests that have to leave their node, because it drains or is short of memory.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_home_sys::thread::lock;
+use afield_link::control::{Availability, Load};
+use afield_proto::place::Place;
+use afield_proto::reports::Progress;
+use afield_sched::memory::{needed_bytes, reserve_bytes};
+use tracing::debug;
+
+use super::{BeforeResume, Destination, RetryPolicy, ReturnReason};
+use crate::Agent;
+use crate::session::Session;
+
+/// Maximum time to wait for the other nodes' load reports.
+const ASK_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum number of nodes tried for one guest.
+const ATTEMPTS_MAX: usize = 3;
+
+/// A node that can accept guests, with its capacity after those already assigned to it.
+struct Refuge {
+    place: Place,
+    name: String,
+    free_cpus: f64,
+    free_bytes: u64,
+}
+
+/// The machines to which the guests of one session can move.
+pub(super) struct Refuges<'a> {
+    agent: &'a Arc<Agent>,
+    source: &'a Session,
+    nodes: Mutex<Vec<Refuge>>,
+}
+
+/// Returns the memory that a node can give to new guests without coming under pressure.
+pub(super) fn spare_bytes(load: &Load) -> u64 {
+    load.memory_free.saturating_sub(reserve_bytes(load.memory_total))
+}
+
+impl<'a> Refuges<'a> {
+    /// Queries the nodes other than that of `source`: those in use, and configured ones that need no login.
+    pub(super) fn find(agent: &'a Arc<Agent>, source: &'a Arc<Session>) -> Self {
+        let nodes = agent.other_nodes(source);
+        let states = agent.ask_nodes(nodes.clone(), Vec::new(), ASK_TIME_MAX);
+        let nodes = nodes
+            .into_iter()
+            .zip(states)
+            .filter_map(|((place, name), state)| {
+                let load = state
+                    .load
+                    .ok()
+                    .filter(|load| load.openness != Availability::Draining)?;
+                Some(Refuge {
+                    place,
+                    name,
+                    free_cpus: f64::from(load.cpus) - load.busy - f64::from(load.guests),
+                    free_bytes: spare_bytes(&load),
+                })
+            });
+        Self {
+            agent,
+            source,
+            nodes: Mutex::new(nodes.collect()),
+        }
+    }
+
+    /// Moves a guest of `bytes` to the least busy node that has enough memory, and returns that node's name.
+    pub(super) fn move_to_node(&self, pid: u32, bytes: u64, retry: fn() -> RetryPolicy) -> Option<String> {
+        let mut tried = Vec::new();
+        while tried.len() < ATTEMPTS_MAX {
+            let (index, place, name) = {
+                let mut nodes = lock(&self.nodes);
+                let (index, best) = (nodes.iter_mut().enumerate())
+                    .filter(|(index, node)| !tried.contains(index) && node.free_bytes >= needed_bytes(bytes))
+                    .max_by(|(_, one), (_, other)| one.free_cpus.total_cmp(&other.free_cpus))?;
+                best.free_cpus -= 1.0;
+                best.free_bytes -= bytes;
+                (index, best.place.clone(), best.name.clone())
+            };
+            match self.migrate(pid, Destination::Node(&place, &name, &[]), retry()) {
+                Ok(to) => return Some(to),
+                Err(why) => debug!("cannot move process {pid} to {name}: {why}"),
+            }
+            let node = &mut lock(&self.nodes)[index];
+            node.free_cpus += 1.0;
+            node.free_bytes += bytes;
+            tried.push(index);
+        }
+        None
+    }
+
+    /// Moves a guest home, and returns the name of the machine that took it. `arrived` is called when the
+    /// process no longer depends on its node. It may then still have to wait for home's clocks.
+    pub(super) fn move_home(
+        &self,
+        pid: u32,
+        retry: RetryPolicy,
+        mut arrived: impl FnMut(),
+    ) -> Result<String, String> {
+        let hook: &mut BeforeResume<'_> = &mut |_| {
+            arrived();
+            Ok(())
+        };
+        self.migrate(pid, Destination::Home(ReturnReason::Drained, Some(hook)), retry)
+    }
+
+    fn migrate(&self, pid: u32, to: Destination<'_, '_>, retry: RetryPolicy) -> Result<String, String> {
+        let mut is_copied = false;
+        let mut watcher = |progress| {
+            if let (true, Progress::Waiting(why)) = (is_copied, &progress) {
+                self.agent.notify_job(pid, &format!("process {pid}: {why}"));
+            }
+            is_copied = matches!(progress, Progress::Copying(_));
+            // It may have moved with a process that shares its memory, and must not be moved on from there.
+            self.source
+                .deputy(pid)
+                .map(drop)
+                .ok_or_else(|| "it has left".to_owned())
+        };
+        Ok(self
+            .agent
+            .migrate(pid, to, false, (retry.without_precopy(), &mut watcher))?
+            .to)
+    }
+}

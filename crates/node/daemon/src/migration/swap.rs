@@ -1,0 +1,78 @@
+//! Serves a guest whose memory is on home's disk.
+//!
+//! The guest stays captured as for a migration, since a new capture would need its memory. Either home writes
+//! the memory back, or the guest migrates with the state that was captured at the beginning.
+
+use std::sync::mpsc::Receiver;
+
+use afield_image::{Image, Swap};
+use afield_link::migration::{MovedGuest, Refusal, SwapStep};
+use afield_rpc::Answer;
+use afield_trace::Session as _;
+
+use super::{Moves, Step, departure, reply, sharing};
+
+/// Handles home's steps from [`SwapStep::Save`], which `answer` belongs to, until the guest runs or is gone.
+pub(super) fn serve(
+    moves: &Moves,
+    (guest, image): (&MovedGuest, &Image),
+    steps: &Receiver<Step>,
+    answer: Answer<Result<(), String>>,
+) {
+    let (supervisor, pid) = (&moves.supervisor, guest.spawn.pid);
+    let Some(leader) = supervisor.mount.guests.leader_of(pid) else {
+        return reply(answer, &Err("it has ended".to_owned()));
+    };
+    let swap = Swap::new(leader, image);
+    let mut pages = match swap.pages_to_save() {
+        Ok(pages) => pages,
+        Err(error) => {
+            departure::stay(moves, pid);
+            return reply(answer, &Err(Refusal::from(error).why));
+        }
+    };
+    reply(answer, &Ok(()));
+    let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
+    let (mut piece, mut filled, mut is_released) = (Vec::new(), Ok(()), false);
+    for step in steps {
+        match step {
+            Step::Pages(answer) => reply(answer, &departure::send(supervisor, pid, &mut pages, &mut piece)),
+            Step::Swap(SwapStep::Release, answer) => {
+                is_released = true;
+                let swap = swap.clone();
+                let released = supervisor
+                    .tracer
+                    .run(move |tracer| tracer.release_memory(pid, &swap));
+                reply(answer, &released.unwrap_or_else(|refusal| Err(refusal.why)));
+            }
+            Step::Fill(piece) => {
+                let fill = |()| {
+                    swap.filler()
+                        .fill(&piece)
+                        .map_err(|error| format!("writing its memory: {error}"))
+                };
+                filled = filled.and_then(fill);
+            }
+            Step::Filled(answer) => reply(answer, &std::mem::replace(&mut filled, Ok(()))),
+            Step::Swap(SwapStep::Resume, answer) => {
+                departure::stay(moves, pid);
+                return reply(answer, &Ok(()));
+            }
+            Step::Depart(answer) => {
+                let rewound = swap.resident_pages().map(|resident| pages = resident);
+                reply(answer, &rewound.map(|()| guest.clone()).map_err(Refusal::from));
+            }
+            Step::Shared(group, answer) => {
+                reply(
+                    answer,
+                    &sharing::describe(supervisor, (pid, &group), (image, &given), &mut pages),
+                );
+            }
+            Step::Stay if !is_released => return departure::stay(moves, pid),
+            Step::Departed => return departure::end(supervisor, pid),
+            other => other.refuse("it is frozen to disk"),
+        }
+    }
+    // Home has given the guest up, and it must never run without its memory.
+    supervisor.kill(pid);
+}

@@ -1,0 +1,68 @@
+//! Pauses guests without a job-control stop: for `afield freeze`, the job queue, a drain or memory pressure.
+//!
+//! The threads of a paused guest stop where they can be captured, so it can still migrate. A child whose
+//! `fork` was in progress inherits the pause.
+
+use afield_image::Swap;
+
+use super::Tracer;
+
+/// Maximum number of simultaneous pauses that home can impose on one guest.
+const PAUSES_MAX: usize = 64;
+
+/// The reason for a pause. A guest runs again when all of its pauses have ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pause {
+    /// Home has requested the pause with this id.
+    Home(u64),
+    /// The guests use more memory than the node can spare.
+    Memory,
+}
+
+impl Tracer {
+    /// Stops the threads of the given guests until [`unpause`](Self::unpause) is called with the same reason.
+    pub fn pause(&mut self, why: Pause, pids: &[u32]) {
+        for &pid in pids {
+            if let Some(process) = self.processes.get_mut(&pid)
+                && process.executed
+                && !process.pauses.contains(&why)
+                && (process.pauses.len() < PAUSES_MAX || why == Pause::Memory)
+            {
+                process.pauses.push(why);
+                self.pausing.insert(pid);
+            }
+        }
+        self.check_pausing();
+    }
+
+    /// Ends the pause with this reason for all guests.
+    pub fn unpause(&mut self, why: Pause) {
+        for process in self.processes.values_mut() {
+            process.pauses.retain(|other| *other != why);
+        }
+        self.resume_parked(None);
+    }
+
+    pub(super) fn is_paused(&self, pid: u32) -> bool {
+        self.processes
+            .get(&pid)
+            .is_some_and(|process| !process.pauses.is_empty())
+    }
+
+    /// Interrupts newly paused guests. A `vfork` child runs on until it has released its parent.
+    pub(super) fn check_pausing(&mut self) {
+        for pid in std::mem::take(&mut self.pausing) {
+            if self.is_vfork_child(pid) {
+                self.pausing.insert(pid);
+            } else if self.is_paused(pid) {
+                self.stop(pid, None);
+            }
+        }
+    }
+
+    /// Discards the memory of a captured guest, after home has saved it.
+    pub fn release_memory(&mut self, pid: u32, swap: &Swap) -> Result<(), String> {
+        let released = self.mount.guests.inject(pid, || swap.release());
+        released.map_err(|error| error.to_string())
+    }
+}

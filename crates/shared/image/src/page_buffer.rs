@@ -1,0 +1,124 @@
+//! Buffers pre-copied memory for a process that cannot receive it yet, because an `execve` is still to come.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{Mutex, PoisonError};
+
+use crate::image::PAGE_BYTES;
+use crate::pages::{self, ChunkBuilder};
+use crate::restore::Filler;
+use crate::sys::memory::{self, Span};
+
+/// Maximum number of threads that write into one process. More would contend for its page tables.
+const THREADS_MAX: usize = 8;
+
+/// Number of consecutive chunks that a thread writes, so that threads rarely share a page table.
+const BATCH_CHUNKS: usize = 16;
+
+/// The latest contents of each page from any number of pre-copy rounds.
+#[derive(Debug, Default)]
+pub struct PageBuffer {
+    chunks: VecDeque<Vec<u8>>,
+    /// For the start address of each buffered range: its end, its chunk's index, and its offset in the chunk.
+    ranges: BTreeMap<u64, (u64, usize, usize)>,
+}
+
+impl PageBuffer {
+    /// Stores a chunk from [`Pages`](crate::Pages), overwriting earlier versions of its pages.
+    ///
+    /// # Errors
+    /// Fails if the chunk is malformed.
+    pub fn insert(&mut self, mut chunk: Vec<u8>) -> io::Result<()> {
+        const PAGE: usize = PAGE_BYTES as usize;
+        let (spans, _) = pages::parse(&chunk).ok_or(io::ErrorKind::InvalidData)?;
+        let mut new = ChunkBuilder::default();
+        let addresses = spans.iter().flat_map(|span| (span.start..span.end).step_by(PAGE));
+        for (address, at) in addresses.zip((0..).step_by(PAGE)) {
+            match self.ranges.range(..=address).next_back() {
+                Some((start, &(end, index, offset))) if address < end => {
+                    let offset = offset + (address - start) as usize;
+                    self.chunks[index][offset..offset + PAGE].copy_from_slice(&chunk[at..at + PAGE]);
+                }
+                _ => new.add(address, at..at + PAGE, &mut chunk),
+            }
+        }
+        let mut offset = 0;
+        for span in &new.spans {
+            self.ranges
+                .insert(span.start, (span.end, self.chunks.len(), offset));
+            offset += span.length() as usize;
+        }
+        if new.finish(&mut chunk) {
+            chunk.shrink_to_fit();
+            self.chunks.push_back(chunk);
+        }
+        Ok(())
+    }
+
+    /// Returns the buffered pages as chunks that do not overlap.
+    pub fn into_chunks(self) -> VecDeque<Vec<u8>> {
+        self.chunks
+    }
+}
+
+impl Filler {
+    /// Writes the chunks of a [`PageBuffer`] on several CPUs, as [`Filler::fill_within`] does for one chunk.
+    ///
+    /// Each chunk's memory is returned to the kernel at once and reused for the next pages of the process.
+    /// That halves the peak usage, and in a virtual machine it avoids a fault in the hypervisor for each page.
+    pub fn fill_in_parallel(&self, chunks: VecDeque<Vec<u8>>, within: &[Span]) -> io::Result<()> {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = cpus.min(THREADS_MAX).min(chunks.len() / BATCH_CHUNKS);
+        let chunks = Mutex::new(chunks.into_iter());
+        let work = || loop {
+            let mut rest = chunks.lock().unwrap_or_else(PoisonError::into_inner);
+            let batch: Vec<Vec<u8>> = rest.by_ref().take(BATCH_CHUNKS).collect();
+            drop(rest);
+            if batch.is_empty() {
+                return io::Result::Ok(());
+            }
+            for chunk in batch {
+                self.fill_within(&chunk, within)?;
+                memory::free(chunk);
+            }
+        };
+        std::thread::scope(|scope| {
+            let spawn = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
+            let helpers: Vec<_> = (1..threads).filter_map(spawn).collect();
+            work()?;
+            helpers
+                .into_iter()
+                .try_for_each(|helper| helper.join().map_err(|_| io::ErrorKind::Other)?)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_rounds_replace_pages_and_add_new_ones() {
+        const PAGE: usize = PAGE_BYTES as usize;
+        let mut buffer = PageBuffer::default();
+        for (round, numbers) in [(1, &[1, 2, 3, 7][..]), (2, &[0, 2, 4, 7]), (3, &[3, 4])] {
+            let (mut chunk, mut builder) = (vec![round; numbers.len() * PAGE], ChunkBuilder::default());
+            for (index, number) in numbers.iter().enumerate() {
+                builder.add(number * PAGE_BYTES, index * PAGE..(index + 1) * PAGE, &mut chunk);
+            }
+            builder.finish(&mut chunk);
+            buffer.insert(chunk).unwrap();
+        }
+        assert!(buffer.insert(vec![1; 9]).is_err());
+        let mut found = Vec::new();
+        for chunk in buffer.into_chunks() {
+            let (spans, bytes) = pages::parse(&chunk).unwrap();
+            let numbers = spans
+                .iter()
+                .flat_map(|span| span.start / PAGE_BYTES..span.end / PAGE_BYTES);
+            found.extend(numbers.zip(bytes.iter().step_by(PAGE).copied()));
+        }
+        found.sort_unstable();
+        assert_eq!(found, [(0, 2), (1, 1), (2, 2), (3, 3), (4, 3), (7, 2)]);
+    }
+}

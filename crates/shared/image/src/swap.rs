@@ -1,0 +1,96 @@
+//! Releases the memory of a stopped process after the caller has saved it elsewhere.
+//!
+//! The process keeps its mappings, threads and descriptors. It must neither run nor be captured again until
+//! the saved pages have been written back.
+
+use std::io;
+
+use crate::arch::Call;
+use crate::error::{Error, Step};
+use crate::image::{Image, PAGE_BYTES};
+use crate::injector::{Caller, Injector};
+use crate::maps::{Content, flags};
+use crate::pages::{self, Pages, ScanRange};
+use crate::restore::Filler;
+use crate::reuse;
+use crate::sys::memory::Span;
+use crate::sys::ptrace;
+
+/// Flags of mappings that stay in memory. The main stack holds the command line that `ps` shows.
+const RESIDENT: u32 = flags::GROWS_DOWN | flags::LOCKED | flags::SEALED | flags::DROPPABLE | flags::COPIED;
+
+/// Divides a captured process's memory into the part that can be released, which is private, anonymous and
+/// writable, and the part that stays resident.
+#[derive(Debug, Clone)]
+pub struct Swap {
+    tid: i32,
+    released: Vec<ScanRange>,
+    resident: Vec<ScanRange>,
+}
+
+impl Swap {
+    /// Plans the release for the stopped process `tid`, of which `image` was captured.
+    pub fn new(tid: i32, image: &Image) -> Self {
+        // The kernel accesses a thread's rseq area during injected calls.
+        let areas = image.threads.iter().filter_map(|thread| thread.sequences);
+        let mut areas: Vec<Span> = areas
+            .map(|(address, size, _)| Span {
+                start: address / PAGE_BYTES * PAGE_BYTES,
+                end: (address + u64::from(size)).next_multiple_of(PAGE_BYTES),
+            })
+            .collect();
+        areas.sort_unstable_by_key(|span| (span.start, span.end));
+        let eligible = image.mappings.iter().filter(|mapping| {
+            matches!(mapping.content, Content::Anonymous { .. })
+                && mapping.protection & libc::PROT_WRITE as u32 != 0
+                && mapping.flags & RESIDENT == 0
+        });
+        let eligible: Vec<Span> = eligible.map(|mapping| mapping.span).collect();
+        let parts = pages::scan_ranges(image).into_iter().flat_map(|range| {
+            let spans = reuse::cut(range.span, &areas).into_iter().rev();
+            spans.map(move |span| ScanRange { span, ..range })
+        });
+        let (released, resident) = parts
+            .partition(|part| reuse::contains(&eligible, part.span) && !reuse::contains(&areas, part.span));
+        Self {
+            tid,
+            released,
+            resident,
+        }
+    }
+
+    /// Returns a reader for the pages that must be saved before [`release`](Self::release).
+    pub fn pages_to_save(&self) -> io::Result<Pages> {
+        Pages::with(self.tid, self.released.clone(), false)
+    }
+
+    /// Returns a reader for the pages that a migration needs in addition to the saved ones.
+    pub fn resident_pages(&self) -> io::Result<Pages> {
+        Pages::with(self.tid, self.resident.clone(), false)
+    }
+
+    /// Discards the saved pages with `MADV_DONTNEED`. The calling thread must be the process's tracer.
+    ///
+    /// # Errors
+    /// Some pages may have been discarded even after an error.
+    pub fn release(&self) -> Result<(), Error> {
+        let blocked = ptrace::blocked(self.tid).step("blocked signals")?;
+        let mut injector = Injector::new(self.tid)?;
+        let caller = Caller::prepare(self.tid)?;
+        let released = self.released.iter().try_for_each(|ScanRange { span, .. }| {
+            let call = Call::new(
+                libc::SYS_madvise,
+                [span.start, span.length(), libc::MADV_DONTNEED as u64],
+            );
+            injector.call_checked(&caller, "releasing memory", call).map(drop)
+        });
+        ptrace::set_registers(self.tid, &caller.registers).step("registers")?;
+        ptrace::set_blocked(self.tid, blocked).step("blocked signals")?;
+        released
+    }
+
+    /// Returns a handle that writes the saved pages back into the process.
+    pub fn filler(&self) -> Filler {
+        Filler { tid: self.tid }
+    }
+}

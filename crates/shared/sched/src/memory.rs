@@ -1,0 +1,12 @@
+//! Memory thresholds, shared by the node that sheds guests and the home that places them.
+
+/// Returns the available memory below which a machine with `total_bytes` is under memory pressure.
+pub fn reserve_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 10).min(1 << 30)
+}
+
+/// Returns the free memory that a machine needs, beyond its reserve, to take a process of `bytes`. The margin
+/// keeps a growing process from having to leave again at once.
+pub fn needed_bytes(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / 4)
+}

@@ -1,0 +1,67 @@
+//! Decides whether another pre-copy round would shorten the pause of a migrating process.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// Maximum number of rounds, including the first.
+const ROUNDS_MAX: u32 = 16;
+
+/// No round starts once this multiple of the first round's bytes has been copied.
+const TRAFFIC_FACTOR_MAX: u64 = 5;
+
+/// An amount of dirty memory that is never worth a round.
+const DIRTY_BYTES_MIN: u64 = 2 << 20;
+
+/// Each round begins with a short stop. Copying its memory must take at least this many times as long.
+const GAIN_FACTOR: f64 = 3.0;
+
+/// The pre-copy rounds of one migration so far.
+#[derive(Debug, Default)]
+pub struct PrecopyRounds {
+    count: u32,
+    first_bytes: u64,
+    total_bytes: u64,
+}
+
+impl PrecopyRounds {
+    /// Records a round that stopped the process for `pause` and then copied `bytes` in `time`. Returns the
+    /// amounts of dirty memory for which another round helps: less is cheaper to copy in the final pause, and
+    /// more means that the process writes about as fast as its memory is copied.
+    pub fn record(&mut self, bytes: u64, time: Duration, pause: Duration) -> Option<RangeInclusive<u64>> {
+        if self.count == 0 {
+            self.first_bytes = bytes;
+        }
+        self.count += 1;
+        self.total_bytes += bytes;
+        let least = (bytes as f64 * GAIN_FACTOR * pause.div_duration_f64(time)) as u64;
+        let range = least.max(DIRTY_BYTES_MIN)..=bytes / 10 * 9;
+        let is_allowed = self.count < ROUNDS_MAX && self.total_bytes < TRAFFIC_FACTOR_MAX * self.first_bytes;
+        (is_allowed && !range.is_empty()).then_some(range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the rounds and the MiB left when 256 MiB are copied at 100 MiB/s and written at `rate` MiB/s.
+    fn simulate(rate: u64) -> (u32, u64) {
+        let (mut rounds, mut bytes) = (PrecopyRounds::default(), 256 << 20);
+        loop {
+            let time = Duration::from_millis((bytes * 10) >> 20);
+            let helpful = rounds.record(bytes, time, Duration::from_millis(10));
+            bytes = (bytes * rate / 100).min(256 << 20);
+            if !helpful.is_some_and(|range| range.contains(&bytes)) {
+                return (rounds.count, bytes >> 20);
+            }
+        }
+    }
+
+    #[test]
+    fn rounds_continue_only_while_they_help() {
+        assert_eq!(simulate(0), (1, 0));
+        assert_eq!(simulate(50), (7, 2));
+        assert_eq!(simulate(89), (7, 113));
+        assert_eq!(simulate(500), (1, 256));
+    }
+}
