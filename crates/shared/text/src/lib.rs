@@ -1,0 +1,10 @@
+//! Reads text and sizes as people write them, and makes text safe to display.
+
+pub mod file;
+pub mod size;
+
+/// Replaces with `?` every character that could control a terminal, break a line or reorder it.
+pub fn printable(text: &str) -> String {
+    let is_layout = |letter| matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.replace(|letter: char| letter.is_control() || is_layout(letter), "?")
+}
