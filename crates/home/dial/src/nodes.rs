@@ -14,6 +14,7 @@ use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
+use afield_link::invitation::{self, Invitation};
 use afield_link::preamble::{self, PreambleError, SessionId};
 use afield_link::resume::Limits;
 use afield_link::secure::files::FileError;
@@ -356,6 +357,50 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
         identity: Identity::load_or_make(key)?,
     };
     Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
+}
+
+/// Redeems an invitation, so that the node admits this home under `remark`. Returns the first of the
+/// invitation's addresses at which the node answered.
+pub fn redeem(
+    invitation: &Invitation,
+    name: &str,
+    identity: &Identity,
+    remark: &str,
+) -> Result<String, NodeError> {
+    let unreachable = |source| NodeError::Unreachable {
+        node: name.to_owned(),
+        source,
+    };
+    let mut failures = Vec::new();
+    for address in &invitation.addresses {
+        let dialer = Dialer {
+            name: name.to_owned(),
+            reach: by_address(address, name, Some(invitation.key)),
+            identity: identity.clone(),
+        };
+        let why = match dialer.connect(invitation::SESSION, CONNECT_TIME_MAX) {
+            // The handshake has verified the node's key, so the secret may be sent.
+            Ok((stream, _)) => {
+                let request = [&invitation.secret.0[..], remark.as_bytes()].concat();
+                invitation::send(&stream, &request).map_err(unreachable)?;
+                let refusal = invitation::receive(&stream).map_err(unreachable)?;
+                return match refusal.is_empty() {
+                    true => Ok(address.clone()),
+                    false => Err(NodeError::Refused {
+                        node: name.to_owned(),
+                        why: wire::presentable(&String::from_utf8_lossy(&refusal)),
+                    }),
+                };
+            }
+            Err(NodeError::KeyMismatch { found, .. }) => {
+                format!("its key {found} is not the one in the invitation")
+            }
+            Err(NodeError::Unreachable { source, .. }) => source.to_string(),
+            Err(error) => error.to_string(),
+        };
+        failures.push(format!("{address}: {why}"));
+    }
+    Err(unreachable(io::Error::other(failures.join("; "))))
 }
 
 /// Resolves `address` and connects to the first result that accepts.

@@ -42,9 +42,10 @@ impl TrustedNodes {
     fn parse(path: &Path, text: &str) -> Result<Self, FileError> {
         let mut nodes: Vec<TrustedNode> = Vec::new();
         for (number, line) in text.lines().enumerate() {
-            let wrong = |why: String| FileError::Content {
+            let wrong = |why: String| FileError::Line {
                 path: path.to_owned(),
-                why: format!("line {}: {why}", number + 1),
+                line: number + 1,
+                why,
             };
             if let Some(node) = node_of(line).map_err(wrong)? {
                 if nodes.iter().any(|other| other.name == node.name) {
@@ -181,11 +182,11 @@ mod tests {
     #[test]
     fn invalid_lines_are_reported() {
         let error = |text: &str| TrustedNodes::parse(Path::new("t"), text).unwrap_err().to_string();
-        assert_eq!(error("# x\na b\n"), "t: line 2: not NAME HOST:PORT FINGERPRINT");
-        assert_eq!(error(&format!("a b {KEY}")), "t: line 1: `b` is not HOST:PORT");
+        assert_eq!(error("# x\na b\n"), "t:2: not NAME HOST:PORT FINGERPRINT");
+        assert_eq!(error(&format!("a b {KEY}")), "t:1: `b` is not HOST:PORT");
         assert!(error("a b:1 SHA256:x").contains("not a fingerprint"));
         assert!(error(&format!("home b:1 {KEY}")).contains("the name is reserved"));
-        assert!(error(&format!("a b:1 {KEY}\na c:1 {KEY}")).starts_with("t: line 2: node `a`"));
+        assert!(error(&format!("a b:1 {KEY}\na c:1 {KEY}")).starts_with("t:2: node `a`"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Relays packets between a home and this node's hub, the process through which homes share locks, mailboxes
 //! and names. The hub is an afield agent that runs under the node's user account, with its own directory. It
-//! starts on first use and exits when idle.
+//! starts on first use and exits when idle or when the node does.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;

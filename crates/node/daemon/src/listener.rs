@@ -3,8 +3,8 @@
 //! A connection starts with a short cleartext preamble that selects a new or existing session, and is then
 //! handed to that session's process. The process is forked before authentication, so that a slow peer delays
 //! only itself. It performs the handshake, checks that the home's key is admitted, and reports the key to the
-//! daemon. From then on the daemon checks `authorized_homes` every second and ends the sessions of revoked
-//! keys.
+//! daemon. From then on the daemon checks `authorized_homes` periodically and ends the sessions of revoked
+//! keys. It also ends idle sessions whose limits have changed, so that the next job gets the new ones.
 //!
 //! `SIGUSR1` or a first `SIGINT` *drains* the node: it accepts no new programs, homes move their guests away,
 //! and it exits when the unmovable guests have finished. A first `SIGTERM`, as sent to a machine about to be
@@ -15,15 +15,16 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use afield_guests::sys::process::{self, exit_now};
 use afield_guests::sys::sockets::{Received, receive_with, send_with};
 use afield_guests::sys::{clone, namespaces, signals};
 use afield_link::PROTOCOL;
 use afield_link::carrier::Carrier;
+use afield_link::invitation;
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, Preamble, PreambleError, SessionId};
 use afield_link::secure::{self, Fingerprint, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
@@ -33,7 +34,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use tracing::{debug, info, warn};
 
-use crate::admission::{AuthorizedHomes, Limits, QuotaTable, SESSIONS_MAX};
+use crate::admission::{Admissions, Limits, QuotaTable, SESSIONS_MAX, invitations};
 use crate::hub;
 use crate::session::{self, SessionError, SessionOptions};
 use crate::sys::wall;
@@ -50,7 +51,7 @@ const UNAUTHENTICATED_MAX: usize = 64;
 const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 
 /// How often the daemon checks that the keys of connected homes are still authorized.
-const ADMISSION_CHECK_PERIOD: Duration = Duration::from_secs(1);
+const ADMISSION_CHECK_PERIOD_NS: i64 = 500_000_000;
 
 /// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;
@@ -106,9 +107,7 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
         ledger: QuotaTable::new()?,
         sessions: Vec::new(),
         arriving: Vec::new(),
-        admitted: None,
-        last_check: Instant::now(),
-        missed: false,
+        admissions: Admissions::new(&options.authorized_homes),
         last_active: Instant::now(),
         interrupted: false,
         until: None,
@@ -181,6 +180,10 @@ struct Child {
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
+    /// Whether the connection is for jobs, rather than for shared locks or an invitation.
+    runs_guests: bool,
+    /// The admitted homes and their limits when the session began.
+    admissions: Admissions,
     /// When the session was asked to end.
     end_requested: Option<Instant>,
 }
@@ -208,12 +211,7 @@ struct Daemon<'a> {
     ledger: QuotaTable,
     sessions: Vec<Child>,
     arriving: Vec<PendingConnection>,
-    /// Change time, size and inode of `authorized_homes` when last read. `None` forces a reload.
-    admitted: Option<(SystemTime, u64, u64)>,
-    last_check: Instant,
-    /// Whether `authorized_homes` was missing at the last check. One miss is tolerated, since an editor may
-    /// be replacing it.
-    missed: bool,
+    admissions: Admissions,
     /// When the daemon last had a connection or session.
     last_active: Instant,
     /// Whether `SIGINT` has been received.
@@ -239,21 +237,18 @@ impl Daemon<'_> {
                 .iter()
                 .map(|one| PollFd::new(&one.socket, PollFlags::IN)),
         );
-        let has_homes = self.sessions.iter().any(|child| child.key.is_some())
-            || !self.arriving.is_empty()
-            || self.options.idle.is_some();
+
         // The daemon is not notified when the last guest exits, so it polls.
         let is_draining = self.ledger.is_draining();
         let limit = Timespec {
-            tv_sec: if is_draining {
-                0
+            tv_sec: 0,
+            tv_nsec: if is_draining {
+                DRAIN_PERIOD_NS
             } else {
-                ADMISSION_CHECK_PERIOD.as_secs() as i64
+                ADMISSION_CHECK_PERIOD_NS
             },
-            tv_nsec: if is_draining { DRAIN_PERIOD_NS } else { 0 },
         };
-        let has_limit = has_homes || is_draining;
-        rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, has_limit.then_some(&limit)))?;
+        rustix::io::retry_on_intr(|| rustix::event::poll(&mut polls, Some(&limit)))?;
         Ok(())
     }
 
@@ -356,13 +351,11 @@ impl Daemon<'_> {
             // The key is written atomically, so a partial read cannot happen.
             if child.control.read_exact(&mut key).is_ok() {
                 child.key = Some(Fingerprint::from_bytes(key));
-                // `authorized_homes` may have changed since the session read it.
-                self.admitted = None;
             }
         }
     }
 
-    /// Ends the sessions of homes that are no longer admitted.
+    /// Ends the sessions of homes that are no longer admitted, and idle sessions with outdated limits.
     fn check_admissions(&mut self) {
         let now = Instant::now();
         for child in &self.sessions {
@@ -373,37 +366,22 @@ impl Daemon<'_> {
                 let _ = signals::kill(child.pid as i32, libc::SIGKILL);
             }
         }
-        if now - self.last_check < ADMISSION_CHECK_PERIOD && self.admitted.is_some()
-            || self.sessions.iter().all(|child| child.key.is_none())
-        {
-            return;
-        }
-        self.last_check = now;
-        let state = state_of(&self.options.authorized_homes);
-        let missed = std::mem::replace(&mut self.missed, state.is_none());
-        if state.is_some() && state == self.admitted || state.is_none() && !missed {
-            self.admitted = state.or(self.admitted);
-            return;
-        }
-        let homes = match AuthorizedHomes::load(&self.options.authorized_homes) {
-            Ok(homes) => homes,
-            Err(error) => {
-                // Fail closed: other users may have modified the file.
-                warn!("{error}");
-                AuthorizedHomes::none(&self.options.authorized_homes)
-            }
-        };
-        self.admitted = state;
+        self.admissions.refresh();
         for child in self
             .sessions
             .iter_mut()
             .filter(|child| child.end_requested.is_none())
         {
-            if let Some(key) = child.key
-                && let Err(why) = homes.admit(key)
-            {
+            let Some(key) = child.key else { continue };
+            if let Some(why) = self.admissions.revocation(key) {
                 info!("the session of {} ends: {why}", child.peer);
                 child.end(&why, now);
+            } else if child.runs_guests
+                && let (Ok(old), Ok(new)) = (child.admissions.admit(key), self.admissions.admit(key))
+                && old != new
+                && self.ledger.is_idle(child.place)
+            {
+                child.end("its owner changed this home's limits", now);
             }
         }
     }
@@ -453,8 +431,10 @@ impl Daemon<'_> {
                         let _ = refusal.write(&mut socket);
                     } else if let Err(error) = socket.set_nonblocking(false) {
                         warn!("connection of {peer}: {error}");
-                    } else if preamble.session.is_none() || preamble.session == SessionId::HUB {
-                        self.begin(listener, socket, peer, preamble.session == SessionId::HUB);
+                    } else if preamble.session.is_none()
+                        || [SessionId::HUB, invitation::SESSION].contains(&preamble.session)
+                    {
+                        self.begin(listener, socket, peer, preamble.session);
                     } else {
                         self.pass_on(preamble.session, &socket);
                     }
@@ -481,7 +461,8 @@ impl Daemon<'_> {
             .sessions
             .iter()
             .any(|child| child.session == preamble.session && child.end_requested.is_none());
-        (!preamble.session.is_none() && !known).then_some(Answer::Unknown)
+        (!preamble.session.is_none() && preamble.session != invitation::SESSION && !known)
+            .then_some(Answer::Unknown)
     }
 
     /// Passes a reconnection to its session process.
@@ -496,7 +477,7 @@ impl Daemon<'_> {
     }
 
     /// Forks a session process for a connection.
-    fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, wants_hub: bool) {
+    fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, requested: SessionId) {
         let is_free = |place: &usize| self.sessions.iter().all(|child| child.place != *place);
         let Some(place) = (0..SESSIONS_MAX).find(is_free) else {
             warn!("limit of {SESSIONS_MAX} sessions reached: rejecting {peer}");
@@ -530,7 +511,8 @@ impl Daemon<'_> {
                     socket,
                     control,
                     arrivals,
-                    wants_hub,
+                    requested,
+                    admissions: self.admissions.clone(),
                 };
                 let served = namespaces::die_with_parent(Some(daemon))
                     .map_err(SessionError::from)
@@ -550,6 +532,8 @@ impl Daemon<'_> {
                     place,
                     control: ours,
                     key: None,
+                    runs_guests: requested.is_none(),
+                    admissions: self.admissions.clone(),
                     end_requested: None,
                 });
             }
@@ -566,15 +550,6 @@ fn close_on_fork(listener: &TcpListener) {
     let _ = process::close_range(number, number);
 }
 
-/// Returns a file's change time, size and inode number, for change detection.
-fn state_of(path: &Path) -> Option<(SystemTime, u64, u64)> {
-    use std::os::unix::fs::MetadataExt;
-    let found = std::fs::metadata(path).ok()?;
-    // Use ctime, so that permission changes count too.
-    let changed = Duration::new(found.ctime().max(0) as u64, found.ctime_nsec() as u32);
-    Some((SystemTime::UNIX_EPOCH + changed, found.size(), found.ino()))
-}
-
 /// The id, quota table slot and sockets that the daemon hands to a new session process.
 struct SessionStart {
     session: SessionId,
@@ -584,9 +559,9 @@ struct SessionStart {
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// Whether the home connects to share locks, mailboxes and names with other homes, rather than to run
-    /// guests.
-    wants_hub: bool,
+    /// The id in the home's preamble: zero for a new session, or the reserved id of another service.
+    requested: SessionId,
+    admissions: Admissions,
 }
 
 /// Returns the address at which the home reaches this machine. Through ssh the connection is on loopback, so
@@ -607,7 +582,8 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
         mut socket,
         mut control,
         arrivals,
-        wants_hub,
+        requested,
+        mut admissions,
     } = begun;
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     Answer::Accepted.write(&mut socket)?;
@@ -615,18 +591,17 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     let secured = secure::accept(socket, &options.identity, deadline)?;
     let key = secured.peer;
     let stream = Arc::new(SecureStream::new(secured)?);
-    let admitted = AuthorizedHomes::load(&options.authorized_homes)
-        .map_err(|error| {
-            // Do not reveal the details to a peer that is not admitted.
-            warn!("{error}");
-            "it cannot read its list of admitted homes; see its log".to_owned()
-        })
-        .and_then(|homes| homes.admit(key))
+    if requested == invitation::SESSION {
+        return Ok(invitations::serve(&options.authorized_homes, key, &*stream)?);
+    }
+    admissions.refresh();
+    let admitted = admissions
+        .admit(key)
         .and_then(|limits| match limits.closed(wall::moment()) {
             Some(why) => Err(why),
             None => Ok(limits),
         });
-    if wants_hub {
+    if requested == SessionId::HUB {
         if admitted.is_ok() {
             control.write_all(key.bytes())?;
         }

@@ -83,6 +83,11 @@ impl QuotaTable {
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
+    /// Returns whether the session in slot `place` has no guests.
+    pub fn is_idle(self, place: usize) -> bool {
+        self.slots[place].guests.load(Ordering::SeqCst) == 0
+    }
+
     /// Assigns the next `count` CPUs round-robin and returns the index of the first, so that homes get
     /// disjoint CPUs while enough are available.
     pub fn next_cpus(self, count: u32) -> u32 {

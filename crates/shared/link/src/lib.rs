@@ -49,6 +49,7 @@ pub mod control;
 pub mod fd_channel;
 pub mod frame;
 pub mod invalidation;
+pub mod invitation;
 pub mod machine;
 pub mod message;
 pub mod migration;

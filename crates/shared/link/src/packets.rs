@@ -152,7 +152,11 @@ fn receive_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Durat
 }
 
 /// Fills `buffer`. Returns false at end of stream.
-fn receive_all(stream: &dyn ByteStream, mut buffer: &mut [u8], silence_max: Duration) -> io::Result<bool> {
+pub(crate) fn receive_all(
+    stream: &dyn ByteStream,
+    mut buffer: &mut [u8],
+    silence_max: Duration,
+) -> io::Result<bool> {
     while !buffer.is_empty() {
         match stream.read(buffer, false) {
             Ok(0) => return Ok(false),

@@ -1,7 +1,7 @@
 //! Admission control: the `authorized_homes` file, modelled on ssh's `authorized_keys`.
 //!
 //! Each line is `[OPTIONS] FINGERPRINT [REMARK]`. Empty lines and lines that begin with `#` are ignored.
-//! Options are separated by commas, without spaces:
+//! Options are separated by commas or spaces, and their letter case is ignored:
 //!
 //! | option | meaning |
 //! |---|---|
@@ -11,14 +11,17 @@
 //! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
 //! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and jobs start only in this window of the node's time; repeatable |
 //!
-//! The first line for a key applies. If that line is invalid, the key is refused.
+//! The first line for a key applies. If that line is invalid, the key is refused, unless the running
+//! daemon has seen a valid version of the line.
 //!
 //! The limits need no privileges. CPUs are limited by affinity (a guest's `sched_setaffinity` is masked to
 //! the assigned CPUs). Guests are counted in memory shared by all session processes (quota is reserved before
 //! home is asked to fork). Memory is polled, more often as usage nears the limit.
 
 mod hours;
+pub mod invitations;
 mod memory;
+mod reload;
 
 use std::path::{Path, PathBuf};
 
@@ -28,6 +31,16 @@ use afield_link::secure::files::{self, FileError, OthersAccess};
 pub use afield_guests::quota::{Quota, QuotaPermit, QuotaTable, SESSIONS_MAX, limit_message};
 pub use hours::{Hours, Moment};
 pub use memory::{bytes_at_most, refusal as refuse_memory, resident_bytes, watch as watch_memory};
+pub(crate) use reload::Admissions;
+
+/// The start of every fingerprint.
+const KEY_PREFIX: &str = "SHA256:";
+
+/// The names of the limits in `authorized_homes`.
+const OPTION_NAMES: [&str; 5] = ["cpus", "memory", "guests", "priority", "hours"];
+
+/// The smallest memory limit that is accepted without a unit. No program runs in less.
+const BARE_MEMORY_MIN: u64 = 1 << 20;
 
 /// Resource limits for one home on a node. The default is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,8 +84,15 @@ pub struct Entry {
     pub remark: String,
 }
 
-/// One line of `authorized_homes`: its number, its key if parsable, and its parsed entry or the parse error.
-type Line = (usize, Option<Fingerprint>, Result<Entry, String>);
+/// A line of `authorized_homes` that is neither blank nor a comment.
+#[derive(Debug, Clone)]
+struct Line {
+    number: usize,
+    text: String,
+    /// The fingerprint, if it is valid. The rest of the line may still be wrong.
+    key: Option<Fingerprint>,
+    entry: Result<Entry, String>,
+}
 
 /// A parsed snapshot of the `authorized_homes` file.
 #[derive(Debug, Clone)]
@@ -94,16 +114,11 @@ impl AuthorizedHomes {
         Ok(Self::parse(path, &text))
     }
 
-    /// Returns an empty list of authorized homes, which admits none.
-    pub fn none(path: &Path) -> Self {
-        Self::parse(path, "")
-    }
-
     fn parse(path: &Path, text: &str) -> Self {
         let lines = text
             .lines()
             .enumerate()
-            .filter_map(|(number, line)| line_of(line).map(|(key, entry)| (number + 1, key, entry)));
+            .filter_map(|(number, line)| Line::parse(number + 1, line));
         Self {
             path: path.to_owned(),
             lines: lines.collect(),
@@ -115,9 +130,14 @@ impl AuthorizedHomes {
     /// # Errors
     /// Returns a message for the home's user if the key is not admitted.
     pub fn admit(&self, key: Fingerprint) -> Result<Limits, String> {
-        match self.lines.iter().find(|(_, theirs, _)| *theirs == Some(key)) {
-            Some((_, _, Ok(entry))) => Ok(entry.limits.clone()),
-            Some((number, _, Err(why))) => Err(format!(
+        match self
+            .lines
+            .iter()
+            .find(|line| line.key == Some(key))
+            .map(|line| (line.number, &line.entry))
+        {
+            Some((_, Ok(entry))) => Ok(entry.limits.clone()),
+            Some((number, Err(why))) => Err(format!(
                 "it cannot use the line of this home's key {key}: {}:{number}: {why}",
                 self.path.display()
             )),
@@ -129,44 +149,106 @@ impl AuthorizedHomes {
 
     /// Iterates over the valid lines of `authorized_homes`.
     pub fn homes(&self) -> impl Iterator<Item = &Entry> {
-        self.lines.iter().filter_map(|(_, _, entry)| entry.as_ref().ok())
+        self.lines.iter().filter_map(|line| line.entry.as_ref().ok())
     }
 
     /// Returns an error message for each invalid line.
     pub fn parse_errors(&self) -> impl Iterator<Item = String> {
-        self.lines.iter().filter_map(|(number, _, entry)| {
+        self.lines.iter().filter_map(|Line { number, entry, .. }| {
             let why = entry.as_ref().err()?;
             Some(format!("{}:{number}: {why}", self.path.display()))
         })
     }
 }
 
-/// Parses a line of `authorized_homes`. Returns its key, if valid, and the parsed entry or an error message.
-/// Returns `None` for blank lines and comments.
-fn line_of(line: &str) -> Option<(Option<Fingerprint>, Result<Entry, String>)> {
-    let line = line.trim();
-    if line.is_empty() || line.starts_with('#') {
-        return None;
+impl Line {
+    /// Returns `None` for a blank line or a comment.
+    fn parse(number: usize, text: &str) -> Option<Self> {
+        let text = text.trim();
+        if text.is_empty() || text.starts_with('#') {
+            return None;
+        }
+        let (options, key, remark) = fields_of(text);
+        let key = match key.get(KEY_PREFIX.len()..) {
+            Some(digits) => format!("{KEY_PREFIX}{digits}")
+                .parse::<Fingerprint>()
+                .map_err(|error| error.to_string()),
+            None => Err(format!(
+                "no fingerprint: expected [OPTIONS] {KEY_PREFIX}... [REMARK]"
+            )),
+        };
+        let entry = key.clone().and_then(|key| {
+            if has_limits(remark) {
+                return Err(format!(
+                    "the remark `{remark}` contains limits: write them before the fingerprint"
+                ));
+            }
+            Ok(Entry {
+                key,
+                options: options_in(options).join(","),
+                limits: limits_of(options)?,
+                remark: remark.to_owned(),
+            })
+        });
+        Some(Self {
+            number,
+            text: text.to_owned(),
+            key: key.ok(),
+            entry: entry.map_err(|why| afield_text::printable(&why)),
+        })
     }
-    let (first, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let (options, key, remark) = if first.starts_with("SHA256:") {
-        ("", first, rest)
-    } else {
-        let rest = rest.trim_start();
-        let (key, remark) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-        (first, key, remark)
-    };
-    let key: Fingerprint = match key.parse() {
-        Ok(key) => key,
-        Err(error) => return Some((None, Err(format!("{error}")))),
-    };
-    let entry = limits_of(options).map(|limits| Entry {
-        key,
-        options: options.to_owned(),
-        limits,
-        remark: remark.trim().to_owned(),
-    });
-    Some((Some(key), entry))
+
+    /// Returns whether `home` is this line's remark or fingerprint, even if the line is damaged.
+    fn is_for(&self, home: &str) -> bool {
+        match home.parse() {
+            Ok(key) => self.resembles(key),
+            Err(_) => !home.is_empty() && fields_of(&self.text).2 == home,
+        }
+    }
+}
+
+/// Splits a line of `authorized_homes` into its options, fingerprint and remark.
+fn fields_of(line: &str) -> (&str, &str, &str) {
+    let start = line.to_ascii_uppercase().find(KEY_PREFIX).unwrap_or(line.len());
+    let (options, rest) = line.split_at(start);
+    let (key, remark) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    (options, key, remark.trim())
+}
+
+/// Splits a list of options into `name=value` items with lowercase names.
+fn options_in(text: &str) -> Vec<String> {
+    let text = text.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+    let mut options: Vec<String> = Vec::new();
+    for item in text.split(',') {
+        for (index, word) in item.split_whitespace().enumerate() {
+            match (word.split_once('='), options.last_mut()) {
+                (Some((name, value)), _) => options.push(format!("{}={value}", name.to_ascii_lowercase())),
+                // The unit in `memory=8 GB`.
+                (None, Some(last)) if index > 0 => *last += &format!(" {word}"),
+                (None, _) => options.push(word.to_owned()),
+            }
+        }
+    }
+    options
+}
+
+fn name_of(option: &str) -> &str {
+    option.split('=').next().unwrap_or_default()
+}
+
+/// Returns whether a home's remark contains something like `cpus=4` or `mem=8G`, which would have no effect
+/// there. Text after `#` is not examined.
+pub fn has_limits(remark: &str) -> bool {
+    let options = options_in(remark.split('#').next().unwrap_or_default());
+    let mut names = options
+        .iter()
+        .filter_map(|option| Some(option.split_once('=')?.0));
+    names.any(|name| {
+        name.len() >= 3
+            && OPTION_NAMES
+                .iter()
+                .any(|known| known.starts_with(name) || name.ends_with(known))
+    })
 }
 
 /// Parses the comma-separated options of an `authorized_homes` line.
@@ -175,16 +257,17 @@ fn line_of(line: &str) -> Option<(Option<Fingerprint>, Result<Entry, String>)> {
 /// Returns a message that describes the invalid option.
 pub fn limits_of(options: &str) -> Result<Limits, String> {
     let mut limits = Limits::default();
-    for option in options.split(',').filter(|option| !option.is_empty()) {
+    for option in options_in(options) {
         let (name, value) = option
             .split_once('=')
             .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, priority=, hours="))?;
+        let value = value.trim_matches('"');
         match name {
             "cpus" => set(&mut limits.cpus, name, count(name, value)?)?,
             "guests" => set(&mut limits.guests, name, count(name, value)?)?,
             "memory" => set(&mut limits.memory_bytes, name, bytes(value)?)?,
             "priority" => {
-                limits.competes = match value {
+                limits.competes = match value.to_ascii_lowercase().as_str() {
                     "idle" => false,
                     "normal" => true,
                     _ => return Err(format!("`priority` must be idle or normal, not `{value}`")),
@@ -216,17 +299,10 @@ fn count(name: &str, value: &str) -> Result<u32, String> {
 }
 
 fn bytes(value: &str) -> Result<u64, String> {
-    let wrong = || format!("`memory` must be a size such as 500M or 4G, not `{value}`");
-    let (digits, shift) = match value.char_indices().last() {
-        Some((end, 'K')) => (&value[..end], 10),
-        Some((end, 'M')) => (&value[..end], 20),
-        Some((end, 'G')) => (&value[..end], 30),
-        Some((end, 'T')) => (&value[..end], 40),
-        _ => (value, 0),
-    };
-    let count: u64 = digits.parse().map_err(|_| wrong())?;
-    let bytes = count.checked_mul(1 << shift).ok_or_else(wrong)?;
-    if bytes == 0 { Err(wrong()) } else { Ok(bytes) }
+    match afield_text::size::parse(value, BARE_MEMORY_MIN) {
+        Ok(0) => Err("`memory` must be a positive size such as 500M or 4G".to_owned()),
+        other => other.map_err(|why| format!("`memory`: {why}")),
+    }
 }
 
 /// Appends a home's key to the `authorized_homes` file at `path`. Returns false if the key is already listed,
@@ -243,7 +319,7 @@ pub fn add(path: &Path, options: &str, key: Fingerprint, remark: &str) -> Result
         if AuthorizedHomes::parse(path, text)
             .lines
             .iter()
-            .any(|(_, theirs, _)| *theirs == Some(key))
+            .any(|line| line.key == Some(key))
         {
             return Ok((text.to_owned(), false));
         }
@@ -251,31 +327,80 @@ pub fn add(path: &Path, options: &str, key: Fingerprint, remark: &str) -> Result
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
-        let words = [options, &key.to_string(), remark];
-        let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
-        text.push_str(&words.join(" ").replace(char::is_control, " "));
-        text.push('\n');
+        text.push_str(&format_line(&options_in(options), key, remark));
         Ok((text, true))
     })
 }
 
-/// Removes from the file of authorized homes all lines whose key fingerprint or trailing comment equals
-/// `what`. Returns the removed keys.
-pub fn remove(path: &Path, what: &str) -> Result<Vec<Fingerprint>, FileError> {
+fn format_line(options: &[String], key: Fingerprint, remark: &str) -> String {
+    let line = format!("{} {key} {remark}", options.join(",")).replace(char::is_control, " ");
+    format!("{}\n", line.trim())
+}
+
+/// Changes the limits of the home with the fingerprint or remark `home`, and returns its new entry. Limits
+/// that `changes` does not name are kept. `NAME=none` removes one limit, and `none` all of them.
+pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, FileError> {
+    let invalid = |why| FileError::Content {
+        path: path.to_owned(),
+        why,
+    };
+    let changes = options_in(changes);
+    let clears_all = |change: &String| change.eq_ignore_ascii_case("none");
+    let clears_one = |change: &String| {
+        OPTION_NAMES
+            .iter()
+            .any(|name| change.eq_ignore_ascii_case(&format!("{name}=none")))
+    };
     files::change(path, |text| {
-        let mut gone = Vec::new();
-        let keep = |line: &&str| {
-            let Some((Some(key), entry)) = line_of(line) else {
-                return true;
-            };
-            let is_it = key.to_string() == what || entry.is_ok_and(|entry| entry.remark == what);
-            if is_it {
-                gone.push(key);
-            }
-            !is_it
-        };
-        let text = text.split_inclusive('\n').filter(keep).collect();
-        Ok((text, gone))
+        let homes = AuthorizedHomes::parse(path, text);
+        let mut matching = homes
+            .lines
+            .iter()
+            .filter(|line| line.is_for(home))
+            .filter_map(|line| Some((line, line.key?)));
+        let (line, key) = matching.next().ok_or_else(|| {
+            invalid(format!(
+                "no home has the key or remark `{home}` (see `afield trust list`)"
+            ))
+        })?;
+        if matching.any(|(_, other)| other != key) {
+            return Err(invalid(format!(
+                "several homes match `{home}`: give the key instead"
+            )));
+        }
+        let (options, _, remark) = fields_of(&line.text);
+        let mut options = options_in(options);
+        options.retain(|old| {
+            !changes
+                .iter()
+                .any(|new| clears_all(new) || name_of(new) == name_of(old))
+        });
+        options.extend(
+            changes
+                .iter()
+                .filter(|new| !clears_all(new) && !clears_one(new))
+                .cloned(),
+        );
+        let changed = format_line(&options, key, remark);
+        let parsed = Line::parse(line.number, &changed).map(|line| line.entry);
+        let entry = parsed
+            .unwrap_or_else(|| Err("limits cannot begin with `#`".to_owned()))
+            .map_err(invalid)?;
+        let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
+        lines[line.number - 1] = &changed;
+        Ok((lines.concat(), entry))
+    })
+}
+
+/// Removes from the file of authorized homes all lines with the fingerprint or remark `home`. Returns their
+/// fingerprints as they were written.
+pub fn remove(path: &Path, home: &str) -> Result<Vec<String>, FileError> {
+    files::change(path, |text| {
+        let (gone, kept): (Vec<&str>, Vec<&str>) = text
+            .split_inclusive('\n')
+            .partition(|line| Line::parse(0, line).is_some_and(|line| line.is_for(home)));
+        let keys = gone.iter().map(|line| afield_text::printable(fields_of(line).1));
+        Ok((kept.concat(), keys.collect()))
     })
 }
 

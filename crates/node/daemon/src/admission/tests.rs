@@ -1,7 +1,7 @@
 use super::*;
 
 const KEY: &str = "SHA256:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
-const OTHER: &str = "SHA256:BAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+const OTHER: &str = "SHA256:BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBA";
 
 fn parse(text: &str) -> AuthorizedHomes {
     AuthorizedHomes::parse(Path::new("a"), text)
@@ -47,6 +47,7 @@ fn invalid_line_admits_no_home() {
         ("cpus=0", "at least 1"),
         ("cpus=-1", "at least 1"),
         ("memory=4X", "500M or 4G"),
+        ("memory=8", "did you mean 8M or 8G"),
         ("memory=0", "500M or 4G"),
         ("memory=99999999999999T", "500M or 4G"),
         ("memory=", "500M or 4G"),
@@ -121,9 +122,73 @@ fn homes_are_added_and_removed() {
         homes.homes().map(|home| home.remark.as_str()).collect::<Vec<_>>(),
         ["one two", ""]
     );
-    assert_eq!(remove(&path, "one two").unwrap(), [key()]);
-    assert_eq!(remove(&path, "nobody").unwrap(), []);
+    assert_eq!(remove(&path, "one two").unwrap(), [KEY]);
+    assert!(remove(&path, "nobody").unwrap().is_empty());
     assert_eq!(remove(&path, OTHER).unwrap().len(), 1);
     assert_eq!(AuthorizedHomes::load(&path).unwrap().homes().count(), 0);
     std::fs::remove_dir_all(&folder).unwrap();
+}
+
+#[test]
+fn spelling_does_not_change_the_limits() {
+    let expected = limits_of("cpus=2,memory=1536M,priority=normal").unwrap();
+    let mut random = afield_fuzz::Random::new(1);
+    for _ in 0..2_000 {
+        let mut line = String::new();
+        for (name, value) in [
+            ("cpus", "2"),
+            ("memory", *random.pick(&["1.5g", "1536 mib"])),
+            ("priority", "normal"),
+        ] {
+            line.extend([
+                name,
+                *random.pick(&["=", " = "]),
+                value,
+                *random.pick(&[",", ", ", " ,\t", " "]),
+            ]);
+        }
+        let line: String = line
+            .chars()
+            .map(|letter| *random.pick(&[letter, letter.to_ascii_uppercase()]))
+            .collect();
+        assert_eq!(
+            parse(&format!("{line} {KEY} me")).admit(key()).as_ref(),
+            Ok(&expected),
+            "{line}"
+        );
+        assert!(parse(&format!("{KEY} me {line}")).admit(key()).is_err(), "{line}");
+    }
+}
+
+#[test]
+fn a_typing_error_revokes_no_key_but_removing_the_line_does() {
+    let mut random = afield_fuzz::Random::new(1);
+    for _ in 0..2_000 {
+        let key = Fingerprint::from_bytes(std::array::from_fn(|_| random.number() as u8));
+        let valid = format!("cpus=2,memory=4G {key} me");
+        let mut damaged = valid.clone();
+        let at = random.below(valid.len());
+        damaged.replace_range(
+            at..at + random.below(2),
+            random.pick::<&str>(&["", "x", " ", "\n", "=", "é"]),
+        );
+        let mut homes = parse(&valid);
+        for (text, is_admitted) in [
+            (damaged.as_str(), true),
+            (&damaged, true),
+            (&format!("# {valid}\nnonsense"), false),
+        ] {
+            let mut next = parse(text);
+            next.repair(&homes);
+            assert_eq!(next.admit(key).is_ok(), is_admitted, "{text}");
+            homes = next;
+        }
+    }
+}
+
+#[test]
+fn an_old_mistake_does_not_prevent_revocation() {
+    let mut homes = parse(&format!("{KEY}x"));
+    homes.repair(&parse(&format!("{KEY}x\n{KEY}")));
+    assert!(homes.admit(key()).is_err());
 }

@@ -2,15 +2,12 @@
 //! their owner.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use thiserror::Error;
-
-/// Maximum size of a file that holds a private key or a list of trusted peers.
-const BYTES_MAX: u64 = 1 << 20;
 
 /// Error from accessing a file that holds a private key or a list of trusted peers.
 #[derive(Debug, Error)]
@@ -38,7 +35,17 @@ pub enum FileError {
     Content {
         /// The path of the file.
         path: PathBuf,
-        /// A description of the problem, with the line if known.
+        /// A description of the problem.
+        why: String,
+    },
+    /// A line of the file is invalid.
+    #[error("{}:{line}: {}", path.display(), afield_text::printable(why))]
+    Line {
+        /// The path of the file.
+        path: PathBuf,
+        /// The line number, starting at 1.
+        line: usize,
+        /// A description of the problem.
         why: String,
     },
 }
@@ -58,6 +65,8 @@ pub enum OthersAccess {
     Nothing,
     /// Users other than the owner may read the file, but not write it.
     Read,
+    /// The file's owner and permissions are not checked.
+    Anything,
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
@@ -74,6 +83,8 @@ fn check(path: &Path, file: &File, others: OthersAccess) -> Result<(), FileError
     let shown = path.display();
     let (why, remedy) = if !found.is_file() {
         ("not a regular file".to_owned(), "replace it with one".to_owned())
+    } else if others == OthersAccess::Anything {
+        return Ok(());
     } else if found.uid() != uid && (others == OthersAccess::Nothing || found.uid() != 0) {
         (
             format!("belongs to user {}, not to you ({uid})", found.uid()),
@@ -101,22 +112,16 @@ fn check(path: &Path, file: &File, others: OthersAccess) -> Result<(), FileError
 
 /// Reads a file after checking its owner and permissions.
 pub fn read(path: &Path, others: OthersAccess) -> Result<String, FileError> {
+    Ok(afield_text::file::decode(&read_bytes(path, others)?))
+}
+
+fn read_bytes(path: &Path, others: OthersAccess) -> Result<Vec<u8>, FileError> {
     let mut options = OpenOptions::new();
     // Do not block if the path is a FIFO.
     options.read(true).custom_flags(libc::O_NONBLOCK);
     let file = options.open(path).map_err(failed(path))?;
     check(path, &file, others)?;
-    let mut text = String::new();
-    file.take(BYTES_MAX + 1)
-        .read_to_string(&mut text)
-        .map_err(failed(path))?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(FileError::Content {
-            path: path.to_owned(),
-            why: format!("longer than {BYTES_MAX} bytes"),
-        });
-    }
-    Ok(text)
+    afield_text::file::read(file).map_err(failed(path))
 }
 
 /// Creates any missing parent directories of `path`, with mode 0700.
@@ -132,7 +137,7 @@ fn make_folder(path: &Path) -> Result<(), FileError> {
 }
 
 /// Writes a temporary file next to `path`, with mode 0600, and returns its path.
-fn write_temporary(path: &Path, text: &str) -> Result<PathBuf, FileError> {
+fn write_temporary(path: &Path, bytes: &[u8]) -> Result<PathBuf, FileError> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     make_folder(path)?;
     let mut name = path.as_os_str().to_owned();
@@ -145,7 +150,7 @@ fn write_temporary(path: &Path, text: &str) -> Result<PathBuf, FileError> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let written = options.open(&beside).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
+        file.write_all(bytes)?;
         file.sync_all()
     });
     if let Err(source) = written {
@@ -157,7 +162,7 @@ fn write_temporary(path: &Path, text: &str) -> Result<PathBuf, FileError> {
 
 /// Atomically creates a file unless it exists. Returns true if this call created it.
 pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
-    let beside = write_temporary(path, text)?;
+    let beside = write_temporary(path, text.as_bytes())?;
     let linked = fs::hard_link(&beside, path);
     let _ = fs::remove_file(&beside);
     match linked {
@@ -167,9 +172,15 @@ pub fn create(path: &Path, text: &str) -> Result<bool, FileError> {
     }
 }
 
-/// Atomically replaces a file's contents.
-pub fn replace(path: &Path, text: &str) -> Result<(), FileError> {
-    let beside = write_temporary(path, text)?;
+/// Atomically replaces a file's contents, preserving its owner, its mode and symbolic links to it.
+fn replace(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let beside = write_temporary(path, bytes)?;
+    if let Ok(old) = fs::metadata(path) {
+        // On failure, the file remains private to this user.
+        let _ = std::os::unix::fs::chown(&beside, Some(old.uid()), Some(old.gid()))
+            .and_then(|()| fs::set_permissions(&beside, old.permissions()));
+    }
     fs::rename(&beside, path).map_err(|error| {
         let _ = fs::remove_file(&beside);
         failed(path)(error)
@@ -182,6 +193,15 @@ pub fn change<T>(
     path: &Path,
     change: impl FnOnce(&str) -> Result<(String, T), FileError>,
 ) -> Result<T, FileError> {
+    change_with(path, OthersAccess::Read, change)
+}
+
+/// Like [`change`], with a choice of the permission check and the error type.
+pub fn change_with<T, E: From<FileError>>(
+    path: &Path,
+    others: OthersAccess,
+    change: impl FnOnce(&str) -> Result<(String, T), E>,
+) -> Result<T, E> {
     make_folder(path)?;
     let mut name = path.as_os_str().to_owned();
     name.push(".lock");
@@ -191,13 +211,14 @@ pub fn change<T>(
     let lock = options.open(&lock_path).map_err(failed(&lock_path))?;
     rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive))
         .map_err(|errno| failed(&lock_path)(errno.into()))?;
-    let old = match read(path, OthersAccess::Read) {
-        Err(error) if error.is_missing() => String::new(),
+    let bytes = match read_bytes(path, others) {
+        Err(error) if error.is_missing() => Vec::new(),
         other => other?,
     };
+    let old = afield_text::file::decode(&bytes);
     let (new, result) = change(&old)?;
     if new != old {
-        replace(path, &new)?;
+        replace(path, &afield_text::file::encode(&new, &bytes))?;
     }
     Ok(result)
 }
