@@ -96,7 +96,7 @@ impl Placer {
         }
         match node.load {
             Some(load) => self.planner.record_load(Site::Node(node.id), load, now),
-            None => self.planner.mark_unreachable(node.id, now),
+            None => self.planner.mark_unreachable(node.id),
         }
     }
 
@@ -144,12 +144,11 @@ impl Placer {
 
     /// Records that a node rejected a program, and avoids it for `REFUSAL_BACKOFF`.
     pub fn refused(&mut self, index: usize) {
-        let now = self.began.elapsed();
         if let Some(node) = self.nodes.get_mut(index)
             && node.load.is_some()
         {
             node.retry_at = Some(Instant::now() + REFUSAL_BACKOFF);
-            self.planner.mark_unreachable(node.id, now);
+            self.planner.mark_unreachable(node.id);
         }
     }
 

@@ -7,7 +7,7 @@
 //! * [`Planner`] makes the decisions. Its inputs are machine reports ([`Planner::record_load`],
 //!   [`Planner::mark_unreachable`]) and program progress ([`Planner::record_progress`], [`Planner::ended`]).
 //!   It places new programs ([`Planner::place`]), selects nodes to query for load
-//!   ([`Planner::nodes_to_query`]), and proposes migrations of running programs ([`Planner::relocate`]).
+//!   ([`Sampler`]), and proposes migrations of running programs ([`Planner::relocate`]).
 //! * [`Profiles`] is the serializable history of programs' resource usage.
 //! * [`ReturnPolicy`] decides when a latency-bound job migrates home.
 //! * [`HomeStarts`] lists jobs that start at home next time because they were latency-bound.
@@ -23,6 +23,7 @@ mod profiles;
 mod program;
 mod queues;
 mod random;
+mod sampling;
 mod starts;
 
 pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
@@ -33,4 +34,5 @@ pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};
 pub use program::{CpuMatch, Program};
 pub use queues::{QueueKind, RunQueues};
 pub use random::Random;
+pub use sampling::Sampler;
 pub use starts::HomeStarts;

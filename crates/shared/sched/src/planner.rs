@@ -134,18 +134,6 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Maximum number of nodes queried for load at once. If more are due, a random subset is chosen.
-const QUERIES_MAX: usize = 16;
-
-/// Age of a load report at which the node is queried again.
-const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
-
-/// Initial back-off for an unreachable node. Doubles with each failure.
-const RETRY: Duration = Duration::from_secs(1);
-
-/// Maximum back-off for an unreachable node.
-const RETRY_MAX: Duration = Duration::from_secs(60);
-
 /// Maximum number of tracked programs. Further programs are placed but not tracked.
 const TICKETS_MAX: usize = 1 << 16;
 
@@ -167,12 +155,7 @@ struct Machine {
     /// Moving average of the overhead of starting a program on this machine, in seconds, excluding round
     /// trips.
     start_seconds: Option<f64>,
-    /// Number of consecutive failures to reach the machine.
-    failures: u32,
-    /// The earliest time to query the machine again after a failure.
-    retry_at: Duration,
-    /// When the outstanding load query was issued, if any.
-    asked_at: Option<Duration>,
+
     /// The time since which every check has found capacity for another program.
     free_since: Option<Duration>,
 }
@@ -287,8 +270,6 @@ impl Planner {
         let machine = self.machine(site);
         machine.report = Some((load.checked(), now));
         machine.recent_memory = 0;
-        machine.failures = 0;
-        machine.asked_at = None;
     }
 
     /// Returns the peak number of CPUs that this planner's programs occupied on `node` since the last call.
@@ -300,38 +281,8 @@ impl Planner {
     }
 
     /// Marks a node as unreachable or as having lost its programs. It is not used until it reports again.
-    pub fn mark_unreachable(&mut self, node: NodeId, now: Duration) {
-        let machine = self.machine(Site::Node(node));
-        machine.report = None;
-        machine.asked_at = None;
-        let wait = RETRY.saturating_mul(1 << machine.failures.min(6)).min(RETRY_MAX);
-        machine.retry_at = now + wait;
-        machine.failures += 1;
-    }
-
-    /// Returns the nodes to query for load now and marks their queries as pending. Call
-    /// [`record_load`](Self::record_load) or [`mark_unreachable`](Self::mark_unreachable) for each.
-    pub fn nodes_to_query(&mut self, now: Duration) -> Vec<NodeId> {
-        let is_due = |machine: &Machine| {
-            let is_old = |at: Duration| now.saturating_sub(at) >= REPORT_AGE_MAX;
-            machine.asked_at.is_none()
-                && now >= machine.retry_at
-                && machine.report.is_none_or(|(_, at)| is_old(at))
-        };
-        let numbers = 0..self.nodes.len() as u32;
-        let mut due: Vec<u32> = numbers
-            .filter(|&node| is_due(&self.nodes[node as usize]))
-            .collect();
-        // Pick a random subset with a partial Fisher-Yates shuffle.
-        for place in 0..due.len().min(QUERIES_MAX) {
-            let other = place + self.random.index(due.len() - place);
-            due.swap(place, other);
-        }
-        due.truncate(QUERIES_MAX);
-        for &node in &due {
-            self.nodes[node as usize].asked_at = Some(now);
-        }
-        due.into_iter().map(NodeId).collect()
+    pub fn mark_unreachable(&mut self, node: NodeId) {
+        self.machine(Site::Node(node)).report = None;
     }
 
     /// Chooses a machine for a program that is about to be executed.

@@ -7,7 +7,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
-use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, RunUsage, Site, Ticket};
+use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, RunUsage, Sampler, Site, Ticket};
 
 /// The true state of a simulated machine.
 struct Machine {
@@ -105,6 +105,8 @@ impl Simulation {
         let kinds: Vec<(f64, f64)> = (0..20)
             .map(|_| (0.2 * 50f64.powf(random.fraction()), 10.0 * random.fraction()))
             .collect();
+        // Jobs arrive once home has connected to all nodes, at 160 per second.
+        let connected = (nodes as f64 / 160.0).ceil();
         let mut jobs = Vec::new();
         for burst in 0..bursts {
             let count = all_cpus as usize / 2 + random.index(all_cpus as usize * 2);
@@ -115,7 +117,7 @@ impl Simulation {
                     kind,
                     cpu: cpu * (0.7 + 0.6 * random.fraction()),
                     waits,
-                    arrived: 15.0 * burst as f64 + random.fraction(),
+                    arrived: connected + 15.0 * burst as f64 + random.fraction(),
                 });
             }
         }
@@ -142,6 +144,7 @@ impl Simulation {
         let nodes: Vec<NodeId> = (0..self.machines.len())
             .map(|number| planner.node(&format!("n{number}")))
             .collect();
+        let mut sampler = Sampler::new(nodes.len(), self.seed);
         let mut events = BinaryHeap::new();
         let mut number = 0;
         let mut push = |events: &mut BinaryHeap<_>, at: f64, what: What| {
@@ -165,7 +168,7 @@ impl Simulation {
                     let done = &self.jobs[job];
                     left -= 1;
                     sum += now - done.arrived;
-                    last = now;
+                    last = now - self.jobs[0].arrived;
                     if planned {
                         let run = RunUsage {
                             cpu: Duration::from_secs_f64(done.cpu / self.machines[machine].speed),
@@ -176,14 +179,9 @@ impl Simulation {
                     }
                 }
                 What::Look => {
-                    // Query all nodes initially, as happens when sessions start.
-                    let due = if now == 0.0 {
-                        nodes.clone()
-                    } else {
-                        planner.nodes_to_query(time)
-                    };
-                    for node in due {
-                        let machine = &self.machines[node.index()];
+                    for index in sampler.round(time) {
+                        sampler.answered(index, time);
+                        let (node, machine) = (nodes[index], &self.machines[index]);
                         let load = Load {
                             cpus: machine.cpus,
                             busy: f64::from(machine.others),
@@ -195,7 +193,7 @@ impl Simulation {
                         };
                         planner.record_load(Site::Node(node), load, time);
                     }
-                    push(&mut events, now + 0.1, What::Look);
+                    push(&mut events, now + Sampler::INTERVAL.as_secs_f64(), What::Look);
                 }
                 What::Others => {
                     // A tenth of the nodes have external load, for about a minute each.
@@ -289,4 +287,10 @@ fn planner_is_close_to_an_oracle() {
 #[ignore = "long run"]
 fn a_thousand_unequal_nodes() {
     check(1000, 10, 20);
+}
+
+#[test]
+#[ignore = "long run"]
+fn ten_thousand_unequal_nodes() {
+    check(10_000, 10, 1);
 }

@@ -7,4 +7,5 @@ pub(crate) mod queue;
 pub(crate) mod rendezvous;
 pub(crate) mod return_supervisor;
 pub(crate) mod returning;
+mod sampling;
 pub(crate) mod spread;

@@ -4,13 +4,11 @@ use std::collections::HashSet;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use afield_dial::login::waiters::Requester;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
-use afield_link::machine;
 use afield_link::wire::{self, Usage};
 use afield_proto::channel::{ChannelError, Outgoing};
 use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
@@ -22,21 +20,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::{Agent, now_ms};
-
-/// Interval between checks of a session's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Interval between queries of a node's load.
-const LOAD_PERIOD: Duration = Duration::from_secs(1);
-
-/// Initial delay before retrying an unusable node. It doubles with each attempt.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-
-/// Maximum delay before retrying an unusable node.
-const PAUSE_LAST: Duration = Duration::from_secs(60);
-
-/// Maximum number of nodes that one `--spread` job can use.
-const NODES_MAX: usize = 256;
 
 /// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
 const ANCESTORS_MAX: usize = 256;
@@ -115,9 +98,13 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Returned(pid));
     }
 
-    /// Returns the pid and CPU time so far of each program that this `--spread` job runs on the session's
-    /// node.
-    fn computing(&self, session: &Session) -> Vec<(u32, Duration)> {
+    pub(super) fn report_node(&self, index: usize, state: Result<Capacity, String>) {
+        let index = index as u32;
+        let _ = self.send(&ToSupervisor::Node { index, state });
+    }
+
+    /// Reports the CPU time so far of each program that this `--spread` job runs on the session's node.
+    pub(super) fn report_progress(&self, session: &Session) {
         let is_its = |deputy: &Arc<DeputyEntry>| {
             let supervisor = deputy.job_record.supervisor.as_deref();
             deputy.pid == deputy.job && supervisor.is_some_and(|other| std::ptr::eq(other, self))
@@ -125,51 +112,29 @@ impl Supervisor {
         let deputies = session.all_deputies().into_iter().filter(is_its);
         let its: HashSet<u32> = deputies.map(|deputy| deputy.pid).collect();
         if its.is_empty() {
-            return Vec::new();
+            return;
         }
         // If the query fails, the next poll retries it.
         let uses = session.node.uses().unwrap_or_default().into_iter();
-        uses.filter(|guest| its.contains(&guest.pid))
-            .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)))
-            .collect()
+        let times = uses
+            .filter(|guest| its.contains(&guest.pid))
+            .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)));
+        let _ = self.send(&ToSupervisor::CpuTimes(times.collect()));
     }
 
-    /// Polls until `is_so` holds. Returns `false` if the supervisor disconnects first.
-    fn wait(&self, is_so: impl Fn() -> bool) -> bool {
-        let limit = Timespec {
-            tv_sec: 0,
-            tv_nsec: POLL_INTERVAL.subsec_nanos().into(),
-        };
-        while !is_so() {
-            // The supervisor sends no more data, so a readable socket means EOF.
-            let mut polls = [PollFd::new(&self.socket, PollFlags::IN)];
-            if !matches!(
-                poll(&mut polls, Some(&limit)),
-                Ok(0) | Err(rustix::io::Errno::INTR)
-            ) {
-                return false;
-            }
-            let _ = lock(&self.outgoing).flush(self.socket.as_fd());
-        }
-        true
-    }
-}
-
-/// A `--spread` job's pending request to connect to one of its nodes.
-struct NodeRequest {
-    supervisor: Arc<Supervisor>,
-    index: u32,
-}
-
-impl Requester for NodeRequest {
-    fn is_waiting(&self) -> bool {
-        !crate::listener::has_gone(&self.supervisor.socket)
+    pub(super) fn has_gone(&self) -> bool {
+        crate::listener::has_gone(&self.socket)
     }
 
-    fn show(&self, text: String) {
-        let (index, state) = (self.index, Err(text));
-        // `is_waiting` notices a supervisor that has gone.
-        let _ = self.supervisor.send(&ToSupervisor::Node { index, state });
+    /// Sends queued messages and sleeps for `time`. Returns `false` if the supervisor disconnects.
+    pub(super) fn wait(&self, time: Duration) -> bool {
+        let _ = lock(&self.outgoing).flush(self.socket.as_fd());
+        // The supervisor sends no more data, so a readable socket means EOF.
+        let mut polls = [PollFd::new(&self.socket, PollFlags::IN)];
+        matches!(
+            poll(&mut polls, Timespec::try_from(time).ok().as_ref()),
+            Ok(0) | Err(rustix::io::Errno::INTR)
+        )
     }
 }
 
@@ -192,16 +157,7 @@ impl Agent {
             state.starting += 1;
             state.supervisors.insert(pid, Arc::clone(&supervisor));
         }
-        std::thread::scope(|scope| {
-            for (index, (place, name)) in nodes.iter().take(NODES_MAX).enumerate() {
-                let supervisor = &supervisor;
-                let watch = move || self.watch_node(supervisor, index as u32, place, name, environment);
-                // If the thread cannot be spawned, the node is not used.
-                let _ = std::thread::Builder::new()
-                    .stack_size(crate::listener::STACK_BYTES)
-                    .spawn_scoped(scope, watch);
-            }
-        });
+        super::sampling::run(self, &supervisor, nodes, environment);
         let mut state = lock(&self.state);
         state.starting -= 1;
         state.used_ms = now_ms();
@@ -262,72 +218,5 @@ impl Agent {
         let first = deputies.filter(|deputy| deputy.pid == deputy.job);
         let mut jobs = first.map(|deputy| deputy.pid).chain(self.returned.pids());
         jobs.find(|&job| parent(job) == Some(pid)).unwrap_or(pid)
-    }
-
-    fn watch_node(
-        self: &Arc<Self>,
-        supervisor: &Arc<Supervisor>,
-        index: u32,
-        place: &Place,
-        name: &str,
-        environment: &[Vec<u8>],
-    ) {
-        let tell = |state| supervisor.send(&ToSupervisor::Node { index, state });
-        let mut pause = PAUSE_FIRST;
-        loop {
-            let began = Instant::now();
-            // Prevent the node's idle shutdown while the job may need it.
-            let _held = self.instances.hold(place);
-            let request = Arc::new(NodeRequest {
-                supervisor: Arc::clone(supervisor),
-                index,
-            });
-            let why = match self.session(place, 0, name, environment, Some(request)) {
-                Err(error) => error.to_string(),
-                Ok(session) => {
-                    // The first report omits the load, which takes a moment to obtain.
-                    let mut load = None;
-                    while !session.is_over() {
-                        let node = Capacity {
-                            cpus: session.welcome.cpus,
-                            cpu: crate::migration::cpu::compare(&session.welcome.cpu),
-                            round_trip: session
-                                .writer
-                                .status()
-                                .and_then(|status| status.round_trip)
-                                .map(|(_, least)| least),
-                            load,
-                            home_speed: machine::speed(),
-                        };
-                        let next = Instant::now() + load.map_or(Duration::ZERO, |_| LOAD_PERIOD);
-                        if tell(Ok(node)).is_err()
-                            || !supervisor.wait(|| session.is_over() || Instant::now() >= next)
-                        {
-                            return;
-                        }
-                        // If the node does not reply, reuse its last load. The loop detects an ended session.
-                        load = session.load().ok().or(load);
-                        let computing = supervisor.computing(&session);
-                        if !computing.is_empty()
-                            && supervisor.send(&ToSupervisor::CpuTimes(computing)).is_err()
-                        {
-                            return;
-                        }
-                    }
-                    session.close_message()
-                }
-            };
-            if tell(Err(why)).is_err() {
-                return;
-            }
-            if began.elapsed() > PAUSE_LAST {
-                pause = PAUSE_FIRST;
-            }
-            let again = Instant::now() + pause;
-            pause = (pause * 2).min(PAUSE_LAST);
-            if !supervisor.wait(|| Instant::now() >= again) {
-                return;
-            }
-        }
     }
 }

@@ -224,10 +224,8 @@ fn nodes_that_are_full_closed_lost_or_short_of_memory_get_nothing() {
         assert_eq!(place(&mut planner), Site::Home, "{report:?}");
     }
     let (mut planner, node) = planner(go);
-    planner.mark_unreachable(node, Duration::ZERO);
+    planner.mark_unreachable(node);
     assert_eq!(place(&mut planner), Site::Home);
-    assert_eq!(planner.nodes_to_query(Duration::from_millis(999)), []);
-    assert_eq!(planner.nodes_to_query(Duration::from_secs(1)), [node]);
 }
 
 #[test]
@@ -252,22 +250,4 @@ fn a_chatty_program_comes_home_and_gets_another_try() {
         planner.ended(next.ticket, &run(2000), Duration::ZERO);
     }
     assert!((20..200).contains(&home), "{home}");
-}
-
-#[test]
-fn of_many_nodes_a_random_few_are_asked() {
-    let mut planner = Planner::new(load(1, 0.0), Profiles::default(), Pins::default(), 7);
-    let all: Vec<NodeId> = (0..100)
-        .map(|number| planner.node(&format!("n{number}")))
-        .collect();
-    let mut asked = Vec::new();
-    while asked.len() < all.len() {
-        let next = planner.nodes_to_query(Duration::ZERO);
-        assert!((1..=QUERIES_MAX).contains(&next.len()));
-        asked.extend(next);
-    }
-    assert_ne!(asked, all);
-    asked.sort_unstable();
-    assert_eq!(asked, all);
-    assert_eq!(planner.nodes_to_query(Duration::from_secs(9)), []);
 }

@@ -1,0 +1,134 @@
+//! Samples the load of a spread job's nodes for its supervisor, on the schedule of [`Sampler`].
+//!
+//! Each query has a short-lived thread, so a node that is slow to connect or answer delays no other.
+
+use std::sync::{Arc, mpsc};
+use std::time::Instant;
+
+use afield_dial::login::waiters::Requester;
+use afield_link::machine;
+use afield_proto::messages::Capacity;
+use afield_proto::place::Place;
+use afield_sched::Sampler;
+
+use super::spread::Supervisor;
+use crate::Agent;
+use crate::listener::STACK_BYTES;
+use crate::session::Session;
+
+/// A spread job's pending request to connect to one of its nodes.
+struct NodeRequest {
+    supervisor: Arc<Supervisor>,
+    index: usize,
+}
+
+impl Requester for NodeRequest {
+    fn is_waiting(&self) -> bool {
+        !self.supervisor.has_gone()
+    }
+
+    fn show(&self, text: String) {
+        self.supervisor.report_node(self.index, Err(text));
+    }
+}
+
+/// Connects to `nodes` and reports their load to the supervisor of a spread job, until it disconnects.
+pub(super) fn run(
+    agent: &Arc<Agent>,
+    supervisor: &Arc<Supervisor>,
+    nodes: &[(Place, String)],
+    environment: &[Vec<u8>],
+) {
+    // Prevent the nodes' idle shutdown while the job may need them.
+    let _held: Vec<_> = nodes
+        .iter()
+        .map(|(place, _)| agent.instances.hold(place))
+        .collect();
+    let connect = &|index: usize| {
+        let (place, name) = &nodes[index];
+        let request = Arc::new(NodeRequest {
+            supervisor: Arc::clone(supervisor),
+            index,
+        });
+        let session = agent
+            .session(place, 0, name, environment, Some(request))
+            .map_err(|error| error.to_string())?;
+        // The node can take programs at once, while its load takes a moment to measure.
+        supervisor.report_node(index, Ok(capacity(&session)));
+        Ok::<_, String>(session)
+    };
+    let (began, mut sampler) = (Instant::now(), Sampler::new(nodes.len(), crate::now_ms()));
+    let mut sessions: Vec<Option<Arc<Session>>> = vec![None; nodes.len()];
+    let (sender, results) = mpsc::sync_channel(nodes.len());
+    std::thread::scope(|scope| {
+        loop {
+            let now = began.elapsed();
+            let mut failures = Vec::new();
+            for (index, result) in results.try_iter() {
+                match result {
+                    Ok(session) => {
+                        sampler.answered(index, now);
+                        sessions[index] = Some(session);
+                    }
+                    Err(()) => failures.push(index),
+                }
+            }
+            for (index, session) in sessions.iter_mut().enumerate() {
+                if let Some(session) = session.take_if(|session| session.is_over()) {
+                    supervisor.report_node(index, Err(session.close_message()));
+                    failures.push(index);
+                }
+            }
+            failures.into_iter().for_each(|index| sampler.failed(index, now));
+            for index in sampler.round(now) {
+                let (known, sender) = (sessions[index].take(), &sender);
+                let query = move || {
+                    let session = known
+                        .map_or_else(|| connect(index), Ok)
+                        .inspect(|session| report(supervisor, index, session));
+                    // The receiver outlives the scope.
+                    let _ = sender.send((
+                        index,
+                        session.map_err(|why| supervisor.report_node(index, Err(why))),
+                    ));
+                };
+                if std::thread::Builder::new()
+                    .stack_size(STACK_BYTES)
+                    .spawn_scoped(scope, query)
+                    .is_err()
+                {
+                    sampler.failed(index, now);
+                }
+            }
+            if !supervisor.wait(Sampler::INTERVAL) {
+                return;
+            }
+        }
+    });
+}
+
+fn capacity(session: &Session) -> Capacity {
+    let round_trip = session.writer.status().and_then(|status| status.round_trip);
+    Capacity {
+        cpus: session.welcome.cpus,
+        cpu: crate::migration::cpu::compare(&session.welcome.cpu),
+        round_trip: round_trip.map(|(_, least)| least),
+        load: None,
+        home_speed: machine::speed(),
+    }
+}
+
+/// Asks a node for its load and for the progress of the job's programs, and passes both to the supervisor.
+fn report(supervisor: &Supervisor, index: usize, session: &Session) {
+    // Without an answer, the planner's last report simply ages.
+    if let load @ Some(_) = session.load().ok() {
+        supervisor.report_node(
+            index,
+            Ok(Capacity {
+                load,
+                ..capacity(session)
+            }),
+        );
+        supervisor.report_progress(session);
+    }
+}
