@@ -37,6 +37,19 @@ pub enum Command {
     Ps(Ps),
     /// Move a running process to a node, or home
     Move(Move),
+    /// Pause a process and its descendants, without its parent seeing a stop
+    Freeze {
+        /// The process, on a node or at home
+        pid: u32,
+        /// Also release their memory, by moving it to this machine's disk
+        #[arg(long)]
+        to_disk: bool,
+    },
+    /// Continue a frozen process and its descendants
+    Thaw {
+        /// The process that was frozen
+        pid: u32,
+    },
     /// Show why a process waits for home, or a program goes to a node
     Explain(Explain),
     /// Run a command while it holds a lock
@@ -270,6 +283,9 @@ pub struct Node {
     /// Serve shared locks, mail and names to homes (their `--at`)
     #[arg(long)]
     pub share: bool,
+    /// Time that guests get to leave after SIGTERM [default: 20]
+    #[arg(long, value_name = "SECONDS")]
+    pub drain_seconds: Option<u64>,
     /// Serve one session on an inherited descriptor
     #[arg(long, value_name = "N", hide = true, conflicts_with = "listen")]
     pub embedded_fd: Option<i32>,
@@ -291,6 +307,9 @@ pub enum NodeCommand {
         /// Do not wait for exit
         #[arg(long)]
         no_wait: bool,
+        /// Kill the guests that are still there after this time
+        #[arg(long, value_name = "SECONDS", conflicts_with = "no_wait")]
+        timeout: Option<u64>,
     },
 }
 

@@ -56,6 +56,7 @@ fn agent_options(settings: &Settings, options: &Options) -> AgentOptions {
         nodes: KnownNodes(Arc::new(known_nodes(options))),
         profiles: settings.profiles(),
         pins: settings.pins(),
+        reserve_bytes: settings.scheduling.reserve_bytes.value,
     }
 }
 

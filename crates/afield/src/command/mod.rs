@@ -5,6 +5,7 @@ mod apparmor;
 mod bench;
 mod coordination;
 mod explain;
+mod freeze;
 mod key;
 mod links;
 mod lock;
@@ -28,6 +29,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use afield_deputy::run::stand_in;
+use afield_proto::freeze::Freeze;
 use afield_supervisor::{order, returned};
 use clap::Parser;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -117,14 +119,20 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Name(choice) => name::name(choice.command, &options, choice.at),
         Command::Log(choice) => log::log(&choice, &options),
         Command::Queue(choice) => queue::queue(&choice, &Settings::load(&options)?),
+        Command::Freeze { pid, to_disk: true } => freeze::freeze(pid, Freeze::ToDisk, &options),
+        Command::Freeze { pid, .. } => freeze::freeze(pid, Freeze::InMemory, &options),
+        Command::Thaw { pid } => freeze::freeze(pid, Freeze::Thaw, &options),
         Command::Top => top::top(&options),
         Command::Nodes(choice) => nodes::nodes(&choice, &options),
         Command::Node(node) => {
             apparmor::use_exempt_copy();
             options.log = node.log;
-            let settings = Settings::load(&options)?;
-            if let Some(NodeCommand::Drain { no_wait }) = node.command {
-                return node::drain(&settings, !no_wait);
+            let mut settings = Settings::load(&options)?;
+            if let Some(seconds) = node.drain_seconds {
+                settings.scheduling.drain_seconds.value = seconds;
+            }
+            if let Some(NodeCommand::Drain { no_wait, timeout }) = node.command {
+                return node::drain(&settings, !no_wait, timeout);
             }
             if let Some(home) = node.bridge {
                 return node::bridge(&settings, &home, node.apart.as_deref());

@@ -55,6 +55,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         identity,
         authorized_homes: path.clone(),
         grace: Duration::from_secs(settings.grace_seconds.value),
+        drain_time: Duration::from_secs(settings.scheduling.drain_seconds.value),
         idle: None,
         cache_policy: cache_policy(settings),
         shared: shares.then(|| settings.runtime_dir.value.join("shared")),
@@ -75,7 +76,7 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
 }
 
 /// Makes this machine's node refuse new programs and exit once the running ones have finished.
-pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
+pub fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Result<u8, Failure> {
     let directory = &settings.runtime_dir.value;
     let failed =
         |error: io::Error| Failure::internal(format!("{}: {}", directory.display(), error_text(&error)));
@@ -85,6 +86,9 @@ pub fn drain(settings: &Settings, waits: bool) -> Result<u8, Failure> {
             "no node runs here with the runtime directory {}",
             directory.display()
         )));
+    }
+    if let Some(seconds) = seconds_max {
+        drain::stop_after(&nodes, Duration::from_secs(seconds));
     }
     if waits {
         nodes.iter().try_for_each(|node| node.wait()).map_err(failed)?;
@@ -128,7 +132,8 @@ fn connect_bridge(
     let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
     let bridge = Bridge::at(bridge::directory_of(&program, &name), cache_policy(settings))?;
-    let way = bridge.reach(&identity, &name, grace, home)?;
+    let drain_time = Duration::from_secs(settings.scheduling.drain_seconds.value);
+    let way = bridge.reach(&identity, &name, (grace, drain_time), home)?;
     bridge::remove_other_versions(&program);
     Ok((identity.fingerprint(), way))
 }

@@ -40,6 +40,8 @@ fn state(state: State) -> &'static str {
         State::Starting => "starting",
         State::Running => "running",
         State::Stopped => "stopped",
+        State::Frozen => "frozen",
+        State::OnDisk => "on disk",
         State::WithoutContact => "no link",
     }
 }

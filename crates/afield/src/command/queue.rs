@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
 use afield_proto::client;
 use afield_proto::place::Place;
@@ -40,6 +41,7 @@ fn object(job: &Queued) -> serde_json::Value {
         "pid": job.pid,
         "priority": job.priority,
         "needs_home": job.needs_home,
+        "preempted": job.is_preempted,
         "command": job.command,
         "since_ms": job.since_ms,
     })
@@ -49,7 +51,11 @@ fn table(queued: &[Queued]) -> String {
     let mut text = format!("{:>7} {:>4} {:<4} {:>8} COMMAND\n", "PID", "PRIO", "FOR", "WAITS");
     for job in queued {
         let place = if job.needs_home { "home" } else { "any" };
-        let waits = clock(since(job.since_ms));
+        let waits = if job.is_preempted {
+            "frozen".to_owned()
+        } else {
+            clock(since(job.since_ms))
+        };
         let command: String = job
             .command
             .chars()
@@ -91,6 +97,8 @@ pub fn await_turn(
         command: words.join(" "),
         nodes: places,
         may_run_at_home: home_helps,
+        slice: Some(Duration::from_secs(settings.scheduling.slice_seconds.value))
+            .filter(|slice| !slice.is_zero()),
         environment: Vec::new(),
     };
     let mut line = StatusLine::default();
@@ -99,6 +107,15 @@ pub fn await_turn(
     match turn? {
         QueueStatus::Begin(None) => Ok((Target::Home, "home".to_owned())),
         QueueStatus::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
+        QueueStatus::Full { limit, lacks_files } => {
+            let remedy = match lacks_files {
+                true => ", or start the agent with a higher limit on open files (`ulimit -Hn`)",
+                false => "",
+            };
+            Err(Failure::internal(format!(
+                "the queue is full ({limit} jobs): wait until some have started{remedy}"
+            )))
+        }
         QueueStatus::Removed | QueueStatus::Waits(..) => {
             Err(Failure::internal("removed from the queue without running"))
         }
@@ -155,6 +172,7 @@ mod tests {
         let job = |pid, needs_home| Queued {
             pid,
             priority: -3,
+            is_preempted: false,
             needs_home,
             command: "make\n-j4".to_owned(),
             since_ms: u64::MAX,

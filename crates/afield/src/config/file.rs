@@ -35,6 +35,7 @@ pub struct File {
     pub link: Link,
     pub files: Files,
     pub contents: Contents,
+    pub scheduling: super::scheduling::Table,
     node: BTreeMap<Spanned<String>, Node>,
     /// The file's `node` tables after validation, by node name.
     #[serde(skip)]

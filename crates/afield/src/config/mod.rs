@@ -7,6 +7,7 @@ pub mod access;
 mod environment;
 mod file;
 mod log_aliases;
+mod scheduling;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -189,6 +190,8 @@ pub struct Settings {
     pub contents_bytes_max: Setting<u64>,
     /// Directory of a node's on-disk cache of homes' files.
     pub contents_directory: Setting<PathBuf>,
+    /// Limits for drains, the job queue and home's memory.
+    pub scheduling: scheduling::Scheduling,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
@@ -386,6 +389,7 @@ impl Settings {
                 with_line(&source, file.contents.directory),
                 folder_in(environment, "XDG_CACHE_HOME", ".cache", "/var/cache").join("contents"),
             ),
+            scheduling: scheduling::Scheduling::resolve(file.scheduling, &source, environment)?,
             nodes: file.nodes,
             folder: folder(environment),
             state: folder_in(environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
@@ -602,6 +606,7 @@ impl fmt::Display for Settings {
             &quoted(&directory),
             &self.contents_directory.source,
         )?;
+        write!(f, "{}", self.scheduling)?;
         for (name, way) in &self.nodes {
             writeln!(f, "\n[node.{}]", file::key_text(name))?;
             for (key, value) in way.value.lines() {

@@ -13,7 +13,6 @@
 //! - A deputy's `status`, then any one of: its `outgoing`, the pending unlocks, the killed deputies.
 //! - The `status` of a child that is not registered yet, its parent's `status`.
 //! - The pending requests, the id of a thread that waits for a file lock.
-//! - The job queue's dispatcher, a queued job's status, the list of unavailable nodes.
 //! - The instances that are starting, the idle instances, the table of session slots, one slot, that
 //!   session's deputy table. A slot stays locked while its session connects, so code that scans the slots
 //!   uses `try_lock`.
@@ -71,7 +70,7 @@ use management::Configuration;
 pub use management::Loader;
 use migration::vacate::KnownNodes;
 use migration::{cpu, returned};
-use placement::{queue, spread};
+use placement::{jobs, spread};
 use session::{Embedded, Session, SessionError, event_loop};
 
 /// Configuration of the agent.
@@ -104,6 +103,8 @@ pub struct Options {
     pub profiles: PathBuf,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
+    /// Memory that stays free when guests come home under memory pressure; zero selects a default.
+    pub reserve_bytes: u64,
 }
 
 /// Interval between checks for a removed runtime directory and a changed configuration.
@@ -178,8 +179,8 @@ struct Agent {
     journal: Arc<Journal>,
     /// Programs' current use of locks, mailboxes and names.
     coordination_usage: Arc<CoordinationUsage>,
-    /// Jobs queued until capacity is available.
-    job_queue: queue::JobQueue,
+    /// The job queue and the frozen jobs.
+    jobs: OnceLock<jobs::Jobs>,
     /// The change counter of the file access history (used for prefetching) at the last save, so that an
     /// unchanged history is not saved again.
     saved_history_count: Mutex<u64>,
@@ -275,12 +276,15 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         pending_sessions: Arc::default(),
         journal: Arc::new(Journal::new().map_err(failed("eventfd"))?),
         coordination_usage: Arc::default(),
-        job_queue: queue::JobQueue::default(),
+        jobs: OnceLock::new(),
         saved_history_count: Mutex::default(),
         returned: returned::Returned::default(),
         movers: migration::in_progress::ActiveMigrations::default(),
         faults: cpu::Faults::default(),
     });
+    let _ = agent
+        .jobs
+        .set(jobs::Jobs::start(&agent).map_err(failed("the job queue"))?);
     agent.start_monitor().map_err(failed("thread"))?;
     let asked = agent.options.access_history.clone();
     if agent.options.prefetch_policy != PrefetchBudget::NONE
@@ -308,6 +312,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     // Unblock threads that wait for the main thread to start a process.
     drop(received);
     agent.logins.stop();
+    agent.jobs().freezer.thaw_all();
     let deadline = Instant::now() + 2 * event_loop::SHUTDOWN_TIMEOUT;
     agent.pending_sessions.end(deadline);
     let sessions = agent.sessions();
@@ -445,6 +450,7 @@ impl Agent {
         if processes > 0
             || afield_image::monitor::is_active()
             || is_starting
+            || self.jobs().is_busy()
             || self.coordination_usage.in_use.load(Ordering::Relaxed)
         {
             state.used_ms = now_ms();

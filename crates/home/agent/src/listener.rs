@@ -130,6 +130,7 @@ impl Agent {
                     .iter()
                     .flat_map(|session| session.processes())
                     .collect();
+                self.jobs().mark_frozen(&mut processes);
                 processes.sort_unstable_by_key(|process| process.pid);
                 channel::send_control(socket.as_fd(), 0, &Answer::Processes(processes), None)
             }
@@ -179,9 +180,15 @@ impl Agent {
                 let states = self.ask_nodes(nodes, environment, time_max.min(NODES_TIME_MAX));
                 channel::send_control(socket.as_fd(), 0, &Answer::Nodes(states), None)
             }
-            Request::Queue(queue_request) => self.queue(pid, *queue_request, &socket),
+            Request::Queue(queue_request) => {
+                self.jobs().queue.submit(pid, *queue_request, socket);
+                Ok(())
+            }
+            Request::Freeze(pid, how) => {
+                channel::send_control(socket.as_fd(), 0, &Answer::Frozen(self.freeze(pid, how)), None)
+            }
             Request::ChangeQueue { pid, change } => {
-                let answer = Answer::Queue(self.change_queue(pid, change));
+                let answer = Answer::Queue(self.jobs().queue.change(pid, change));
                 channel::send_control(socket.as_fd(), 0, &answer, None)
             }
             Request::Move {

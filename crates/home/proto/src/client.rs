@@ -16,6 +16,7 @@ use thiserror::Error;
 
 use crate::agents::Management;
 use crate::channel::{self, ChannelError, Incoming};
+use crate::freeze::{Freeze, Frozen};
 use crate::messages::{Answer, Greeting, Request};
 use crate::place::Place;
 use crate::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
@@ -156,9 +157,9 @@ pub fn await_turn(
         environment: own_environment(),
         ..queue_request
     }));
-    let mut answer = conversation.ask(&request)?;
     let endless = conversation.socket.set_read_timeout(None);
     endless.map_err(|source| conversation.io(source))?;
+    let mut answer = conversation.ask(&request)?;
     loop {
         match answer {
             Answer::Turn(QueueStatus::Waits(position)) => waits(&position),
@@ -166,6 +167,22 @@ pub fn await_turn(
             _ => return Err(conversation.invalid_reply()),
         }
         answer = conversation.receive()?;
+    }
+}
+
+/// Freezes or thaws a process and its descendants. Freezing requires a running agent.
+pub fn freeze(runtime: &RuntimeDir, pid: u32, how: Freeze) -> Result<Frozen, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Err(ClientError::Refused(
+            "it is not frozen, since no agent is running".to_owned(),
+        ));
+    };
+    // Copying the memory can take arbitrarily long.
+    let unlimited = conversation.socket.set_read_timeout(None);
+    unlimited.map_err(|source| conversation.io(source))?;
+    match conversation.ask(&Request::Freeze(pid, how))? {
+        Answer::Frozen(frozen) => frozen.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
     }
 }
 

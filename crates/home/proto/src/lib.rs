@@ -6,6 +6,7 @@
 pub mod agents;
 pub mod channel;
 pub mod client;
+pub mod freeze;
 pub mod messages;
 pub mod place;
 pub mod queue;

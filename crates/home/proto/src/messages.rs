@@ -118,6 +118,8 @@ pub enum Request {
     },
     /// Reload the configuration, or list or close connections. Answered by [`Answer::InUse`].
     Manage(Management),
+    /// Freeze or thaw the process with this pid and its descendants. Answered by [`Answer::Frozen`].
+    Freeze(u32, crate::freeze::Freeze),
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
@@ -192,6 +194,8 @@ pub enum Answer {
     HoldsState(u32),
     /// The nodes that jobs are using, with their names, or the reason why the request failed.
     InUse(Result<Vec<(Place, String)>, String>),
+    /// The result of freezing or thawing a job.
+    Frozen(Result<crate::freeze::Frozen, String>),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job.

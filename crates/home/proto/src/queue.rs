@@ -1,5 +1,7 @@
 //! Messages about the job queue (`afield run --queue`).
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::place::Place;
@@ -15,6 +17,8 @@ pub struct QueueRequest {
     pub nodes: Vec<(Place, String)>,
     /// The job may also run at home.
     pub may_run_at_home: bool,
+    /// Running time after which the job gives way to others of its priority.
+    pub slice: Option<Duration>,
     /// The job's environment, which is passed to ssh.
     pub environment: Vec<Vec<u8>>,
 }
@@ -26,8 +30,11 @@ pub enum QueueStatus {
     Waits(Position),
     /// The job may start on the given node, or at home if `None`.
     Begin(Option<(Place, String)>),
-    /// The job was removed from the queue, or the queue is full.
+    /// The job was removed from the queue.
     Removed,
+    /// The job was refused because `limit` jobs are waiting. `lacks_files` means that the agent's limit on open
+    /// files has lowered that number.
+    Full { limit: u64, lacks_files: bool },
 }
 
 /// A job's position in its queue.
@@ -50,6 +57,8 @@ pub struct Queued {
     pub priority: i32,
     /// The job must run at home.
     pub needs_home: bool,
+    /// The job has started, and is frozen because it has given way to another.
+    pub is_preempted: bool,
     /// The command with its arguments.
     pub command: String,
     /// Time at which the job was queued, in milliseconds since the Unix epoch.

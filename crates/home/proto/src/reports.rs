@@ -43,6 +43,10 @@ pub enum State {
     Stopped,
     /// The process's node is unreachable.
     WithoutContact,
+    /// The process is paused by `afield freeze` or by the job queue.
+    Frozen,
+    /// The process is paused, and its memory is on home's disk.
+    OnDisk,
 }
 
 /// A link to a node, as shown by `afield ps --links`.

@@ -134,7 +134,7 @@ impl Bridge {
         &self,
         identity: &Identity,
         name: &str,
-        grace: Duration,
+        (grace, drain_time): (Duration, Duration),
         home: Fingerprint,
     ) -> Result<DaemonConnection, BridgeError> {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
@@ -148,7 +148,7 @@ impl Bridge {
                 &lock,
                 identity,
                 name,
-                grace,
+                (grace, drain_time),
             )?,
             Err(Errno::WOULDBLOCK) => {}
             Err(errno) => return Err(io("daemon")(errno.into())),
@@ -176,7 +176,7 @@ impl Bridge {
         lock: &File,
         identity: &Identity,
         name: &str,
-        grace: Duration,
+        (grace, drain_time): (Duration, Duration),
     ) -> Result<(), BridgeError> {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
         state.set_len(0).map_err(io("daemon"))?;
@@ -188,7 +188,7 @@ impl Bridge {
             let number = std::os::fd::AsRawFd::as_raw_fd(lock) as u32;
             let _ = afield_guests::sys::process::close_range(number, number);
             let ready_writer = Cell::new(Some(ready_writer));
-            let served = self.serve(state, identity, name, grace, &ready_writer);
+            let served = self.serve(state, identity, name, (grace, drain_time), &ready_writer);
             if let Err(error) = &served {
                 warn!("{error}");
                 // Report through the pipe too, since the log may be on a full disk.
@@ -215,7 +215,7 @@ impl Bridge {
         mut state: File,
         identity: &Identity,
         name: &str,
-        grace: Duration,
+        (grace, drain_time): (Duration, Duration),
         ready: &Cell<Option<std::os::fd::OwnedFd>>,
     ) -> Result<(), BridgeError> {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
@@ -244,6 +244,7 @@ impl Bridge {
             identity: identity.clone(),
             authorized_homes: self.path("authorized_homes"),
             grace,
+            drain_time,
             idle: Some(Idle {
                 time_max: IDLE_TIME_MAX,
                 lock: self.path("lock"),

@@ -7,6 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -52,7 +53,7 @@ impl Drop for PidFile {
 
 /// A daemon that has been asked to exit once it has no guests.
 #[derive(Debug)]
-pub struct Draining(File);
+pub struct Draining(File, Pid);
 
 impl Draining {
     /// Waits until the daemon has exited.
@@ -83,11 +84,29 @@ pub fn drain(directory: &Path) -> io::Result<Vec<Draining>> {
             Ok(()) => fs::remove_file(entry.path())?,
             Err(Errno::WOULDBLOCK) => match kill_process(pid, Signal::USR1) {
                 // `ESRCH`: the daemon was killed, and a session that holds the lock is about to exit.
-                Ok(()) | Err(Errno::SRCH) => draining.push(Draining(file)),
+                Ok(()) | Err(Errno::SRCH) => draining.push(Draining(file, pid)),
                 Err(errno) => return Err(errno.into()),
             },
             Err(errno) => return Err(errno.into()),
         }
     }
     Ok(draining)
+}
+
+/// Waits up to `time` for draining daemons to exit. Then sends them `SIGTERM` until they do; the second one
+/// makes a daemon kill its guests.
+pub fn stop_after(daemons: &[Draining], time: Duration) {
+    let begun = Instant::now();
+    let is_alive = |daemon: &&Draining| {
+        flock(&daemon.0, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)
+    };
+    while daemons.iter().any(|daemon| is_alive(&daemon)) {
+        for daemon in daemons
+            .iter()
+            .filter(|daemon| begun.elapsed() >= time && is_alive(daemon))
+        {
+            let _ = kill_process(daemon.1, Signal::TERM);
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }

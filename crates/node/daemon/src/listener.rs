@@ -56,9 +56,9 @@ const ADMISSION_CHECK_PERIOD_NS: i64 = 500_000_000;
 /// How often a draining daemon checks for remaining guests.
 const DRAIN_PERIOD_NS: i64 = 100_000_000;
 
-/// Time that homes get to evacuate their guests after `SIGTERM`. Batch systems send `SIGKILL` after 30
+/// Default time that homes get to evacuate their guests after `SIGTERM`. Batch systems send `SIGKILL` after 30
 /// seconds.
-const VACATE_TIME_MAX: Duration = Duration::from_secs(20);
+pub const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(20);
 
 /// Time that an ending session gets to notify its home before it is killed.
 const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
@@ -77,6 +77,8 @@ pub struct Options {
     pub authorized_homes: PathBuf,
     /// Maximum time that a session waits for its home to reconnect.
     pub grace: Duration,
+    /// Time that homes get to evacuate their guests after `SIGTERM`.
+    pub drain_time: Duration,
     /// Conditions for exiting when idle. `None` means never.
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
@@ -110,7 +112,7 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
         admissions: Admissions::new(&options.authorized_homes),
         last_active: Instant::now(),
         interrupted: false,
-        until: None,
+        terminated: None,
         stopping: false,
     };
     ready(listener.local_addr()?);
@@ -216,8 +218,8 @@ struct Daemon<'a> {
     last_active: Instant,
     /// Whether `SIGINT` has been received.
     interrupted: bool,
-    /// Deadline set by `SIGTERM`, at which the daemon exits even if guests remain.
-    until: Option<Instant>,
+    /// When `SIGTERM` was received, after which guests have a limited time to leave.
+    terminated: Option<Instant>,
     /// Whether the daemon has stopped waiting for guests to leave, and exits as soon as its sessions have
     /// notified their homes.
     stopping: bool,
@@ -258,7 +260,7 @@ impl Daemon<'_> {
         for signal in signals::read_signalfd(&self.signals) {
             let again = match signal {
                 libc::SIGINT => std::mem::replace(&mut self.interrupted, true),
-                libc::SIGTERM => self.until.replace(Instant::now() + VACATE_TIME_MAX).is_some(),
+                libc::SIGTERM => self.terminated.replace(Instant::now()).is_some(),
                 _ => false,
             };
             if again {
@@ -284,8 +286,8 @@ impl Daemon<'_> {
                 let _ = io::stdout().write_all(text.as_bytes());
             }
         }
-        if let Some(until) = self.until
-            && (self.ledger.is_vacated() || Instant::now() >= until)
+        if let Some(since) = self.terminated
+            && (self.ledger.is_vacated() || since.elapsed() >= self.options.drain_time)
         {
             self.stopping = true;
         }

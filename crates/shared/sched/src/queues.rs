@@ -5,8 +5,13 @@
 //! consumers skip when the queue is empty.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+#[cfg(not(feature = "loom"))]
+use std::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
+
+#[cfg(feature = "loom")]
+use loom::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
 
 /// Which queue a program waits in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -18,7 +23,7 @@ pub enum QueueKind {
 }
 
 /// A queue's sort key: the priority, negated so that the highest comes first, then the arrival number.
-type Rank = (i64, u64);
+type Rank = (i64, i64);
 
 #[derive(Debug)]
 struct Queue<Job> {
@@ -98,9 +103,21 @@ impl<Job> RunQueues<Job> {
 
     /// Enqueues a job. Higher priorities run first.
     pub fn push(&self, line: QueueKind, priority: i32, job: Job) {
-        let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as u64;
+        let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as i64;
         self.queue(line)
             .with(|jobs| jobs.insert((-i64::from(priority), arrival), job));
+    }
+
+    /// Enqueues a job ahead of the others of its priority.
+    pub fn push_front(&self, line: QueueKind, priority: i32, job: Job) {
+        let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as i64;
+        self.queue(line)
+            .with(|jobs| jobs.insert((-i64::from(priority), -arrival), job));
+    }
+
+    /// Returns the number of jobs in both queues.
+    pub fn len(&self) -> usize {
+        self.home.length.load(Ordering::SeqCst) + self.any.length.load(Ordering::SeqCst)
     }
 
     /// Dequeues a job for a node: the first that may run on any machine and satisfies `fits`.
@@ -157,11 +174,9 @@ impl<Job> RunQueues<Job> {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, not(feature = "loom")))]
 mod tests {
     use super::*;
-    use crate::Random;
-    use std::sync::Barrier;
 
     #[test]
     fn home_prefers_home_only_jobs_and_nodes_skip_them() {
@@ -188,59 +203,5 @@ mod tests {
         assert_eq!(queues.take_for_home(|_| true), Some("b"));
         assert_eq!(queues.remove(|_| true), ["urgent"]);
         assert_eq!(queues.take_for_node(|_| true), None);
-    }
-
-    /// Each job is taken exactly once, by an eligible machine, however the threads interleave.
-    #[test]
-    fn machines_dequeue_concurrently() {
-        const JOBS: u64 = 1000;
-        let queues = RunQueues::default();
-        let start = Barrier::new(5);
-        let left = AtomicUsize::new(JOBS as usize);
-        let add = |adder: u64| {
-            let mut random = Random::new(adder);
-            start.wait();
-            for number in 0..JOBS / 2 {
-                // Odd-numbered jobs must run at home.
-                let line = if adder == 1 {
-                    QueueKind::Home
-                } else {
-                    QueueKind::Any
-                };
-                queues.push(line, random.index(3) as i32, number * 2 + adder);
-            }
-        };
-        let take = |is_home: bool| {
-            start.wait();
-            let mut taken = Vec::new();
-            while left.load(Ordering::SeqCst) > 0 {
-                let job = match is_home {
-                    true => queues.take_for_home(|_| true),
-                    false => queues.take_for_node(|_| true),
-                };
-                match job {
-                    Some(job) => {
-                        left.fetch_sub(1, Ordering::SeqCst);
-                        taken.push((job, is_home));
-                    }
-                    None => std::thread::yield_now(),
-                }
-            }
-            taken
-        };
-        let mut all: Vec<(u64, bool)> = std::thread::scope(|scope| {
-            for adder in 0..2 {
-                scope.spawn(move || add(adder));
-            }
-            let takers = [true, false, false].map(|is_home| scope.spawn(move || take(is_home)));
-            takers
-                .into_iter()
-                .flat_map(|taker| taker.join().unwrap())
-                .collect()
-        });
-        assert!(all.iter().all(|(job, is_home)| job % 2 == 0 || *is_home));
-        all.sort_unstable();
-        let numbers: Vec<u64> = all.iter().map(|(job, _)| *job).collect();
-        assert_eq!(numbers, (0..JOBS).collect::<Vec<_>>());
     }
 }

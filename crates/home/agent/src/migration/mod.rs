@@ -24,6 +24,7 @@ mod removed;
 mod retry;
 pub(crate) mod returned;
 pub(crate) mod stopped;
+pub(crate) mod swap;
 pub mod vacate;
 
 use std::sync::Arc;
@@ -154,7 +155,10 @@ impl Agent {
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
             });
             match result {
-                Ok(moved) => return Ok(moved),
+                Ok(moved) => {
+                    self.jobs().freezer.moved(pid);
+                    return Ok(moved);
+                }
                 Err(refusal) => driver.retry_policy.wait(refusal, driver.watcher)?,
             }
         }
@@ -168,6 +172,9 @@ impl Agent {
     ) -> Result<Moved, Refusal> {
         let (pid, found) = (driver.pid, self.find_guest(driver.pid));
         if found.is_none() {
+            if let Some(job) = self.jobs().freezer.job_of(pid) {
+                return Err(format!("it is frozen at home (see `afield thaw {job}`)").into());
+            }
             refuse_foreign(pid, self.supervisor_above(pid).is_some())?;
         }
         let session = self

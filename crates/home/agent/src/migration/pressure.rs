@@ -1,26 +1,94 @@
-//! Takes guests from a node that is short of memory.
+//! Takes guests from a node that is short of memory: to a node with free memory, else home, else to disk.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use afield_home_sys::thread::spawn;
+use afield_coordination::events;
+use afield_home_sys::thread::{lock, spawn};
 use afield_rpc::Answer;
 
-use super::RetryPolicy;
 use super::refuges::Refuges;
+use super::swap;
+use crate::Agent;
+use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
+
+/// Interval between checks whether a guest on disk has been asked to terminate.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Number of those checks per search for a machine with enough memory. It grows with each failed search.
+const POLLS_PER_SEARCH: std::ops::Range<u32> = 5..150;
 
 /// Moves a guest of `bytes` off its node in the background, and replies with the outcome.
 pub(crate) fn evict(session: &Arc<Session>, pid: u32, bytes: u64, answer: Answer<Result<(), String>>) {
-    let Some(agent) = session.agent.get().and_then(Weak::upgrade) else {
+    // Dropping `answer` reports a failure to the node.
+    let (Some(agent), Some(deputy)) = (session.agent.get().and_then(Weak::upgrade), session.deputy(pid))
+    else {
         return;
     };
+    {
+        let swap = &mut lock(&deputy.status).swap;
+        if std::mem::replace(&mut swap.is_evicted, true) {
+            return;
+        }
+        swap.is_interrupted = false;
+    }
     let session = Arc::clone(session);
     let _ = spawn("evict", move || {
-        let refuges = Refuges::find(&agent, &session);
-        let moved = match refuges.move_to_node(pid, bytes, RetryPolicy::for_each) {
-            Some(_) => Ok(()),
-            None => refuges.move_home(pid, RetryPolicy::for_each(), || ()).map(drop),
+        let mut answer = Some(answer);
+        let mut reply = |result: Result<(), String>| {
+            if let Some(answer) = answer.take() {
+                lock(&deputy.status).swap.is_evicted = false;
+                let _ = answer.send(&result);
+            }
         };
-        let _ = answer.send(&moved);
+        let tell = |outcome: &str| {
+            let text = format!(
+                "node {} is short of memory: process {pid} ({} MiB) {outcome}",
+                session.name,
+                bytes >> 20
+            );
+            agent.notify_job(deputy.job, &text);
+            session.journal.record(events::Kind::Move, pid, text);
+        };
+        match Refuges::find(&agent, &session).move_anywhere(pid, bytes, false, || reply(Ok(()))) {
+            Ok(to) => {
+                reply(Ok(()));
+                tell(&format!("has moved to {to}"));
+            }
+            // Its shared memory alone is too large.
+            Err(why) if swap::file_of(&deputy).is_some() => reply(Err(why)),
+            Err(_) if session.deputy(pid).is_none() => reply(Ok(())),
+            Err(why) => {
+                reply(swap::swap_out(&agent, pid).map(drop));
+                if swap::file_of(&deputy).is_some() {
+                    tell(&format!(
+                        "is frozen to disk until a machine can take it, or until `afield thaw {pid}`: {why}"
+                    ));
+                    await_memory(&agent, &session, &deputy);
+                }
+            }
+        }
     });
+}
+
+/// Continues a guest that is frozen to disk as soon as a machine has enough memory.
+fn await_memory(agent: &Arc<Agent>, session: &Session, deputy: &Arc<DeputyEntry>) {
+    for polls in POLLS_PER_SEARCH.chain(std::iter::repeat(POLLS_PER_SEARCH.end)) {
+        let is_interrupted = (0..polls).any(|_| {
+            std::thread::sleep(POLL_INTERVAL);
+            std::mem::take(&mut lock(&deputy.status).swap.is_interrupted)
+        });
+        if swap::file_of(deputy).is_none() || !session.deputies.contains(deputy) {
+            return;
+        }
+        if (is_interrupted || agent.jobs().freezer.job_of(deputy.pid).is_none())
+            && let Ok(Some(machine)) = swap::resume(agent, deputy.pid, is_interrupted)
+        {
+            return agent.notify_job(
+                deputy.job,
+                &format!("process {} continues on {machine}", deputy.pid),
+            );
+        }
+    }
 }

@@ -107,6 +107,29 @@ impl<'a> Refuges<'a> {
         self.migrate(pid, Destination::Home(ReturnReason::Drained, Some(hook)), retry)
     }
 
+    /// Moves a guest of `bytes` to a node, or else home if that has enough memory or `force` is set. `arrived`
+    /// is as for [`move_home`](Self::move_home).
+    pub(super) fn move_anywhere(
+        &self,
+        pid: u32,
+        bytes: u64,
+        force: bool,
+        arrived: impl FnMut(),
+    ) -> Result<String, String> {
+        if let Some(node) = self.move_to_node(pid, bytes, RetryPolicy::for_each) {
+            return Ok(node);
+        }
+        let (total, free) = afield_link::machine::memory();
+        let reserve = match self.agent.configuration.current().reserve_bytes {
+            0 => reserve_bytes(total),
+            configured => configured,
+        };
+        match force || free.saturating_sub(reserve) >= needed_bytes(bytes) {
+            true => self.move_home(pid, RetryPolicy::for_each(), arrived),
+            false => Err("neither home nor another node has enough free memory".to_owned()),
+        }
+    }
+
     fn migrate(&self, pid: u32, to: Destination<'_, '_>, retry: RetryPolicy) -> Result<String, String> {
         let mut is_copied = false;
         let mut watcher = |progress| {

@@ -124,7 +124,14 @@ fn move_all<'a>(
 ) -> Vec<Attempt> {
     let uses = session.node.uses().unwrap_or_default();
     let sizes: HashMap<u32, u64> = uses.iter().map(|usage| (usage.pid, usage.resident)).collect();
-    let size = |pid: &u32| sizes.get(pid).copied().unwrap_or(0);
+    let size = |pid: &u32| {
+        let file = session
+            .deputy(*pid)
+            .and_then(|deputy| super::swap::file_of(&deputy));
+        file.map(|file| file.bytes)
+            .or(sizes.get(pid).copied())
+            .unwrap_or(0)
+    };
     let mut pids: Vec<u32> = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
     pids.sort_by_key(|pid| std::cmp::Reverse(size(pid)));
     let ((sender, finished), mut attempts) = (channel::<Vec<Attempt>>(), Vec::new());

@@ -145,6 +145,8 @@ pub struct EntryStatus {
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
+    /// Whether the guest's memory is on home's disk.
+    pub swap: crate::migration::swap::SwapState,
     /// The guest's most recent migrations, oldest first, and the total number of migrations.
     pub moves: (VecDeque<Moved>, u32),
 }
@@ -154,6 +156,8 @@ impl EntryStatus {
     pub fn state(&self) -> State {
         if !self.started {
             State::Starting
+        } else if self.swap.file.is_some() {
+            State::OnDisk
         } else if self.held || self.stopping {
             State::Stopped
         } else {

@@ -203,6 +203,9 @@ impl Session {
         descriptor: Option<std::os::fd::OwnedFd>,
     ) -> Result<(), SessionError> {
         let pid = deputy.pid;
+        if let FromDeputy::Signal(info) = &message {
+            crate::placement::jobs::note_signal(self, deputy, info);
+        }
         let message = match &mut lock(&deputy.status).buffered_messages {
             Some(news) => match news.keep(message) {
                 Some(message) => message,

@@ -16,6 +16,9 @@ use crate::session::Session;
 /// connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Number of buffered messages beyond which signals are dropped. A guest can stay frozen to disk for days.
+const BUFFERED_MAX: usize = 1 << 16;
+
 /// A deputy's messages to its guest, buffered during a migration.
 #[derive(Debug, Default)]
 pub struct BufferedMessages(Vec<FromDeputy>);
@@ -25,6 +28,7 @@ impl BufferedMessages {
     /// was continued. Returns any other message to the caller.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
+            FromDeputy::Signal(_) if self.0.len() >= BUFFERED_MAX => None,
             FromDeputy::Signal(_) | FromDeputy::Ready { .. } | FromDeputy::Continued => {
                 self.0.push(message);
                 None
@@ -43,9 +47,9 @@ impl BufferedMessages {
 }
 
 /// The deputy of a migrating guest, and the session with the node that the guest leaves.
-pub(super) struct Migration<'a> {
-    pub(super) source: &'a Arc<Session>,
-    pub(super) deputy: Arc<DeputyEntry>,
+pub(in crate::migration) struct Migration<'a> {
+    pub(in crate::migration) source: &'a Arc<Session>,
+    pub(in crate::migration) deputy: Arc<DeputyEntry>,
 }
 
 impl Migration<'_> {
@@ -166,7 +170,7 @@ impl Migration<'_> {
 
     /// After a failed migration, gives the deputy's channel back to the session with the guest's original
     /// node. The deputy's buffered messages are delivered there.
-    pub(super) fn take_back(&self, target: Option<&Arc<Session>>) {
+    pub(in crate::migration) fn take_back(&self, target: Option<&Arc<Session>>) {
         let deputy = &self.deputy;
         let _heard = lock(&deputy.incoming);
         if deputy.listener() != self.source.number {
@@ -182,6 +186,10 @@ impl Migration<'_> {
             deputy.set_listener(self.source.number);
             // If the deputy has exited meanwhile, the event loop notices immediately.
             let _ = self.source.poller.add(deputy);
+        }
+        // A guest that is frozen to disk may yet continue on another machine.
+        if lock(&deputy.status).swap.file.is_some() {
+            return;
         }
         let news = lock(&deputy.status).buffered_messages.take().unwrap_or_default();
         self.deliver(self.source, news);

@@ -18,7 +18,7 @@ use super::driver::{Failure, Sink, Snapshot, Source};
 use super::memory::MemoryReader;
 use super::removed::{Aliases, has_name};
 use super::stopped::{Awake, check_awake};
-use super::{flatten_refusal, flatten_reply};
+use super::{flatten_refusal, flatten_reply, swap};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -128,6 +128,9 @@ impl Source for Guests<'_> {
             // Another process would open its files at the target.
             return Err("it has capabilities that its user lacks".into());
         }
+        if swap::file_of(&deputy).is_some() {
+            return Err("it is frozen to disk".into());
+        }
         self.tracked = Some(pid);
         let (guest, pause_ns) = flatten_refusal(&source.name, source.node.precopy(pid))?;
         flatten_reply(&source.name, source.node.round(pid))?;
@@ -149,8 +152,15 @@ impl Source for Guests<'_> {
             .ok_or_else(|| Refusal::temporary("it is starting or ending"))?;
         self.awake.extend(Awake::new(source, &deputy)?);
         let member = Migration { source, deputy };
-        member.start_buffering()?;
-        let departed = flatten_refusal(&source.name, source.node.depart(pid, self.tracked == Some(pid)));
+        // A guest that is frozen to disk has been stopped in this way already.
+        let is_on_disk = swap::file_of(&member.deputy).is_some();
+        if !is_on_disk {
+            member.start_buffering()?;
+        }
+        let departed = flatten_refusal(
+            &source.name,
+            source.node.depart(pid, is_on_disk || self.tracked == Some(pid)),
+        );
         let guest = departed.map_err(|refusal| {
             member.take_back(self.target);
             match refusal.is_temporary {
@@ -186,6 +196,13 @@ impl Source for Guests<'_> {
     }
 
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
+        if let Some(file) = self
+            .stopped
+            .get(&pid)
+            .and_then(|member| swap::file_of(&member.deputy))
+        {
+            file.read(sink)?;
+        }
         let mut pieces = MemoryReader::new(self.source, pid);
         while let Some(mut piece) = pieces.next()? {
             sink(&mut piece)?;
@@ -198,7 +215,9 @@ impl Source for Guests<'_> {
             Some(target) => self.member(pid)?.commit(target)?,
             None => self.member(pid)?.retire(),
         }
-        self.stopped.remove(&pid);
+        if let Some(member) = self.stopped.remove(&pid) {
+            lock(&member.deputy.status).swap.file = None;
+        }
         Ok(())
     }
 

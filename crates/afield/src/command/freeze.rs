@@ -1,0 +1,46 @@
+//! The `afield freeze` and `afield thaw` commands.
+
+use afield_proto::freeze::Freeze;
+use afield_proto::{agents, client};
+
+use super::links::bytes;
+use super::{output, run};
+use crate::config::{Options, Settings};
+use crate::failure::Failure;
+
+/// Freezes or thaws a process and its descendants.
+pub fn freeze(pid: u32, how: Freeze, options: &Options) -> Result<u8, Failure> {
+    let runtime = Settings::load(options)?.runtime();
+    let (verb, done) = if how == Freeze::Thaw {
+        ("thaw", "thawed")
+    } else {
+        ("freeze", "froze")
+    };
+    if how != Freeze::Thaw {
+        // Processes not started by afield can be frozen too, so no agent may be running yet.
+        afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options))
+            .map_err(Failure::internal)?;
+    }
+    let frozen = client::freeze(&agents::of_pid(&runtime, pid), pid, how)
+        .map_err(|error| Failure::internal(format!("cannot {verb} process {pid}: {error}")))?;
+    let mut text = format!("{done} {pid}");
+    if frozen.processes > 1 {
+        text += &format!(" ({} processes)", frozen.processes);
+    }
+    if how == Freeze::ToDisk {
+        text += &format!(": {} of memory moved to disk", bytes(frozen.bytes));
+    }
+    output(&(text + "\n"))?;
+    let line = |(pid, why): &(u32, String)| format!("process {pid} is frozen, but keeps its memory: {why}");
+    match frozen.resident.is_empty() {
+        true => Ok(0),
+        false => Err(Failure::internal(
+            frozen
+                .resident
+                .iter()
+                .map(line)
+                .collect::<Vec<_>>()
+                .join("\nafield: "),
+        )),
+    }
+}

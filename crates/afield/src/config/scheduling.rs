@@ -1,0 +1,63 @@
+//! The `[scheduling]` table: limits for drains, the job queue and home's memory.
+
+use std::fmt;
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::environment::{choose, number};
+use super::file::with_line;
+use super::{ConfigError, Environment, Setting, line};
+
+/// The `[scheduling]` table as written in the configuration file.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Table {
+    drain_seconds: Option<Spanned<u64>>,
+    slice_seconds: Option<Spanned<u64>>,
+    reserve_bytes: Option<Spanned<u64>>,
+}
+
+/// The effective values of the `[scheduling]` table.
+#[derive(Debug)]
+pub struct Scheduling {
+    /// Time that a node gives its guests to leave after `SIGTERM`.
+    pub drain_seconds: Setting<u64>,
+    /// Time after which a queued job gives way to others of its priority; 0 means never.
+    pub slice_seconds: Setting<u64>,
+    /// Memory that home keeps free when it takes guests from nodes under memory pressure; 0 means automatic.
+    pub reserve_bytes: Setting<u64>,
+}
+
+impl Scheduling {
+    pub(super) fn resolve(
+        table: Table,
+        source: &str,
+        environment: Environment<'_>,
+    ) -> Result<Self, ConfigError> {
+        let setting = |variable, entry, default| {
+            number(environment, variable)
+                .map(|value| choose(("", None), (variable, value), with_line(source, entry), default))
+        };
+        let drain = afield_daemon::listener::DRAIN_TIME_DEFAULT.as_secs();
+        Ok(Self {
+            drain_seconds: setting("AFIELD_SCHEDULING_DRAIN_SECONDS", table.drain_seconds, drain)?,
+            slice_seconds: setting("AFIELD_SCHEDULING_SLICE_SECONDS", table.slice_seconds, 0)?,
+            reserve_bytes: setting("AFIELD_SCHEDULING_RESERVE_BYTES", table.reserve_bytes, 0)?,
+        })
+    }
+}
+
+impl fmt::Display for Scheduling {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "\n[scheduling]")?;
+        for (key, setting) in [
+            ("drain_seconds", &self.drain_seconds),
+            ("slice_seconds", &self.slice_seconds),
+            ("reserve_bytes", &self.reserve_bytes),
+        ] {
+            line(f, key, &setting.value.to_string(), &setting.source)?;
+        }
+        Ok(())
+    }
+}

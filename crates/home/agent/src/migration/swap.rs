@@ -1,0 +1,101 @@
+//! Freezes guests to home's disk.
+//!
+//! This is a migration that stops halfway: the guest stays captured on its node, its deputy's messages are
+//! buffered, and its memory is in a file. Either the memory is written back, or a later migration reads it
+//! from the file.
+
+use std::sync::Arc;
+
+use afield_home_sys::thread::lock;
+use afield_jobs::SwapFile;
+use afield_link::migration::SwapStep;
+use afield_sched::memory::needed_bytes;
+
+use super::driver::Source;
+use super::guest::Guests;
+use super::guest::deputy::Migration;
+use super::memory::MemoryWriter;
+use super::refuges::{Refuges, spare_bytes};
+use super::{RetryPolicy, flatten_reply, group, refuse_foreign};
+use crate::Agent;
+use crate::process::deputies::DeputyEntry;
+
+/// Whether a guest's memory is on home's disk or about to leave its node.
+#[derive(Debug, Default)]
+pub struct SwapState {
+    /// The guest's memory, while it is frozen to disk.
+    pub file: Option<Arc<SwapFile>>,
+    /// Home is handling the node's request to take the guest away.
+    pub is_evicted: bool,
+    /// A signal has asked the guest to terminate since that request.
+    pub is_interrupted: bool,
+}
+
+/// Returns the file with a guest's memory, if the guest is frozen to disk.
+pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
+    lock(&deputy.status).swap.file.clone()
+}
+
+/// Stops a guest and moves its memory to disk, unless it is there already. Returns the size of that memory.
+pub(crate) fn swap_out(agent: &Agent, pid: u32) -> Result<u64, String> {
+    let _reserved = agent.movers.begin(pid, true)?;
+    let (deputy, session) = agent.find_guest(pid).ok_or("it has ended")?;
+    if let Some(file) = file_of(&deputy) {
+        return Ok(file.bytes);
+    }
+    let (mut source, mut retry) = (Guests::new(&session, None, &deputy)?, RetryPolicy::for_each());
+    while let Err(failure) = source.stop(pid) {
+        retry.wait(failure.into(), &mut |_| Ok(()))?;
+    }
+    let step = |step| flatten_reply(&session.name, session.node.swap(pid, step));
+    let file = step(SwapStep::Save)
+        .and_then(|()| SwapFile::write(&agent.options.state, pid, |sink| source.read(pid, sink)));
+    let file = file.inspect_err(|_| source.resume())?;
+    let bytes = file.bytes;
+    lock(&deputy.status).swap.file = Some(Arc::new(file));
+    step(SwapStep::Release).map(|()| bytes)
+}
+
+/// Continues a guest that is frozen to disk on a machine with enough memory: its node, another node, or home.
+/// With `force`, it continues even if there is none. Returns that machine's name, or `None` if the guest was
+/// not on disk.
+pub(crate) fn resume(agent: &Arc<Agent>, pid: u32, force: bool) -> Result<Option<String>, String> {
+    let Some((deputy, session)) = agent.find_guest(pid) else {
+        return Ok(None);
+    };
+    let Some(bytes) = file_of(&deputy).map(|file| file.bytes) else {
+        return Ok(None);
+    };
+    let fits = session.node.load().map_or(force, |load| match force {
+        true => load.memory_free >= bytes,
+        false => spare_bytes(&load) >= needed_bytes(bytes),
+    });
+    if !fits {
+        let moved = Refuges::find(agent, &session).move_anywhere(pid, bytes, force, || ());
+        if moved.is_ok() || !force {
+            return moved.map(Some);
+        }
+    }
+    let _reserved = agent.movers.begin(pid, true)?;
+    let Some(file) = file_of(&deputy).filter(|_| session.deputies.contains(&deputy)) else {
+        return Ok(None);
+    };
+    let mut writer = MemoryWriter::new(&session, pid);
+    file.read(&mut |chunk| writer.put(chunk))?;
+    writer.finish()?;
+    lock(&deputy.status).swap.file = None;
+    Migration {
+        source: &session,
+        deputy,
+    }
+    .take_back(None);
+    flatten_reply(&session.name, session.node.swap(pid, SwapStep::Resume))?;
+    Ok(Some(session.name.clone()))
+}
+
+/// Refuses to discard the memory of a process at home if it is confined, or shares its address space.
+pub(crate) fn check_native(agent: &Agent, pid: u32) -> Result<(), String> {
+    refuse_foreign(pid, agent.supervisor_above(pid).is_some())?;
+    afield_sharing::check_address_space(pid as i32, group::all_pids().map(|pid| (pid, pid as i32)))?;
+    Ok(())
+}

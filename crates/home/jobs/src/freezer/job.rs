@@ -1,0 +1,213 @@
+//! The thread that keeps one job frozen.
+//!
+//! afield's own processes are never stopped, so a program that was being started or moved can appear later.
+//! The job's process tree is therefore scanned again, at growing intervals.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::proc;
+use afield_home_sys::thread::lock;
+use afield_image::sys::ptrace;
+use afield_proto::freeze::Frozen;
+
+use super::native::{self, Native};
+use super::{Command, Freezer, Holder};
+
+/// Interval between checks for exits and signals, and the shortest one between scans.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// Number of scans before a freeze fails. A job supervisor or a migration may be tracing a process briefly.
+const ATTEMPTS_MAX: u32 = 10;
+
+struct Job<'a> {
+    freezer: &'a Freezer,
+    root: u32,
+    /// The id under which nodes pause the job's guests.
+    id: u64,
+    holders: HashSet<Holder>,
+    is_on_disk: bool,
+    natives: HashMap<u32, Native>,
+    guests: Vec<u32>,
+}
+
+/// Executes commands for the job whose topmost process is `root`, until it is thawed or has ended.
+pub(super) fn serve(freezer: &Freezer, root: u32, id: u64, commands: &Receiver<Command>) {
+    let mut job = Job {
+        freezer,
+        root,
+        id,
+        holders: HashSet::new(),
+        is_on_disk: false,
+        natives: HashMap::new(),
+        guests: Vec::new(),
+    };
+    let (started, mut scanned, mut interval) = (proc::start_time(root), Instant::now(), POLL_INTERVAL);
+    let mut command = commands.recv().ok();
+    loop {
+        let mut answer = None;
+        match command {
+            Some(Command::Freeze {
+                holder,
+                to_disk,
+                reply,
+            }) => answer = Some((reply, job.freeze(holder, to_disk))),
+            Some(Command::Thaw(holder, reply)) => {
+                job.holders
+                    .retain(|other| holder.is_some_and(|holder| holder != *other));
+                answer = Some((reply, Ok(job.summary())));
+            }
+            Some(Command::Refresh) => interval = Duration::ZERO,
+            None => {}
+        }
+        // The parent of a killed process is notified only after its tracer has collected the status.
+        while let Ok(Some((tid, status))) = ptrace::poll_any() {
+            if !libc::WIFSTOPPED(status) {
+                job.natives.remove(&(tid as u32));
+            }
+        }
+        let is_over = job.holders.is_empty()
+            || native::has_ended(root)
+            || proc::start_time(root) != started
+            || job.natives.values().any(Native::is_interrupted);
+        let thawed = if is_over { job.thaw() } else { Ok(()) };
+        if let Some(entry) = lock(&freezer.jobs).get_mut(&root).filter(|_| !is_over) {
+            entry.holders.clone_from(&job.holders);
+        }
+        match (answer, thawed) {
+            (Some((reply, result)), thawed) => drop(reply.send(thawed.and(result))),
+            (None, Err(why)) => freezer.cluster.notify(root, &why),
+            (None, Ok(())) => {}
+        }
+        if is_over {
+            return;
+        }
+        if scanned.elapsed() >= interval {
+            let natives = job.natives.len();
+            // Whatever fails is tried again by the next scan.
+            let _ = job.scan();
+            if job.is_on_disk && (interval.is_zero() || job.natives.len() > natives) {
+                job.swap_out();
+            }
+            (scanned, interval) = (
+                Instant::now(),
+                (2 * interval).clamp(POLL_INTERVAL, SCAN_INTERVAL_MAX),
+            );
+        }
+        command = commands.recv_timeout(POLL_INTERVAL).ok();
+    }
+}
+
+impl Job<'_> {
+    fn freeze(&mut self, holder: Holder, to_disk: bool) -> Result<Frozen, String> {
+        if native::has_ended(self.root) {
+            return Err("there is no such process".to_owned());
+        }
+        for attempt in 1.. {
+            match self.scan() {
+                // The queue may preempt a job that has not executed its program yet.
+                Ok(()) if holder == Holder::Queue || self.summary().processes > 0 => break,
+                _ if attempt < ATTEMPTS_MAX => std::thread::sleep(POLL_INTERVAL),
+                Ok(()) => return Err("it is afield itself, and runs no program yet".to_owned()),
+                Err(why) => return Err(why),
+            }
+        }
+        self.holders.insert(holder);
+        self.is_on_disk |= to_disk;
+        Ok(if to_disk { self.swap_out() } else { self.summary() })
+    }
+
+    /// Stops the job's processes that are still running. Each is stopped before its children are listed, and
+    /// before they are stopped, because a parent in `vfork` cannot stop while its child is stopped.
+    fn scan(&mut self) -> Result<(), String> {
+        let guests = self.freezer.cluster.guests();
+        // The job's orphans are no longer descendants.
+        let mut pending: Vec<u32> = guests
+            .iter()
+            .filter(|guest| guest.job == self.root)
+            .map(|guest| guest.pid)
+            .collect();
+        pending.extend(self.natives.keys());
+        pending.extend(
+            self.guests
+                .drain(..)
+                .filter(|pid| guests.iter().any(|guest| guest.pid == *pid)),
+        );
+        pending.push(self.root);
+        let (mut members, mut result) = (HashSet::new(), Ok(()));
+        while let Some(pid) = pending.pop() {
+            let is_foreign = self.freezer.job_of(pid).is_some_and(|root| root != self.root);
+            if is_foreign || pid == std::process::id() || native::has_ended(pid) || !members.insert(pid) {
+                continue;
+            }
+            if guests.iter().any(|guest| guest.pid == pid) {
+                self.guests.push(pid);
+            } else if !self.natives.contains_key(&pid) && !native::is_afield(pid) {
+                match Native::stop(pid) {
+                    // It has just become a deputy.
+                    Ok(process) if native::is_afield(pid) => drop(process.resume()),
+                    Ok(process) => drop(self.natives.insert(pid, process)),
+                    Err(why) => {
+                        result = Err(self.blame(pid, &why));
+                        continue;
+                    }
+                }
+            }
+            pending.extend(native::children(pid));
+        }
+        if let Some(entry) = lock(&self.freezer.jobs).get_mut(&self.root) {
+            entry.members = members;
+        }
+        self.freezer.cluster.pause(self.id, &self.guests);
+        result
+    }
+
+    fn swap_out(&mut self) -> Frozen {
+        let (
+            Freezer {
+                cluster, directory, ..
+            },
+            mut frozen,
+        ) = (self.freezer, self.summary());
+        let natives = self
+            .natives
+            .iter_mut()
+            .map(|(&pid, process)| (pid, process.swap_out(&**cluster, directory)));
+        for (pid, result) in natives.chain(self.guests.iter().map(|&pid| (pid, cluster.swap_out(pid)))) {
+            match result {
+                Ok(bytes) => frozen.bytes += bytes,
+                Err(why) => frozen.resident.push((pid, why)),
+            }
+        }
+        frozen
+    }
+
+    fn thaw(&mut self) -> Result<(), String> {
+        let (cluster, mut result) = (&self.freezer.cluster, Ok(()));
+        for &pid in self.guests.iter().filter(|_| self.is_on_disk) {
+            result = result.and(cluster.swap_in(pid).map_err(|why| self.blame(pid, &why)));
+        }
+        for (pid, process) in std::mem::take(&mut self.natives) {
+            result = result.and(process.resume().map_err(|why| self.blame(pid, &why)));
+        }
+        cluster.unpause(self.id);
+        lock(&self.freezer.jobs).remove(&self.root);
+        result
+    }
+
+    fn summary(&self) -> Frozen {
+        Frozen {
+            processes: self.natives.len() + self.guests.len(),
+            ..Frozen::default()
+        }
+    }
+
+    fn blame(&self, pid: u32, why: &str) -> String {
+        match pid == self.root {
+            true => why.to_owned(),
+            false => format!("its descendant {pid}: {why}"),
+        }
+    }
+}

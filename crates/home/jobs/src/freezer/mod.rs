@@ -1,0 +1,175 @@
+//! Pauses a process and its descendants, wherever they run, without a job-control stop.
+//!
+//! Nodes pause the guests. Processes at home are held with ptrace, which ties them to one thread, so each
+//! frozen job has a thread of its own (`job`).
+
+mod job;
+mod native;
+
+use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+
+use afield_home_sys::thread::{lock, spawn};
+use afield_proto::freeze::Frozen;
+
+use crate::Cluster;
+
+/// Signals that thaw a frozen job, so that Ctrl-C and `kill` work. Other signals stay pending.
+pub const THAWING_SIGNALS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM];
+
+/// Maximum number of commands queued for the thread of one frozen job.
+const COMMANDS_MAX: usize = 64;
+
+/// A party that keeps a job frozen. The job continues when no holder is left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Holder {
+    /// `afield freeze`.
+    User,
+    /// The job queue, which has preempted the job.
+    Queue,
+}
+
+type Reply = SyncSender<Result<Frozen, String>>;
+
+/// A message to the thread that keeps a job frozen.
+enum Command {
+    Freeze {
+        holder: Holder,
+        to_disk: bool,
+        reply: Reply,
+    },
+    /// Removes one holder, or all of them.
+    Thaw(Option<Holder>, Reply),
+    /// A process of the job may be running again, on another machine.
+    Refresh,
+}
+
+/// The state of a frozen job that other threads can query.
+struct Entry {
+    commands: SyncSender<Command>,
+    holders: HashSet<Holder>,
+    members: HashSet<u32>,
+}
+
+/// The frozen jobs, each identified by the pid of its topmost process.
+pub struct Freezer {
+    cluster: Arc<dyn Cluster>,
+    /// Where the memory of processes at home is stored.
+    directory: PathBuf,
+    jobs: Mutex<HashMap<u32, Entry>>,
+    next_id: AtomicU64,
+}
+
+impl Freezer {
+    /// Creates a freezer that stores the memory of processes at home in `directory`.
+    pub fn new(cluster: Arc<dyn Cluster>, directory: PathBuf) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            directory,
+            jobs: Mutex::default(),
+            next_id: AtomicU64::new(1),
+        })
+    }
+
+    /// Freezes a process and its descendants. With `to_disk`, also releases their memory. If a process cannot
+    /// be stopped, all of them continue.
+    pub fn freeze(self: &Arc<Self>, pid: u32, holder: Holder, to_disk: bool) -> Result<Frozen, String> {
+        self.refuse_part(pid)?;
+        let mut jobs = lock(&self.jobs);
+        if let std::collections::hash_map::Entry::Vacant(vacant) = jobs.entry(pid) {
+            let (freezer, (commands, received)) = (Arc::clone(self), sync_channel(COMMANDS_MAX));
+            let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+            spawn("freezer", move || job::serve(&freezer, pid, id, &received))
+                .map_err(|error| error.to_string())?;
+            vacant.insert(Entry {
+                commands,
+                holders: HashSet::new(),
+                members: HashSet::new(),
+            });
+        }
+        drop(jobs);
+        self.ask(pid, |reply| Command::Freeze {
+            holder,
+            to_disk,
+            reply,
+        })
+    }
+
+    /// Withdraws a holder's freeze of the job whose topmost process is `pid`.
+    pub fn thaw(&self, pid: u32, holder: Holder) -> Result<Frozen, String> {
+        self.refuse_part(pid)?;
+        if !self.holds(pid, holder) && self.holds(pid, Holder::Queue) {
+            return Err("it has given way to another queued job (see `afield queue priority`)".to_owned());
+        }
+        self.ask(pid, |reply| Command::Thaw(Some(holder), reply))
+    }
+
+    /// Thaws every job, so that processes at home survive the agent's exit.
+    pub fn thaw_all(&self) {
+        let pids: Vec<u32> = lock(&self.jobs).keys().copied().collect();
+        for pid in pids {
+            let _ = self.ask(pid, |reply| Command::Thaw(None, reply));
+        }
+    }
+
+    /// Thaws the job of a guest that has received one of the [`THAWING_SIGNALS`]. Does not block.
+    pub fn interrupt(&self, pid: u32) {
+        self.tell(pid, Command::Thaw(None, sync_channel(1).0));
+    }
+
+    /// Freezes a process again after a migration, if it belongs to a frozen job. Does not block.
+    pub fn moved(&self, pid: u32) {
+        self.tell(pid, Command::Refresh);
+    }
+
+    /// Returns whether `holder` has frozen the job whose topmost process is `pid`.
+    pub fn holds(&self, pid: u32, holder: Holder) -> bool {
+        lock(&self.jobs)
+            .get(&pid)
+            .is_some_and(|job| job.holders.contains(&holder))
+    }
+
+    /// Returns the topmost process of the frozen job that contains `pid`.
+    pub fn job_of(&self, pid: u32) -> Option<u32> {
+        lock(&self.jobs)
+            .iter()
+            .find(|(_, job)| job.members.contains(&pid))
+            .map(|(root, _)| *root)
+    }
+
+    /// Returns whether no job is frozen.
+    pub fn is_empty(&self) -> bool {
+        lock(&self.jobs).is_empty()
+    }
+
+    fn refuse_part(&self, pid: u32) -> Result<(), String> {
+        match self.job_of(pid) {
+            Some(root) if root != pid => Err(format!(
+                "it is frozen together with process {root}; name that one"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    fn tell(&self, member: u32, command: Command) {
+        if let Some(job) = lock(&self.jobs)
+            .values()
+            .find(|job| job.members.contains(&member))
+        {
+            let _ = job.commands.try_send(command);
+        }
+    }
+
+    fn ask(&self, pid: u32, command: impl FnOnce(Reply) -> Command) -> Result<Frozen, String> {
+        let commands = lock(&self.jobs).get(&pid).map(|job| job.commands.clone());
+        let (reply, replied) = sync_channel(1);
+        // If the job's thread has exited, the reply is dropped.
+        let _ = commands.ok_or("it is not frozen")?.send(command(reply));
+        replied
+            .recv()
+            .map_err(|_| "it has ended or was thawed meanwhile")?
+    }
+}

@@ -1,0 +1,129 @@
+//! A frozen process at home. It is in a ptrace stop, which its parent cannot see.
+
+use std::path::Path;
+
+use afield_home_sys::{proc, process};
+use afield_image::sys::ptrace;
+use afield_image::{StoppedProcess, Swap};
+use afield_link::migration::CHUNK_BYTES_MAX;
+
+use super::THAWING_SIGNALS;
+use crate::{Cluster, SwapFile};
+
+/// A process that the calling thread keeps stopped.
+pub(super) struct Native {
+    pid: u32,
+    held: StoppedProcess,
+    /// The signals that were already pending when it was stopped.
+    pending: u64,
+    swapped: Option<(Swap, SwapFile)>,
+}
+
+impl Native {
+    pub(super) fn stop(pid: u32) -> Result<Self, String> {
+        let pending = pending_signals(pid);
+        let held = StoppedProcess::stop(pid as i32).map_err(|error| error.to_string())?;
+        Ok(Self {
+            pid,
+            held,
+            pending,
+            swapped: None,
+        })
+    }
+
+    /// Returns whether a signal has arrived that asks the process to terminate.
+    pub(super) fn is_interrupted(&self) -> bool {
+        let new = pending_signals(self.pid) & !self.pending;
+        THAWING_SIGNALS.iter().any(|signal| new >> (signal - 1) & 1 != 0)
+    }
+
+    /// Moves the process's memory to a file in `directory`, unless it is there already, and returns its size.
+    pub(super) fn swap_out(&mut self, cluster: &dyn Cluster, directory: &Path) -> Result<u64, String> {
+        if let Some((_, file)) = &self.swapped {
+            return Ok(file.bytes);
+        }
+        cluster.check_native(self.pid)?;
+        let image = self.held.image().map_err(|error| error.to_string())?;
+        let swap = Swap::new(self.pid as i32, &image);
+        let failed = |error| format!("its memory: {error}");
+        let file = SwapFile::write(directory, self.pid, |sink| {
+            let (mut pages, mut chunk) = (swap.pages_to_save().map_err(failed)?, Vec::new());
+            while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(failed)? {
+                sink(&mut chunk)?;
+            }
+            Ok(())
+        })?;
+        // If the agent is killed, no thread may continue without its memory.
+        for thread in &self.held.threads {
+            ptrace::set_options(
+                thread.outer,
+                libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL,
+            )
+            .map_err(failed)?;
+        }
+        let (swap, file) = self.swapped.insert((swap, file));
+        swap.release().map_err(|error| error.to_string())?;
+        Ok(file.bytes)
+    }
+
+    /// Lets the process continue. It is killed if its memory cannot be restored.
+    pub(super) fn resume(self) -> Result<(), String> {
+        if let Some((swap, file)) = &self.swapped
+            && let Err(why) =
+                file.read(&mut |chunk| swap.filler().fill(chunk).map_err(|error| error.to_string()))
+        {
+            let _ = process::kill(self.pid, libc::SIGKILL);
+            return Err(format!(
+                "it was killed because its memory cannot be restored: {why}"
+            ));
+        }
+        self.held.hide_stop();
+        self.held.release();
+        Ok(())
+    }
+}
+
+/// Returns the set of a process's pending signals. The kernel also queues ignored signals for a tracee; those
+/// are left out.
+fn pending_signals(pid: u32) -> u64 {
+    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
+    let set = |name: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(name));
+        value
+            .and_then(|value| u64::from_str_radix(value.trim(), 16).ok())
+            .unwrap_or(0)
+    };
+    (set("ShdPnd:") | set("SigPnd:")) & !set("SigIgn:")
+}
+
+/// Returns whether a process is gone, or all of its threads have exited.
+pub(super) fn has_ended(pid: u32) -> bool {
+    proc::stat_field(pid, 3).is_none_or(|state| state == "Z")
+        && proc::stat_field(pid, 20).is_none_or(|threads| threads == "1")
+}
+
+/// Returns whether a process executes afield, as deputies and job supervisors do.
+pub(super) fn is_afield(pid: u32) -> bool {
+    proc::link(&format!("{pid}/exe")).ok() == proc::link("self/exe").ok()
+}
+
+/// Returns the children of all threads of a process.
+pub(super) fn children(pid: u32) -> Vec<u32> {
+    let numbers = |directory: &str| {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
+    };
+    if !Path::new("/proc/thread-self/children").exists() {
+        // The kernel was built without `CONFIG_PROC_CHILDREN`.
+        return numbers("/proc")
+            .filter(|&other| proc::stat_field(other, 4) == Some(pid.to_string()))
+            .collect();
+    }
+    let lists = numbers(&format!("/proc/{pid}/task"))
+        .filter_map(|tid| proc::read(&format!("{pid}/task/{tid}/children")).ok());
+    lists
+        .collect::<String>()
+        .split_whitespace()
+        .filter_map(|child| child.parse().ok())
+        .collect()
+}

@@ -1,0 +1,50 @@
+//! Decides when jobs run: the [`JobQueue`] starts and preempts them, and the [`Freezer`] pauses them.
+//!
+//! Both run inside home's daemon, the agent, and reach nodes only through [`Cluster`].
+//!
+//! # Lock order
+//!
+//! No locks are nested, and none is held during a call to [`Cluster`].
+
+mod freezer;
+mod queue;
+mod swap_file;
+
+use afield_link::control::Load;
+use afield_proto::place::Place;
+
+pub use freezer::{Freezer, Holder, THAWING_SIGNALS};
+pub use queue::JobQueue;
+pub use swap_file::SwapFile;
+
+/// A process that runs on a node.
+#[derive(Debug, Clone)]
+pub struct Guest {
+    pub pid: u32,
+    /// Pid of the first process of its job.
+    pub job: u32,
+    /// The node's name as the user gave it.
+    pub node: String,
+    /// Whether it is neither stopped by job control nor frozen to disk.
+    pub is_running: bool,
+}
+
+/// The agent's access to nodes and to the processes on them. Errors are messages for the user.
+pub trait Cluster: Send + Sync {
+    /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
+    fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
+    /// Lists the guests that have executed their program.
+    fn guests(&self) -> Vec<Guest>;
+    /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.
+    fn pause(&self, id: u64, pids: &[u32]);
+    /// Ends the pause with this `id` on all nodes.
+    fn unpause(&self, id: u64);
+    /// Moves a guest's memory to home's disk, unless it is there already, and returns its size.
+    fn swap_out(&self, pid: u32) -> Result<u64, String>;
+    /// Gives a guest its memory back, if that is on home's disk.
+    fn swap_in(&self, pid: u32) -> Result<(), String>;
+    /// Checks that system calls can safely be injected into a process at home to discard its memory.
+    fn check_native(&self, pid: u32) -> Result<(), String>;
+    /// Shows a message to the user of the job whose first process is `pid`.
+    fn notify(&self, pid: u32, text: &str);
+}

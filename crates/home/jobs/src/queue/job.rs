@@ -1,0 +1,117 @@
+//! A queued job, and the connection to the `afield run` command that waits for its turn.
+
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use afield_home_sys::thread::lock;
+use afield_proto::channel;
+use afield_proto::messages::Answer;
+use afield_proto::place::Place;
+use afield_proto::queue::{Position, QueueRequest, QueueStatus};
+use afield_sched::QueueKind;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+/// A job is sent its position at most once in this time per job ahead of it. The messages per second thus
+/// grow only with the logarithm of the queue's length.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct Job {
+    pub(super) pid: u32,
+    pub(super) request: QueueRequest,
+    pub(super) since: SystemTime,
+    pub(super) priority: AtomicI32,
+    /// Counts up with each job that enters the queue, or enters it again.
+    pub(super) ticket: AtomicU64,
+    /// The node on which the job has started, or `None` for home. A preempted job continues there.
+    pub(super) machine: OnceLock<Option<Place>>,
+    /// `None` once the job has started or was removed.
+    client: Mutex<Option<Client>>,
+}
+
+struct Client {
+    socket: UnixStream,
+    reported: Option<(Position, Instant)>,
+}
+
+impl Job {
+    pub(super) fn new(pid: u32, request: QueueRequest, socket: UnixStream) -> Self {
+        Self {
+            pid,
+            priority: AtomicI32::new(request.priority),
+            request,
+            since: SystemTime::now(),
+            ticket: AtomicU64::default(),
+            machine: OnceLock::new(),
+            client: Mutex::new(Some(Client {
+                socket,
+                reported: None,
+            })),
+        }
+    }
+
+    pub(super) fn priority(&self) -> i32 {
+        self.priority.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn ticket(&self) -> u64 {
+        self.ticket.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn kind(&self) -> QueueKind {
+        match self.request.nodes.is_empty() {
+            true => QueueKind::Home,
+            false => QueueKind::Any,
+        }
+    }
+
+    /// Returns whether the job may start or continue on a node, or at home if `place` is `None`.
+    pub(super) fn may_run_on(&self, place: Option<&Place>) -> bool {
+        match (self.machine.get(), place) {
+            (Some(machine), _) => machine.as_ref() == place,
+            (None, Some(place)) => self.request.nodes.iter().any(|(other, _)| other == place),
+            (None, None) => self.request.may_run_at_home || self.request.nodes.is_empty(),
+        }
+    }
+
+    /// Sends the waiting command its last message. Returns `false` if it no longer waits.
+    pub(super) fn finish(&self, status: QueueStatus) -> bool {
+        lock(&self.client)
+            .take()
+            .is_some_and(|client| client.send(status))
+    }
+
+    /// Sends the waiting command its position if that is due. Returns `false` if it has disconnected.
+    pub(super) fn report(&self, position: Position) -> bool {
+        let mut client = lock(&self.client);
+        let Some(client) = client.as_mut() else {
+            return true;
+        };
+        // The command sends nothing more, so a readable socket means EOF. One that is stopped gets no more
+        // updates than leave space for its last message.
+        let events = ready(&client.socket, PollFlags::IN | PollFlags::OUT);
+        let is_due = |(last, at): &(Position, Instant)| {
+            *last != position && at.elapsed() >= REPORT_INTERVAL * position.before
+        };
+        if events == PollFlags::OUT && client.reported.as_ref().is_none_or(is_due) {
+            client.send(QueueStatus::Waits(position.clone()));
+            client.reported = Some((position, Instant::now()));
+        }
+        !events.contains(PollFlags::IN)
+    }
+}
+
+impl Client {
+    fn send(&self, status: QueueStatus) -> bool {
+        channel::send_control(self.socket.as_fd(), 0, &Answer::Turn(status), None).is_ok()
+    }
+}
+
+/// Polls one descriptor without waiting.
+pub(super) fn ready(descriptor: impl AsFd, events: PollFlags) -> PollFlags {
+    let mut polls = [PollFd::new(&descriptor, events)];
+    let _ = poll(&mut polls, Some(&Timespec::default()));
+    polls[0].revents()
+}

@@ -1,0 +1,264 @@
+//! The queued jobs that have started on one machine. Each occupies one CPU until its first process exits.
+//!
+//! A running job gives way in exactly three cases:
+//!
+//! 1. A job of higher priority waits, and no CPU is free.
+//! 2. Its time slice is used up, and a job of the same priority waits.
+//! 3. A signal needs home. Only home's kernel can stop a process for its parent, so a stop signal takes the
+//!    job off its CPU. When it is continued, it queues for a CPU again.
+//!
+//! A job that has given way is frozen while it waits.
+
+use std::cmp::Reverse;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::proc;
+use afield_proto::place::Place;
+use afield_proto::queue::QueueStatus;
+use rustix::event::PollFlags;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use super::JobQueue;
+use super::job::{Job, ready};
+use crate::Holder;
+
+/// Minimum idle fraction at which a CPU counts as free.
+const CPU_PART_MIN: f64 = 0.6;
+
+/// Time for which a job runs without a CPU of its own after `SIGCONT`, to handle pending signals.
+const CONTINUED_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Time for which a preempted job runs without a CPU of its own after a signal has asked it to terminate.
+const TERMINATING_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Preempted jobs keep their memory, so time slices start no new job beyond this many per running one.
+const PREEMPTED_PER_CPU_MAX: usize = 8;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// The job has had a CPU since this time.
+    Running(Instant),
+    /// A signal has stopped the job, or the user has frozen it.
+    Stopped,
+    /// The job runs without a CPU of its own, and is preempted at this time unless one becomes free.
+    Continued(Instant),
+    /// The job is frozen and waits in a run queue.
+    Preempted,
+}
+
+struct Run {
+    job: Arc<Job>,
+    /// A pidfd of the job's first process.
+    process: OwnedFd,
+    state: State,
+    can_freeze: bool,
+}
+
+impl Run {
+    fn is_running(&self) -> bool {
+        matches!(self.state, State::Running(_))
+    }
+
+    /// Freezes the job and tells its user `why`. Returns `false` if that is impossible.
+    fn freeze(&mut self, queue: &JobQueue, why: &str) -> bool {
+        let pid = self.job.pid;
+        let frozen = queue.freezer.freeze(pid, Holder::Queue, false);
+        self.can_freeze = frozen.is_ok();
+        self.state = if self.can_freeze {
+            State::Preempted
+        } else {
+            State::Running(Instant::now())
+        };
+        let text = match frozen {
+            Ok(_) => format!("job {pid} is frozen and queued again: {why}"),
+            Err(error) => format!("job {pid} cannot give way to other queued jobs: {error}"),
+        };
+        queue.cluster.notify(pid, &text);
+        self.can_freeze
+    }
+}
+
+pub(super) struct Machine<'a> {
+    queue: &'a JobQueue,
+    /// How to reach the node, and its name; `None` for home.
+    pub(super) node: Option<(Place, String)>,
+    runs: Vec<Run>,
+}
+
+impl<'a> Machine<'a> {
+    pub(super) fn new(queue: &'a JobQueue, node: Option<(Place, String)>) -> Self {
+        Self {
+            queue,
+            node,
+            runs: Vec::new(),
+        }
+    }
+
+    pub(super) fn place(&self) -> Option<&Place> {
+        self.node.as_ref().map(|(place, _)| place)
+    }
+
+    pub(super) fn has_jobs(&self) -> bool {
+        !self.runs.is_empty()
+    }
+
+    pub(super) fn has_continued_jobs(&self) -> bool {
+        self.runs
+            .iter()
+            .any(|run| matches!(run.state, State::Continued(_)))
+    }
+
+    pub(super) fn has_given_way(&self, pid: u32) -> bool {
+        self.runs
+            .iter()
+            .any(|run| run.job.pid == pid && !run.is_running())
+    }
+
+    /// Returns the number of jobs that occupy a CPU.
+    pub(super) fn running(&self) -> usize {
+        self.runs.iter().filter(|run| run.is_running()).count()
+    }
+
+    pub(super) fn lowest_priority(&self) -> Option<i32> {
+        self.runs
+            .iter()
+            .filter(|run| run.is_running())
+            .map(|run| run.job.priority())
+            .min()
+    }
+
+    pub(super) fn processes(&self) -> Vec<&OwnedFd> {
+        self.runs.iter().map(|run| &run.process).collect()
+    }
+
+    /// Notices jobs that have exited, or that something other than the queue has stopped or continued.
+    pub(super) fn observe(&mut self) {
+        let JobQueue { queues, freezer, .. } = self.queue;
+        self.runs.retain_mut(|run| {
+            let (pid, exists) = (run.job.pid, ready(&run.process, PollFlags::IN).is_empty());
+            run.state = match run.state {
+                State::Preempted if exists && freezer.holds(pid, Holder::Queue) => State::Preempted,
+                State::Preempted => {
+                    queues.remove(|job| Arc::ptr_eq(job, &run.job));
+                    State::Continued(Instant::now() + TERMINATING_TIME_MAX)
+                }
+                _ if proc::stat_field(pid, 3).as_deref() == Some("T") || freezer.holds(pid, Holder::User) => {
+                    State::Stopped
+                }
+                State::Stopped => State::Continued(Instant::now() + CONTINUED_TIME_MAX),
+                state => state,
+            };
+            exists
+        });
+    }
+
+    /// Hands out `free` CPUs: to continued jobs, then to waiting ones whose tickets are below `ticket`.
+    pub(super) fn fill(&mut self, mut free: f64, ticket: u64) {
+        for run in &mut self.runs {
+            let State::Continued(deadline) = run.state else {
+                continue;
+            };
+            if free >= CPU_PART_MIN {
+                run.state = State::Running(Instant::now());
+                free -= 1.0;
+            } else if Instant::now() >= deadline && run.freeze(self.queue, "its CPU has been taken meanwhile")
+            {
+                self.queue.enqueue(&run.job, true);
+            }
+        }
+        while free >= CPU_PART_MIN {
+            let fits = |job: &Arc<Job>| job.ticket() < ticket && job.may_run_on(self.place());
+            let next = match self.node {
+                Some(_) => self.queue.queues.take_for_node(fits),
+                None => self.queue.queues.take_for_home(fits),
+            };
+            let Some(job) = next else { break };
+            if self.start(job) {
+                free -= 1.0;
+            }
+        }
+    }
+
+    /// Gives the CPUs of running jobs to the waiting jobs that are entitled to them, among those whose tickets
+    /// are below `ticket`. Jobs of the lowest priority give way first.
+    pub(super) fn preempt(&mut self, ticket: u64) {
+        let queue = self.queue;
+        let mut waiting: Vec<_> = queue
+            .waiting()
+            .filter(|job| job.ticket() < ticket && job.may_run_on(self.place()))
+            .collect();
+        waiting.sort_by_key(|job| Reverse(job.priority()));
+        for job in waiting {
+            let victims = self.runs.iter().enumerate().filter_map(|(index, run)| {
+                let State::Running(since) = run.state else {
+                    return None;
+                };
+                let is_used_up = run
+                    .job
+                    .request
+                    .slice
+                    .is_some_and(|slice| since.elapsed() >= slice);
+                let priority = run.job.priority();
+                let gives_way = priority < job.priority() || priority == job.priority() && is_used_up;
+                (gives_way && run.can_freeze).then_some((priority, since, index))
+            });
+            let Some((priority, _, index)) = victims.min() else {
+                break;
+            };
+            let is_outranked = priority < job.priority();
+            let is_crowded = self.runs.len() >= self.running() * (1 + PREEMPTED_PER_CPU_MAX);
+            if !is_outranked && is_crowded && job.machine.get().is_none()
+                // The other dispatcher may have taken it.
+                || queue.queues.remove(|other| Arc::ptr_eq(other, &job)).is_empty()
+            {
+                continue;
+            }
+            let why = if is_outranked {
+                "a job of higher priority waits"
+            } else {
+                "its time slice is used up"
+            };
+            if !self.runs[index].freeze(queue, why) {
+                return queue.enqueue(&job, true);
+            }
+            queue.enqueue(&self.runs[index].job, is_outranked);
+            self.start(job);
+        }
+    }
+
+    /// Lets all preempted jobs continue, regardless of free CPUs.
+    pub(super) fn thaw_all(&mut self) {
+        for job in self
+            .queue
+            .queues
+            .remove(|job| job.machine.get().is_some() && job.may_run_on(self.place()))
+        {
+            self.start(job);
+        }
+    }
+
+    /// Starts or continues a job that has left its run queue. Returns `false` if it has exited.
+    fn start(&mut self, job: Arc<Job>) -> bool {
+        let state = State::Running(Instant::now());
+        if let Some(run) = self.runs.iter_mut().find(|run| Arc::ptr_eq(&run.job, &job)) {
+            // This fails only if the job is no longer frozen.
+            let _ = self.queue.freezer.thaw(job.pid, Holder::Queue);
+            run.state = state;
+            return true;
+        }
+        let process = Pid::from_raw(job.pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let _ = job.machine.set(self.place().cloned());
+        let (true, Some(process)) = (job.finish(QueueStatus::Begin(self.node.clone())), process) else {
+            return false;
+        };
+        self.runs.push(Run {
+            job,
+            process,
+            state,
+            can_freeze: true,
+        });
+        true
+    }
+}

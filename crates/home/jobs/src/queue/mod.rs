@@ -1,0 +1,204 @@
+//! The job queue behind `afield run --queue`.
+//!
+//! Waiting jobs cost a socket each, and no thread. Two dispatchers take them from the [`RunQueues`]
+//! concurrently: one fills the nodes, the other home (`dispatch`). They share no lock but those of the queues.
+//! Each owns the jobs that it has started, and preempts them (`machine`).
+
+mod dispatch;
+mod job;
+mod machine;
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::UNIX_EPOCH;
+
+use afield_home_sys::thread::{lock, spawn};
+use afield_home_sys::{daemon, process};
+use afield_proto::place::Place;
+use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
+use afield_sched::{QueueKind, RunQueues};
+use rustix::event::{EventfdFlags, eventfd};
+
+use self::job::Job;
+use crate::{Cluster, Freezer};
+
+/// Maximum number of waiting jobs.
+const WAITING_MAX: u64 = 16_384;
+
+/// Total size of the command lines in a listing of the queue, which has to fit into one frame.
+const LISTED_BYTES_MAX: usize = 7 << 20;
+
+/// What one dispatcher shares with other threads.
+struct Dispatcher {
+    /// An eventfd that wakes the dispatcher.
+    event: OwnedFd,
+    /// The dispatcher has found no free CPU for the waiting jobs whose tickets are below this one.
+    passed: AtomicU64,
+    /// Whether any job that it has started still exists.
+    has_jobs: AtomicBool,
+}
+
+impl Dispatcher {
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            event: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            passed: AtomicU64::default(),
+            has_jobs: AtomicBool::default(),
+        })
+    }
+
+    fn wake(&self) {
+        // The write fails only if the eventfd is readable already.
+        let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
+    }
+}
+
+/// Jobs that wait for a free CPU, and the threads that start them.
+pub struct JobQueue {
+    cluster: Arc<dyn Cluster>,
+    freezer: Arc<Freezer>,
+    queues: RunQueues<Arc<Job>>,
+    next_ticket: AtomicU64,
+    nodes: Dispatcher,
+    home: Dispatcher,
+    /// Nodes that accept no jobs, with the reason.
+    closed: Mutex<HashMap<Place, String>>,
+}
+
+impl JobQueue {
+    /// Creates an empty queue and starts its threads, which sleep while there are no jobs.
+    pub fn start(cluster: Arc<dyn Cluster>, freezer: Arc<Freezer>) -> io::Result<Arc<Self>> {
+        let queue = Arc::new(Self {
+            cluster,
+            freezer,
+            queues: RunQueues::default(),
+            next_ticket: AtomicU64::default(),
+            nodes: Dispatcher::new()?,
+            home: Dispatcher::new()?,
+            closed: Mutex::default(),
+        });
+        let (for_nodes, for_home) = (Arc::clone(&queue), Arc::clone(&queue));
+        spawn("queue nodes", move || dispatch::fill_nodes(&for_nodes))?;
+        spawn("queue home", move || dispatch::fill_home(&for_home))?;
+        Ok(queue)
+    }
+
+    /// Queues the job of process `pid`, which is told its position and its turn through `socket`.
+    pub fn submit(&self, pid: u32, request: QueueRequest, socket: UnixStream) {
+        let job = Arc::new(Job::new(pid, request, socket));
+        // Running jobs need descriptors too.
+        let limit = WAITING_MAX.min(daemon::files_max() / 4 * 3);
+        if self.queues.len() as u64 >= limit {
+            job.finish(QueueStatus::Full {
+                limit,
+                lacks_files: limit < WAITING_MAX,
+            });
+            return;
+        }
+        self.enqueue(&job, false);
+        self.nodes.wake();
+        self.home.wake();
+    }
+
+    /// Puts a job behind the others of its priority, or before them if `is_first` is set.
+    fn enqueue(&self, job: &Arc<Job>, is_first: bool) {
+        // The ticket is drawn last, so that a dispatcher cannot pass a job that it has not seen.
+        job.ticket.store(u64::MAX, Ordering::SeqCst);
+        match is_first {
+            true => self
+                .queues
+                .push_front(job.kind(), job.priority(), Arc::clone(job)),
+            false => self.queues.push(job.kind(), job.priority(), Arc::clone(job)),
+        }
+        job.ticket
+            .store(self.next_ticket.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
+    }
+
+    /// Returns whether any queued job is waiting or running.
+    pub fn is_busy(&self) -> bool {
+        !self.queues.is_empty()
+            || [&self.nodes, &self.home]
+                .iter()
+                .any(|side| side.has_jobs.load(Ordering::SeqCst))
+    }
+
+    /// Applies `change` to the job with this pid and returns the queue, home-only jobs first. Returns `None`
+    /// if the job to change is not waiting.
+    pub fn change(&self, pid: u32, change: Change) -> Option<Vec<Queued>> {
+        let is_it = |job: &Arc<Job>| job.pid == pid;
+        match change {
+            Change::Show => {}
+            Change::Priority(priority) => {
+                self.waiting()
+                    .find(is_it)?
+                    .priority
+                    .store(priority, Ordering::SeqCst);
+                self.queues.set_priority(priority, is_it);
+            }
+            // A preempted job keeps its place, in case it ignores the signal.
+            Change::Remove if self.waiting().find(is_it)?.machine.get().is_some() => {
+                process::kill(pid, libc::SIGTERM).ok()?
+            }
+            Change::Remove => _ = self.queues.remove(is_it).pop()?.finish(QueueStatus::Removed),
+        }
+        let bytes_max = LISTED_BYTES_MAX / self.queues.len().max(1);
+        let show = |job: Arc<Job>| Queued {
+            pid: job.pid,
+            priority: job.priority(),
+            needs_home: job.kind() == QueueKind::Home,
+            is_preempted: job.machine.get().is_some(),
+            command: (job.request.command.char_indices())
+                .map_while(|(at, character)| (at < bytes_max).then_some(character))
+                .collect(),
+            since_ms: job
+                .since
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_millis() as u64,
+        };
+        Some(self.waiting().map(show).collect())
+    }
+
+    fn waiting(&self) -> impl Iterator<Item = Arc<Job>> {
+        [QueueKind::Home, QueueKind::Any]
+            .into_iter()
+            .flat_map(|kind| self.queues.list(kind, |job, _| Arc::clone(job)))
+    }
+
+    /// Tells the jobs for which no machine had a free CPU their positions, and drops those that have exited.
+    fn report(&self) {
+        let (closed, passed) = (
+            lock(&self.closed).clone(),
+            self.home.passed.load(Ordering::SeqCst),
+        );
+        for kind in [QueueKind::Home, QueueKind::Any] {
+            let jobs = self.queues.list(kind, |job, _| Arc::clone(job));
+            let mut gone = std::collections::HashSet::new();
+            for (before, job) in (0..).zip(&jobs).filter(|(_, job)| job.ticket() < passed) {
+                let reasons = job
+                    .request
+                    .nodes
+                    .iter()
+                    .map(|(place, _)| closed.get(place).map(String::as_str));
+                let reasons: Option<Vec<&str>> = reasons.collect();
+                let trouble = reasons
+                    .filter(|_| !job.may_run_on(None))
+                    .map(|reasons| reasons.join("; "));
+                if !job.report(Position {
+                    before,
+                    length: jobs.len() as u32,
+                    trouble,
+                }) {
+                    gone.insert(job.ticket());
+                }
+            }
+            if !gone.is_empty() {
+                self.queues.remove(|job| gone.contains(&job.ticket()));
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The file that holds the memory of a process that is frozen to disk.
+
+use std::fmt;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use afield_checkpoint::{Reader, Writer};
+
+/// The stream of the checkpoint file in which the chunks are stored.
+const STREAM: u64 = 1;
+
+/// A callback that receives chunks of memory.
+type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
+
+/// Chunks of a process's memory in an unlinked checkpoint file, which disappears when this is dropped.
+pub struct SwapFile {
+    reader: Reader,
+    /// Size of the memory before compression.
+    pub bytes: u64,
+}
+
+impl SwapFile {
+    /// Stores the chunks that `read` supplies in `directory`, and verifies the file.
+    pub fn write(
+        directory: &Path,
+        pid: u32,
+        read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
+    ) -> Result<Self, String> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        created.map_err(|error| format!("{}: {error}", directory.display()))?;
+        let path = directory.join(format!("frozen-{}-{pid}", std::process::id()));
+        let (mut writer, mut bytes) = (Writer::create(&path)?, 0);
+        read(&mut |chunk| {
+            bytes += chunk.len() as u64;
+            Ok(writer.append(STREAM, chunk)?)
+        })?;
+        writer.commit(&())?;
+        let reader = Reader::open(&path);
+        // The memory is useless without the process, so no crash should leave it behind.
+        let _ = fs::remove_file(&path);
+        Ok(Self {
+            reader: reader?,
+            bytes,
+        })
+    }
+
+    /// Passes the chunks to `sink`, in the order in which they were stored.
+    pub fn read(&self, sink: &mut Sink<'_>) -> Result<(), String> {
+        self.reader.read(STREAM, .., sink)
+    }
+}
+
+impl fmt::Debug for SwapFile {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "SwapFile({} bytes)", self.bytes)
+    }
+}

@@ -1,0 +1,25 @@
+//! Messages for `afield freeze` and `afield thaw`.
+
+use serde::{Deserialize, Serialize};
+
+/// An operation on a process and its descendants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Freeze {
+    /// Pauses them without a job-control stop.
+    InMemory,
+    /// Pauses them, and moves their memory to home's disk.
+    ToDisk,
+    /// Lets them continue.
+    Thaw,
+}
+
+/// The result of freezing or thawing a job.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frozen {
+    /// Number of processes affected.
+    pub processes: usize,
+    /// Amount of memory that has been moved to disk.
+    pub bytes: u64,
+    /// The processes whose memory could not be moved to disk, with the reason.
+    pub resident: Vec<(u32, String)>,
+}
