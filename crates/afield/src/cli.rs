@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 mod coordination;
+mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
+pub use view::ViewOptions;
 
 /// Run an unmodified program's computing on another machine
 #[derive(Debug, Parser)]
@@ -165,6 +167,8 @@ pub struct Run {
     /// Report system calls unsupported on a node, once each
     #[arg(short, long)]
     pub verbose: bool,
+    #[command(flatten)]
+    pub view: ViewOptions,
     /// The command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

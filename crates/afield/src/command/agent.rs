@@ -53,11 +53,24 @@ fn agent_options(settings: &Settings, options: &Options) -> AgentOptions {
         key: settings.key(),
         access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
+        grants: grants(options),
         nodes: KnownNodes(Arc::new(known_nodes(options))),
         profiles: settings.profiles(),
         pins: settings.pins(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,
     }
+}
+
+/// Returns the agent's source of restricted nodes' grants, which reloads the configuration on each call.
+fn grants(options: &Options) -> afield_agent::Grants {
+    let options = options.clone();
+    afield_agent::Grants(Arc::new(move |place, environment| {
+        let settings = environment.map_or_else(
+            || Settings::load(&options),
+            |environment| Settings::of_environment(environment, &options),
+        );
+        Ok(settings.map_err(|error| error.to_string())?.grant(place))
+    }))
 }
 
 /// Returns a closure that lists the known nodes, reloading the configuration on each call.

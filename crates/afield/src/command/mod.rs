@@ -24,6 +24,7 @@ mod setup;
 mod syscalls;
 mod top;
 mod trust;
+mod view;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -87,6 +88,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         runtime_dir: common.runtime_dir.map(absolute),
         ..Options::default()
     };
+    view::export_restrictions(&options);
     // Leave a job's descriptors untouched, because its command inherits them.
     if !matches!(command, Command::Run(_)) {
         sys::process::open_standard_descriptors();
@@ -94,6 +96,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
     match command {
         Command::Run(run) => {
             options.on = run.on;
+            options.view = run.view;
             options.verbose = run.verbose;
             options.spread = run.spread;
             options.portable = run.portable;

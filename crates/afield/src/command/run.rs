@@ -9,6 +9,7 @@ use afield_proto::place::Place;
 use afield_sched::Program;
 use afield_supervisor::{HomeStart, Spread, SpreadError};
 
+use super::view;
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
@@ -16,7 +17,11 @@ use crate::sys;
 /// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
 /// waits in the job queue and runs the command on a machine with free capacity.
 pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Options) -> Result<u8, Failure> {
+    if view::is_nested(options)? {
+        return Err(natively(&command));
+    }
     let settings = Settings::load(options)?;
+    let view = view::of_job(&options.view, &settings)?;
     let agent_arguments = agent_arguments(options);
     if settings.portable.value {
         let (name, value) = afield_agent::migration::cpu::PORTABLE;
@@ -33,13 +38,20 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
         Some(priority) => super::queue::await_turn(&command, priority, options)?,
         None => (settings.target()?, settings.on.value.clone()),
     };
+    let (target, place_name) = match target {
+        // Only a node can apply layers.
+        Target::Home if !view.is_plain() => (Target::Node(Place::Embedded), "embedded".to_owned()),
+        target => (target, place_name),
+    };
     let may_begin_here = queue.is_none() && !stay && matches!(target, Target::Node(_));
     let (place, instances) = match target {
         Target::Home => return Err(natively(&command)),
         Target::Node(place) => (place, 1),
         Target::Any(place, count) => (place, count),
     };
+    view::share_temporary(&settings, std::iter::once(&place))?;
     let mut job = Job {
+        view,
         program: None,
         command,
         place,
@@ -100,6 +112,7 @@ fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsStri
         agent_arguments,
         ..supervised(settings.spread_nodes()?, settings)
     };
+    view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
     match afield_supervisor::run(supervised, || execute(command)) {
         // The existing supervisor of this process also places the command's children.
         Err(SpreadError::Supervised) => Err(natively(command)),

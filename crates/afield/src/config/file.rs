@@ -11,6 +11,7 @@ use toml::de::{DeTable, Deserializer};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::access::{IDLE_SECONDS, NodeAccess};
+use super::views::{ConfiguredPath, Layers, NodeRights};
 use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
 
 /// Maximum number of node instances that one launch command may provide.
@@ -35,11 +36,15 @@ pub struct File {
     pub link: Link,
     pub files: Files,
     pub contents: Contents,
+    pub layers: Layers,
     pub scheduling: super::scheduling::Table,
     node: BTreeMap<Spanned<String>, Node>,
     /// The file's `node` tables after validation, by node name.
     #[serde(skip)]
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
+    /// The rights of the nodes that have `restrict = true`, by node name.
+    #[serde(skip)]
+    pub restricted: BTreeMap<String, NodeRights>,
 }
 
 /// The `[agent]` table.
@@ -83,6 +88,12 @@ struct Node {
     command: Entry<Vec<String>>,
     count: Entry<u64>,
     idle_seconds: Entry<u64>,
+    restrict: Option<bool>,
+    read: Entry<Vec<ConfiguredPath>>,
+    write: Entry<Vec<ConfiguredPath>>,
+    hide: Entry<Vec<ConfiguredPath>>,
+    network: Entry<bool>,
+    signals: Entry<bool>,
 }
 
 /// The position of a wrong key or value, and what is wrong with it.
@@ -169,6 +180,9 @@ impl File {
             })?;
         }
         for (name, node) in std::mem::take(&mut self.node) {
+            if let Some(rights) = node.rights()? {
+                self.restricted.insert(name.get_ref().clone(), rights);
+            }
             let setting = node.validate(&name, text)?;
             self.nodes.insert(name.into_inner(), setting);
         }
@@ -177,6 +191,30 @@ impl File {
 }
 
 impl Node {
+    /// Returns what the node may do if it is restricted.
+    fn rights(&self) -> Result<Option<NodeRights>, Invalid> {
+        // Without this check, `network = false` alone would look like a restriction and have no effect.
+        let unset = || {
+            self.restrict
+                .is_none()
+                .then(|| "only for nodes with `restrict = true`".to_owned())
+        };
+        let paths = |entry: &Entry<Vec<ConfiguredPath>>| {
+            check(entry, |_| unset()).map(|()| entry.clone().map(Spanned::into_inner).unwrap_or_default())
+        };
+        let flag = |entry: &Entry<bool>| {
+            check(entry, |_| unset()).map(|()| entry.clone().is_some_and(Spanned::into_inner))
+        };
+        let rights = NodeRights {
+            read: paths(&self.read)?,
+            write: paths(&self.write)?,
+            hide: paths(&self.hide)?,
+            network: flag(&self.network)?,
+            signals: flag(&self.signals)?,
+        };
+        Ok((self.restrict == Some(true)).then_some(rights))
+    }
+
     fn validate(self, name: &Spanned<String>, text: &str) -> Result<Setting<NodeAccess>, Invalid> {
         let invalid = |message: &str| Err((name.span(), message.to_owned()));
         if RESERVED_NAMES.contains(&name.get_ref().as_str()) {

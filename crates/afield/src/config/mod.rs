@@ -8,6 +8,7 @@ mod environment;
 mod file;
 mod log_aliases;
 mod scheduling;
+pub mod views;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -145,6 +146,7 @@ pub struct Options {
     pub on: Option<String>,
     pub spread: bool,
     pub portable: bool,
+    pub view: crate::cli::ViewOptions,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,
     pub readers: Option<u64>,
@@ -194,6 +196,10 @@ pub struct Settings {
     pub scheduling: scheduling::Scheduling,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
+    /// The rights of the restricted nodes, by name.
+    pub restricted: BTreeMap<String, views::NodeRights>,
+    /// The layers of every job.
+    pub layers: views::Layers,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
     folder: PathBuf,
     /// The directory for state that must survive a reboot.
@@ -391,6 +397,8 @@ impl Settings {
             ),
             scheduling: scheduling::Scheduling::resolve(file.scheduling, &source, environment)?,
             nodes: file.nodes,
+            restricted: file.restricted,
+            layers: file.layers,
             folder: folder(environment),
             state: folder_in(environment, "XDG_STATE_HOME", ".local/state", "/var/lib"),
         })
@@ -607,10 +615,16 @@ impl fmt::Display for Settings {
             &self.contents_directory.source,
         )?;
         write!(f, "{}", self.scheduling)?;
+        writeln!(f, "\n[layers]")?;
+        views::show(f, &self.layers)?;
         for (name, way) in &self.nodes {
             writeln!(f, "\n[node.{}]", file::key_text(name))?;
             for (key, value) in way.value.lines() {
                 line(f, key, &value, &way.source)?;
+            }
+            if let Some(rights) = self.restricted.get(name) {
+                writeln!(f, "restrict = true")?;
+                views::show(f, rights)?;
             }
         }
         Ok(())

@@ -33,6 +33,7 @@ mod session;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod views;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -58,11 +59,11 @@ use afield_home_sys::{daemon, interrupt, signals};
 use afield_hub::{CoordinationUsage, Journal, Service};
 use afield_link::secure::Identity;
 use afield_link::stream::{LinkError, Socket};
-use afield_proto::messages::SANDBOXES_MAX;
 use afield_proto::place::Place;
 use afield_proto::runtime::{RuntimeDir, RuntimeError};
 use afield_proto::runtime_lock::RuntimeLock;
 use afield_sched::Pins;
+use afield_view::View;
 use thiserror::Error;
 
 use connect::instances::Instances;
@@ -71,7 +72,9 @@ pub use management::Loader;
 use migration::vacate::KnownNodes;
 use migration::{cpu, returned};
 use placement::{jobs, spread};
+use session::confinement::Confinement;
 use session::{Embedded, Session, SessionError, event_loop};
+pub use views::Grants;
 
 /// Configuration of the agent.
 #[derive(Debug, Clone)]
@@ -99,6 +102,8 @@ pub struct Options {
     pub state: PathBuf,
     /// Nodes to which guests can migrate when their node shuts down.
     pub nodes: KnownNodes,
+    /// What restricted nodes may ask of home.
+    pub grants: Grants,
     /// Path of the file that records programs' resource usage.
     pub profiles: PathBuf,
     /// Programs that the user has pinned to home or to nodes.
@@ -139,6 +144,8 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
+    /// A session with a view has begun, which must be ended when it is no longer used.
+    ViewInUse,
     /// Starts a node on the home machine, connected through this socket, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
     /// Starts ssh or another command that logs in to a node, and replies with its pid and connection.
@@ -166,6 +173,7 @@ struct Agent {
     started_ms: u64,
     /// All sessions, keyed by node and by index among that node's sessions.
     slots: Slots,
+    views: views::Views,
     /// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
     instances: Instances,
     /// Clients that wait for ssh or a launch command to connect to a node.
@@ -265,6 +273,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         options,
         started_ms: now_ms(),
         slots: Mutex::default(),
+        views: views::Views::default(),
         instances: Instances::default(),
         logins: Logins::default(),
         events: events.clone(),
@@ -366,7 +375,11 @@ impl Agent {
             self.restore_socket(&mut presence);
             // A mistake is logged.
             let _ = self.reload();
-            let next_look = self.instances.end_idle(&self.slots);
+            let next_look = self
+                .end_unused_views()
+                .into_iter()
+                .chain(self.instances.end_idle(&self.slots))
+                .min();
             let event = match (self.idle_left(), next_look) {
                 (Some(Duration::ZERO), _) => {
                     tracing::info!("idle timeout: the agent is exiting");
@@ -411,7 +424,7 @@ impl Agent {
                     }
                 }
                 Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => break,
-                Err(RecvTimeoutError::Timeout) => {}
+                Ok(Event::ViewInUse) | Err(RecvTimeoutError::Timeout) => {}
             }
         }
         (nodes, presence)
@@ -461,11 +474,8 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the session with a node, creating it if necessary. `sandbox_id` selects one of several sessions,
-    /// each with its own sandbox on the node. Jobs use 0 unless their pid is already taken there.
-    ///
-    /// `environment` is the job's and is passed to ssh or the launch command. `client` receives progress
-    /// reports for slow steps.
+    /// Returns the session with a node that jobs without layers use. If the node is restricted, the session grants
+    /// nothing, and serves only to query the node.
     fn session(
         self: &Arc<Self>,
         place: &Place,
@@ -474,7 +484,25 @@ impl Agent {
         environment: &[Vec<u8>],
         client: Option<Arc<dyn Requester>>,
     ) -> Result<Arc<Session>, NodeError> {
-        let key = (place.clone(), sandbox_id.min(SANDBOXES_MAX - 1));
+        let view = self.view_on(place, &View::default(), environment, || None);
+        self.session_with(&view, place, sandbox_id, name, environment, client)
+    }
+
+    /// Returns the session with a node, creating it if necessary. `sandbox_id` selects one of several sessions,
+    /// each with its own sandbox on the node. Jobs use 0 unless their pid is already taken there.
+    ///
+    /// `environment` is the job's and is passed to ssh or the launch command. `client` receives progress
+    /// reports for slow steps. `view` must come from [`view_on`](Self::view_on).
+    fn session_with(
+        self: &Arc<Self>,
+        view: &View,
+        place: &Place,
+        sandbox_id: u32,
+        name: &str,
+        environment: &[Vec<u8>],
+        client: Option<Arc<dyn Requester>>,
+    ) -> Result<Arc<Session>, NodeError> {
+        let key = (place.clone(), self.views.session_index(view, sandbox_id));
         let abandoned = |why| NodeError::Login {
             node: name.to_owned(),
             why,
@@ -529,12 +557,12 @@ impl Agent {
                 (connection, Some(embedded), None)
             }
         };
-        let session =
-            self.begin_session(connection, name, embedded)
-                .map_err(|source| NodeError::Unreachable {
-                    node: name.to_owned(),
-                    source,
-                })?;
+        let session = self
+            .begin_session(connection, name, embedded, view)
+            .map_err(|source| NodeError::Unreachable {
+                node: name.to_owned(),
+                source,
+            })?;
         *slot = Some(Arc::clone(&session));
         // In this order, the session is always visible in either `slots` or `makings`.
         drop(slot);
@@ -602,6 +630,7 @@ impl Agent {
         connection: Connection,
         name: &str,
         embedded: Option<Embedded>,
+        view: &View,
     ) -> io::Result<Arc<Session>> {
         tracing::info!(node = name, its_name = connection.welcome.name, "session begins");
         let session = Arc::new(
@@ -612,6 +641,7 @@ impl Agent {
                 embedded,
                 (self.coherence(), self.configuration.current().prefetch_policy),
                 Arc::clone(&self.journal),
+                Confinement::new(view.clone(), &self.views.temporary),
             )
             .map_err(io::Error::other)?,
         );
@@ -630,6 +660,10 @@ impl Agent {
             tracing::info!(node = listening.name, "session is over");
             let _ = events.send(Event::SessionOver(listening.embedded_pid));
         })?;
+        session.confinement.attach(&session);
+        if !view.is_plain() {
+            let _ = self.events.send(Event::ViewInUse);
+        }
         Ok(session)
     }
 

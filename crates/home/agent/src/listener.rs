@@ -14,6 +14,7 @@ use afield_proto::channel::{self, ChannelError, Incoming};
 use afield_proto::messages::{Answer, Greeting, Request, RunRequest, ToDeputy};
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeStatus, Status};
+use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt;
 
@@ -237,7 +238,15 @@ impl Agent {
     ) -> Result<(), String> {
         // Do not wait if the pid is invalid, so that the migration reports it immediately.
         if matches!(place, Place::Shell(_)) && afield_home_sys::proc::stat_field(pid, 3).is_some() {
-            let session = self.session(place, 0, name, environment, Client::of_move(socket.as_fd()));
+            let view = self.view_after_move(pid, place, environment);
+            let session = self.session_with(
+                &view,
+                place,
+                0,
+                name,
+                environment,
+                Client::of_move(socket.as_fd()),
+            );
             session.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -328,6 +337,13 @@ impl Agent {
             deputy.is_some_and(|deputy| lock(&deputy.status).started)
         };
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
+            let layers = |view: &View| View {
+                exclusive: None,
+                ..view.clone()
+            };
+            if !request.view.is_plain() && layers(&request.view) != layers(session.confinement.view()) {
+                return refuse("this program already runs on a node and cannot add layers: give these options to the outer `afield run`".to_owned());
+            }
             if request.is_named && request.place_name != session.name {
                 return refuse(format!(
                     "this program already runs on {} and cannot start jobs on {} from there: run it from home, or without `--on`",
@@ -337,6 +353,7 @@ impl Agent {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::ExecDirectly, None);
             return;
         }
+        self.apply_view(pid, &mut request);
         if let Some(lost) = self.begins_here(pid, &request) {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::StartAtHome { lost }, None);
             return;
@@ -351,7 +368,8 @@ impl Agent {
             ..
         } = &request;
         let client = Client::of_job(channel.as_fd());
-        match self.session(
+        match self.session_with(
+            &request.view,
             place,
             *sandbox_id,
             &request.place_name,
@@ -377,7 +395,7 @@ impl Agent {
             Ok(session) => {
                 let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
                 let job = Job::new(pid, supervisor);
-                let sent = (!request.stay).then(|| MonitoredJob {
+                let sent = (!request.stay && request.view.is_plain()).then(|| MonitoredJob {
                     job: Arc::clone(&job),
                     place: place.clone(),
                     name: request.place_name.clone(),

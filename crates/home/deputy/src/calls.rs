@@ -190,6 +190,7 @@ impl Deputy {
                     false => -i64::from(libc::EPERM),
                 }
             }
+            nr::GETSOCKNAME if crate::is_confined() => crate::confinement::socket_name(call),
             nr::CHROOT => {
                 if let Err(error) = afield_home_sys::proc::save_dir(move_to_high_fd) {
                     return -i64::from(error.raw_os_error().unwrap_or(libc::EIO));
@@ -242,7 +243,9 @@ fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
     /// `FS_XFLAG_IMMUTABLE`.
     const LOCKS_ATTRIBUTES: u32 = 0x18;
     let path = CStr::from_bytes_until_nul(call.memory(0).ok_or(libc::EFAULT)?).map_err(|_| libc::EFAULT)?;
-    let open = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let mut open = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    // A confined deputy's path is a link in `/proc`.
+    open.set(OFlags::NOFOLLOW, !crate::is_confined());
     let file = rustix::fs::open(path, open, Mode::empty()).map_err(|errno| errno.raw_os_error())?;
     let command = call.register(1) as u32;
     let (read, locks) = match command {

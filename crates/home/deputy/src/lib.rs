@@ -18,6 +18,7 @@
 //! | `signals` | forwarding signals to the guest |
 //! | [`terminal`] | restoring the user's terminal |
 //! | `user` | messages to the job's user |
+//! | `confinement` | enforcing the job's view |
 //! | `locks` | record locks |
 //! | `loss` | surviving the loss of the node or the agent |
 //! | `mirror` | making the guest's open files visible at home |
@@ -38,6 +39,7 @@
 //! handle table or the watched descriptors.
 
 mod calls;
+mod confinement;
 mod forks;
 mod handles;
 mod high_fds;
@@ -75,6 +77,7 @@ use afield_proto::messages::FromDeputy;
 use rustix::event::{EventfdFlags, eventfd};
 use zerocopy::IntoBytes;
 
+pub use confinement::is_confined;
 pub use handles::Handles;
 pub use high_fds::move_to_high_fd;
 use locks::LockFiles;
@@ -118,6 +121,7 @@ pub struct Deputy {
     children: Children,
     spares: Spares,
     locks: Mutex<LockFiles>,
+    resolved: confinement::ResolvedPaths,
     /// Memory shared with a node on the home machine, mapped on first use.
     area: Mutex<Option<Arc<Area>>>,
     /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
@@ -176,6 +180,7 @@ impl Deputy {
             children: Children::default(),
             spares: Spares::default(),
             locks: Mutex::new(LockFiles::default()),
+            resolved: Default::default(),
             area: Mutex::default(),
             quiesce_lock: RwLock::new(()),
             raw_forked: raw,
@@ -193,6 +198,7 @@ impl Deputy {
     /// Sends a frame after forwarding pending signals and readiness events. Errors are ignored, because the
     /// main thread sees the channel close.
     fn send(&self, kind: Kind, id: u64, parts: &[&[u8]]) {
+        self.resolved.release(id);
         let _sending = lock(&self.send_lock);
         let _ = self.forward_events();
         let _ = channel::send(self.channel.as_fd(), kind, id, parts, None);

@@ -139,7 +139,10 @@ impl MainLoop {
         Ok(Next::Same)
     }
 
-    fn handle(&mut self, deputy: &Arc<Deputy>, frame: Frame) -> Result<Next, ChannelError> {
+    fn handle(&mut self, deputy: &Arc<Deputy>, mut frame: Frame) -> Result<Next, ChannelError> {
+        if !deputy.substitute_paths(&mut frame) {
+            return Ok(Next::Same);
+        }
         match frame.kind {
             Kind::Call => deputy.begin_call(frame.id, &frame.payload)?,
             Kind::Handle => deputy.begin_operation(frame.id, frame.payload)?,
@@ -205,6 +208,8 @@ impl MainLoop {
                 let flags = (!is_open).then_some(flags);
                 deputy.open(id, handle, (flags, offset), file);
             }
+            ToDeputy::Confine(view) => deputy.confine(*view),
+            ToDeputy::Resolved { name } => deputy.resolved.add(id, self.incoming.take_descriptor()?, name),
             ToDeputy::Directory => {
                 let directory = self.incoming.take_descriptor()?;
                 if let Err(errno) = rustix::process::fchdir(&directory) {

@@ -217,6 +217,9 @@ impl Deputy {
             payload,
         };
         match op {
+            _ if !crate::confinement::is_within_mode(op, &operation) => {
+                self.answer_operation(id, Err(libc::EACCES), &[])
+            }
             HandleOp::Read => self.begin_read(operation),
             HandleOp::Write => self.begin_write(operation),
             HandleOp::Poll => self.poll(&operation),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use afield_home_sys::stream::ConnectionSnapshot;
 use afield_link::control::{DescriptorChange, Load};
 use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError, Usage};
+use afield_view::View;
 use serde::{Deserialize, Serialize};
 
 use crate::agents::Management;
@@ -140,6 +141,8 @@ pub struct RunRequest {
     /// Index of the sandbox on the node in which the job is to run. Each sandbox has its own session. The
     /// index is 0 unless the job's pid is already in use in all lower-numbered sandboxes.
     pub sandbox: u32,
+    /// The job's layers. The agent adds the grant of a restricted node.
+    pub view: View,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
     /// Report unsupported system calls.
@@ -400,6 +403,13 @@ pub enum ToDeputy {
         /// Whether the attached descriptor is a normal open file rather than `O_PATH`. If so, the deputy uses
         /// it without reopening it, which preserves its locks.
         is_open: bool,
+    },
+    /// Apply this view to all later requests.
+    Confine(Box<View>),
+    /// The attached `O_PATH` descriptor stands for the next path in the request with the same `id`, which follows.
+    Resolved {
+        /// The name to create, if the descriptor is its directory.
+        name: Option<Vec<u8>>,
     },
     /// The attached descriptor is the guest's new working directory.
     Directory,

@@ -82,6 +82,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         place_name: order.place_name,
         supervisor: Some(order.supervisor),
         instances: 1,
+        view: Default::default(),
         verbose: order.verbose,
         stay: false,
         may_start_at_home: false,

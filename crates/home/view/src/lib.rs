@@ -100,6 +100,14 @@ impl View {
         !self.restrictions.is_empty()
     }
 
+    /// Returns whether this view is `other`, or `other` with the grants of more nodes.
+    pub fn includes(&self, other: &View) -> bool {
+        let mut original = self.clone();
+        original.rules.truncate(other.rules.len());
+        original.restrictions.truncate(other.restrictions.len());
+        original == *other
+    }
+
     /// Returns whether the job may use home's network.
     pub fn has_network(&self) -> bool {
         !self.no_network && self.restrictions.iter().all(|restriction| restriction.network)

@@ -159,6 +159,9 @@ impl Session {
                     let started = {
                         let mut status = lock(&deputy.status);
                         status.directory = vec![occupied];
+                        if !self.confinement.view().is_plain() {
+                            status.entered = descriptor.try_clone().ok().map(Into::into);
+                        }
                         status.started
                     };
                     // A deputy that is still starting is already in this directory.

@@ -129,7 +129,8 @@ impl Session {
         let counts_guest =
             number == nr::PERF_EVENT_OPEN && self.deputy(header.arguments[1].get() as u32).is_some();
         let is_worth_it = may_succeed_at_home(deputy.pid, header);
-        let may_come = !counts_guest && !lock(&deputy.status).stays && is_worth_it;
+        let may_come =
+            !counts_guest && !lock(&deputy.status).stays && is_worth_it && self.confinement.view().is_plain();
         let Some(agent) = agent.filter(|_| may_come) else {
             // If the guest may not lock the memory at home either, use the errno of the node's kernel.
             let errno = match is_worth_it || !LOCKING.contains(&number) {
@@ -249,7 +250,11 @@ impl Session {
     pub(crate) fn crashes(self: &Arc<Self>, pid: u32, core: u64) -> Result<(), SessionError> {
         let agent = self.agent.get().and_then(Weak::upgrade);
         let guest = self.deputy(pid).filter(|guest| !lock(&guest.status).stays);
-        let (Some(agent), Some(guest), true) = (agent, guest, is_dumped(core)) else {
+        let (Some(agent), Some(guest), true) = (
+            agent,
+            guest,
+            is_dumped(core) && self.confinement.view().is_plain(),
+        ) else {
             return Ok(self.node.dies(pid)?);
         };
         if std::mem::replace(&mut lock(&guest.status).crashes, true) {

@@ -29,6 +29,7 @@ pub mod vacate;
 
 use std::sync::Arc;
 
+use afield_confine::grant::Origin;
 use afield_home_sys::thread::lock;
 use afield_link::migration::Refusal;
 use afield_link::wire::presentable;
@@ -36,6 +37,7 @@ use afield_proto::place::Place;
 use afield_proto::reports::{Moved, Progress};
 use afield_rpc::CallError;
 use afield_sched::Loss;
+use afield_view::View;
 
 use self::driver::Driver;
 use self::guest::Guests;
@@ -114,6 +116,10 @@ impl Agent {
         environment: &[Vec<u8>],
         how: (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
+        // Only the user may hand a process to a restricted node.
+        if self.would_restrict(&self.view_of(pid), place) {
+            return Err(format!("node {name} is restricted"));
+        }
         self.migrate(pid, Destination::Node(place, name, environment), false, how)
     }
 
@@ -152,6 +158,10 @@ impl Agent {
                 Destination::Node(place, name, environment) => {
                     self.drive_to_node(&mut driver, (*place, *name), environment)
                 }
+                // Nothing would enforce the view of a native process.
+                Destination::Home(..) if !self.view_of(pid).is_plain() => {
+                    self.drive_to_node(&mut driver, (&Place::Embedded, "embedded"), &[])
+                }
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
             });
             match result {
@@ -178,12 +188,22 @@ impl Agent {
             refuse_foreign(pid, self.supervisor_above(pid).is_some())?;
         }
         let session = self
-            .session(place, 0, name, environment, None)
+            .session_with(
+                &self.view_after_move(pid, place, environment),
+                place,
+                0,
+                name,
+                environment,
+                None,
+            )
             .map_err(|error| error.to_string())?;
         let mut target = Node::new(&session);
         match found {
             Some((_, source)) if Arc::ptr_eq(&source, &session) => {
                 Err(format!("process {pid} is already on {name}").into())
+            }
+            Some((_, source)) if !session.confinement.view().includes(source.confinement.view()) => {
+                Err("its node was being reconnected: try again".into())
             }
             Some((deputy, source)) => {
                 driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
@@ -193,6 +213,24 @@ impl Agent {
                 &mut target,
             ),
         }
+    }
+
+    /// Returns the view of a guest, or the plain view for a process at home.
+    fn view_of(&self, pid: u32) -> View {
+        self.find_guest(pid)
+            .map(|(_, session)| session.confinement.view().clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the view that a process gets by moving to a node. `environment` is that of the requesting client.
+    pub(crate) fn view_after_move(&self, pid: u32, place: &Place, environment: &[Vec<u8>]) -> View {
+        let view = self.view_of(pid);
+        let of_spread_job = self
+            .supervisor_above(pid)
+            .and_then(|supervisor| supervisor.views.get(place).cloned());
+        of_spread_job
+            .filter(|_| view.is_plain())
+            .unwrap_or_else(|| self.view_on(place, &view, environment, || Some(Origin::of_process(pid))))
     }
 
     fn drive_home(
@@ -207,6 +245,9 @@ impl Agent {
                 None => "there is no such process",
             }
         })?;
+        if !source.confinement.view().is_plain() {
+            return Err("it has layers or restrictions, and cannot run directly at home".into());
+        }
         driver.run(
             &mut Guests::new(&source, None, &deputy)?,
             &mut Home::new(self, (&source, &deputy), why, hook),

@@ -48,6 +48,12 @@ impl Session {
         let Some(supervisor) = &deputy.job_record.supervisor else {
             return self.fail_call(id, 0);
         };
+        if self.confinement.view().is_restricted() {
+            // The process cannot come home, but the program's next run can start there.
+            supervisor.tell_shares(deputy.job);
+            self.notice_once(pid, format!("process {pid} cannot come home from a restricted node for {name}, so {outcome}; name the program in `stay`"))?;
+            return self.fail_call(id, errno);
+        }
         let refuse = move |session: &Self| {
             let text = format!(
                 "process {pid} cannot come home for {name} (`-v` says why), so {outcome}; name the program in `stay`"

@@ -51,7 +51,14 @@ pub(super) fn run(
             index,
         });
         let session = agent
-            .session(place, 0, name, environment, Some(request))
+            .session_with(
+                &supervisor.views[place],
+                place,
+                0,
+                name,
+                environment,
+                Some(request),
+            )
             .map_err(|error| error.to_string())?;
         // The node can take programs at once, while its load takes a moment to measure.
         supervisor.report_node(index, Ok(capacity(&session)));

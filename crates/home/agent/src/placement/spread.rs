@@ -1,11 +1,12 @@
 //! Reports node status and programs' resource usage to the supervisor of a `--spread` job.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use afield_confine::grant::Origin;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
@@ -15,10 +16,12 @@ use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
 use afield_supervisor::parent;
+use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
+use crate::session::confinement::ShownDenials;
 use crate::{Agent, now_ms};
 
 /// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
@@ -34,6 +37,9 @@ const PENDING_MAX: usize = 256 << 10;
 pub struct Supervisor {
     socket: UnixStream,
     outgoing: Mutex<Outgoing>,
+    /// The view of the job's programs on each of its nodes.
+    pub(crate) views: HashMap<Place, View>,
+    pub(crate) denials: ShownDenials,
 }
 
 impl Supervisor {
@@ -148,7 +154,21 @@ impl Agent {
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
     ) {
+        let origin = || {
+            Some(Origin {
+                environment: environment.to_vec(),
+                ..Origin::of_process(pid)
+            })
+        };
+        let view_on = |place: &Place| {
+            (
+                place.clone(),
+                self.view_on(place, &View::default(), environment, origin),
+            )
+        };
         let supervisor = Arc::new(Supervisor {
+            views: nodes.iter().map(|(place, _)| view_on(place)).collect(),
+            denials: ShownDenials::default(),
             socket,
             outgoing: Mutex::default(),
         });

@@ -120,6 +120,10 @@ pub struct EntryStatus {
     /// Guards that keep the guest's working directory reachable in home's file server. At startup they also
     /// cover the directories above it.
     pub directory: Vec<WorkingDirectoryPin>,
+    /// The directory that a guest with a view has last changed to. Its deputy may not have followed yet.
+    pub entered: Option<Arc<OwnedFd>>,
+    /// The number of the session whose view the deputy has received.
+    pub confined_by: Option<u64>,
     /// Signals forwarded to the node before the deputy dequeued them.
     pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.

@@ -330,6 +330,7 @@ impl Session {
             status.command = parents.command.clone();
             status.program = parents.program.clone();
             status.directory = parents.directory.clone();
+            status.entered = parents.entered.clone();
             status.no_root = parents.no_root;
             status.executes = parents.executes.clone();
             status.stays = parents.stays;

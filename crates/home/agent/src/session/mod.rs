@@ -5,6 +5,8 @@
 //! requests run concurrently. One event loop thread reads all deputy channels and forwards each deputy's
 //! messages to the link in order.
 
+mod admission;
+pub(crate) mod confinement;
 mod deputy_table;
 mod end;
 pub(crate) mod event_loop;
@@ -46,6 +48,7 @@ use afield_streams::table::Streams;
 use thiserror::Error;
 use zerocopy::IntoBytes;
 
+use self::confinement::Confinement;
 use self::deputy_table::{DeputyTable, LockedDeputies};
 use self::end::{EndReason, EndState};
 use self::killed::KilledDeputies;
@@ -180,6 +183,8 @@ pub struct Session {
     mounts: AnnouncedMounts,
     /// The service that exports home's files to the node.
     pub files: FileService,
+    /// Limits what the node and its guests may ask of home.
+    pub(crate) confinement: Confinement,
     pub(crate) poller: Poller,
     pub(crate) deputies: DeputyTable,
     pub(crate) pending: PendingRequests,
@@ -232,6 +237,7 @@ impl Session {
         embedded: Option<Embedded>,
         (coherence, budget): (Option<&Arc<Coherence>>, PrefetchBudget),
         journal: Arc<Journal>,
+        confinement: Confinement,
     ) -> Result<Self, SessionError> {
         let Connection {
             reader,
@@ -265,13 +271,17 @@ impl Session {
             }) => (Some(pid), area, Some(Arc::new(fd_channel))),
             None => (None, None, None),
         };
-        let files = FileService::new(Path::new("/"), coherence)?
-            .sharing(
-                area.as_ref().map(|area| Area::map(area.as_fd())).transpose()?,
-                fd_channel.clone(),
-            )
-            .with_content_cache(tells_contents)
-            .with_prefetch(budget, siblings);
+        let files = FileService::layered(
+            Path::new("/"),
+            coherence,
+            afield_layers::chain(&confinement.guard)?,
+        )?
+        .sharing(
+            area.as_ref().map(|area| Area::map(area.as_fd())).transpose()?,
+            fd_channel.clone(),
+        )
+        .with_content_cache(tells_contents)
+        .with_prefetch(budget, siblings);
         files.update_mounts(reported.separate_devices(welcome.file_systems), reported.names());
         let streams = Arc::new(Streams::new(fd_channel)?);
         for source in streams.event_fds() {
@@ -300,6 +310,7 @@ impl Session {
             turns: SharedReader::new(reader)?,
             mounts: AnnouncedMounts::new(reported),
             files,
+            confinement,
             poller,
             deputies: DeputyTable::default(),
             pending: PendingRequests::default(),

@@ -23,6 +23,8 @@ use rustix::process::Pid;
 use tracing::debug;
 use zerocopy::FromBytes;
 
+use super::admission;
+use super::confinement::reporting;
 use super::server::Server;
 use super::{Outstanding, Session, SessionError};
 use crate::files::record_locks::PendingLock;
@@ -51,7 +53,9 @@ impl Session {
     fn serve_file(self: &Arc<Self>, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
         reply.clear();
         let validity = self.files.begin();
-        let outcome = self.files.handle(&request.payload, reply);
+        let outcome = reporting(self, requester_pid(&request.payload), || {
+            self.files.handle(&request.payload, reply)
+        })?;
         let validity = self.files.update_validity(&request.payload, validity);
         self.serving.finish();
         self.count_file(&request, reply);
@@ -110,7 +114,9 @@ impl Session {
                 let mut reply = Vec::new();
                 self.serving.begin();
                 let validity = self.files.begin();
-                let outcome = self.files.handle(&frame.payload, &mut reply);
+                let outcome = reporting(self, requester_pid(&frame.payload), || {
+                    self.files.handle(&frame.payload, &mut reply)
+                })?;
                 self.serving.finish();
                 self.count_file(&frame, &reply);
                 self.finish_file(
@@ -126,13 +132,17 @@ impl Session {
             Kind::Cancel => self.cancel(frame.id)?,
             Kind::Control => {
                 if let Some(execution) = self.calls.receive(&frame.payload)? {
+                    admission::check_procedure(self, execution.operation)?;
                     dispatch_home(&Server { session: self }, execution)?;
                 }
             }
             Kind::Memory => self.memory.push(frame.id, frame.payload)?,
-            Kind::DirectMessages => self.note_passed(&frame.payload)?,
+            Kind::DirectMessages if !self.confinement.view().is_restricted() => {
+                self.note_passed(&frame.payload)?
+            }
             Kind::Hello
             | Kind::Welcome
+            | Kind::DirectMessages
             | Kind::Compressed
             | Kind::Probe
             | Kind::CallReply
@@ -256,7 +266,10 @@ impl Session {
         self.facts.watch_call(deputy.pid, header.number.get(), arguments);
         self.pending
             .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
-        self.deliver(&deputy, Kind::Call, frame.id, &frame.payload)
+        match admission::admit(self, &deputy, frame)? {
+            Some(payload) => self.deliver(&deputy, Kind::Call, frame.id, &payload),
+            None => Ok(()),
+        }
     }
 
     /// Returns the errno for `setpgid` on a child that has already called `execve`. Home's kernel did not see
@@ -355,7 +368,7 @@ impl Session {
             let is_open = open.is_ok();
             let file = match open {
                 Ok(open) => self.files.transfer_locked_file(u64::from_le_bytes(open), node),
-                Err(_) => self.files.path_descriptor(node),
+                Err(_) => admission::open(self, &deputy, node, header.argument.get() as u32)?,
             };
             return match file {
                 Err(errno) => self.fail_operation(frame.id, errno),
@@ -405,7 +418,12 @@ impl Session {
             self.pending
                 .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
         }
-        self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
+        // A guest whose exec failed closes its descriptors before its deputy can be confined.
+        if op == Some(HandleOp::Close) {
+            self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
+        } else if let Some(payload) = admission::admit(self, &deputy, frame)? {
+            self.deliver(&deputy, Kind::Handle, frame.id, &payload)?;
+        }
         match passing {
             Disposition::Begin => self.want_stream(&deputy, handle),
             _ => Ok(()),

@@ -118,6 +118,13 @@ impl Home for Server<'_> {
     }
 
     fn exit(&self, pid: u32, status: i32, usage: Usage) -> Result<(), SessionError> {
+        // A confined deputy has nowhere to put a core dump of its own, which would contain its view.
+        const CORE_DUMPED: i32 = 0x80;
+        let status = if self.session.confinement.view().is_plain() {
+            status
+        } else {
+            status & !CORE_DUMPED
+        };
         self.session.exit(Exit { pid, status, usage })
     }
 
@@ -311,6 +318,11 @@ impl Session {
             status.started = true;
             status.ending |= result.is_err();
         }
-        self.send_message(deputy, 0, &ToDeputy::Spawned(result), None)
+        let has_started = result.is_ok();
+        self.send_message(deputy, 0, &ToDeputy::Spawned(result), None)?;
+        if has_started {
+            super::admission::confine(self, deputy)?;
+        }
+        Ok(())
     }
 }

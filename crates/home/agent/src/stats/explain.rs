@@ -15,6 +15,7 @@ use crate::now_ms;
 use crate::placement::spread::Supervisor;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
+use crate::session::confinement::ShownDenials;
 
 /// Maximum number of finished jobs whose statistics are retained.
 const ENDED_JOBS_MAX: usize = 32;
@@ -26,6 +27,7 @@ pub struct Job {
     pub pid: u32,
     /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
     pub supervisor: Option<Arc<Supervisor>>,
+    pub(crate) denials: ShownDenials,
     started_ms: u64,
     exited: Mutex<ExitedTotals>,
     /// A process other than the first one has executed a program.
@@ -56,6 +58,7 @@ impl Job {
             supervisor,
             started_ms: now_ms(),
             exited: Mutex::default(),
+            denials: ShownDenials::default(),
             executes: AtomicBool::new(false),
             monitor: OnceLock::new(),
         })

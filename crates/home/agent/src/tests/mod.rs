@@ -318,6 +318,7 @@ fn request(program: &str) -> RunRequest {
     RunRequest {
         is_named: true,
         sandbox: 0,
+        view: View::default(),
         place: Place::Embedded,
         instances: 1,
         place_name: "test".to_owned(),
@@ -374,6 +375,7 @@ impl Node {
             None,
             files,
             Arc::new(Journal::new().unwrap()),
+            Confinement::default(),
         )
         .unwrap();
         let session = Arc::new(session);

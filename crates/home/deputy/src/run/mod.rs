@@ -51,6 +51,8 @@ pub struct Job {
     /// Number of nodes that can be started with the login command configured in `place`. The job may run on
     /// any of them.
     pub instances: u32,
+    /// What the job may see and change at home.
+    pub view: afield_view::View,
     /// Report each unsupported system call to the user once.
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
@@ -352,6 +354,7 @@ impl Attempt<'_> {
             is_named: self.job.is_named,
             instances: self.job.instances,
             sandbox: sandbox_id,
+            view: crate::confinement::effective_view(&self.job.view),
             supervisor: self.job.supervisor,
             verbose: self.job.verbose,
             stay: self.job.stay,

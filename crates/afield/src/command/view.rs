@@ -1,0 +1,128 @@
+//! Builds a job's view from the options of `afield run` and the configuration.
+
+use std::path::{Path, PathBuf};
+
+use afield_confine::grant::temporary_directory;
+use afield_confine::paths::{protection, resolve, visibility};
+use afield_proto::place::Place;
+use afield_view::{Access, CONFINED_VARIABLE, View};
+
+use crate::cli::ViewOptions;
+use crate::config::views::ConfiguredPath;
+use crate::config::{Options, Settings};
+use crate::failure::{Failure, error_text};
+use crate::sys;
+
+/// Returns the view of a new job, or the reason why it cannot be enforced.
+pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failure> {
+    let layers = &settings.layers;
+    let read_only = paths("--read-only", &options.read_only, &layers.read_only)?;
+    let hide = paths("--hide", &options.hide, &layers.hide)?;
+    let allow = paths("--allow", &options.allow, &layers.allow)?;
+    let audit = options
+        .audit
+        .as_ref()
+        .or(layers.audit.as_ref().map(|path| &path.0));
+    let mut view = View {
+        no_network: options.no_network || layers.no_network,
+        private_tmp: options.private_tmp || layers.private_tmp,
+        audit: audit.map(|path| resolve(&super::absolute(path.clone())).path),
+        ..View::default()
+    };
+    if !read_only.is_empty() {
+        view.rules.push(protection(&read_only, &[]));
+    }
+    if !hide.is_empty() || !allow.is_empty() {
+        let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        let rules = visibility(&hide, &allow, &directory);
+        if rules.access(&directory) == Access::Hidden {
+            return Err(Failure::internal(format!(
+                "the working directory {} is hidden: start the job elsewhere, or add `--allow .`",
+                directory.display()
+            )));
+        }
+        view.rules.push(rules);
+    }
+    if settings.spread.value && (!view.is_plain() || *options != ViewOptions::default()) {
+        return Err(Failure::internal(
+            "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
+             home: use `--on NODE` instead, or remove the layers from the options and from [layers] in the configuration",
+        ));
+    }
+    if let Some(audit) = &view.audit {
+        std::fs::File::create(audit).map_err(|error| {
+            Failure::internal(format!("--audit {}: {}", audit.display(), error_text(&error)))
+        })?;
+    }
+    if view.confines() {
+        view.rules.push(settings.protected());
+        view.rules
+            .extend(view.audit.clone().map(|audit| protection(&[audit], &[])));
+    }
+    if view.audit.is_some() || view.private_tmp {
+        view.exclusive = Some(afield_supervisor::random().map_err(Failure::internal)?);
+    }
+    Ok(view)
+}
+
+/// Combines an option's paths with those in the configuration. The former must exist, since a typing mistake would
+/// leave the intended file unprotected.
+fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {
+    let existing = |path: &PathBuf| {
+        // A shell does not expand `--hide=~/x`.
+        let path = ConfiguredPath::try_from(path.clone()).map_or_else(|_| path.clone(), |path| path.0);
+        let absolute = path.symlink_metadata().and_then(|_| std::path::absolute(&path));
+        absolute.map_err(|error| {
+            Failure::internal(format!("{option} {}: {}", path.display(), error_text(&error)))
+        })
+    };
+    given
+        .iter()
+        .map(existing)
+        .chain(configured.iter().map(|path| Ok(path.0.clone())))
+        .collect()
+}
+
+/// Returns whether `afield run` was started inside a confined job. It cannot reach the agent from there, so its command
+/// runs in the same job. Fails if the options ask for more.
+pub fn is_nested(options: &Options) -> Result<bool, Failure> {
+    let is_nested = std::env::var_os(CONFINED_VARIABLE).is_some();
+    if is_nested && (options.on.is_some() || options.view != ViewOptions::default()) {
+        return Err(Failure::internal(
+            "a confined job cannot choose another node or other layers: give these options to the outer `afield run`",
+        ));
+    }
+    Ok(is_nested)
+}
+
+/// If any of a job's nodes is restricted, points `TMPDIR` to a directory that such nodes may use.
+pub fn share_temporary<'a>(
+    settings: &Settings,
+    mut nodes: impl Iterator<Item = &'a Place>,
+) -> Result<(), Failure> {
+    if nodes.any(|place| settings.grant(place).is_some()) {
+        let directory = temporary_directory().map_err(|error| {
+            Failure::internal(format!(
+                "temporary directory for restricted nodes: {}; set TMPDIR",
+                error_text(&error)
+            ))
+        })?;
+        sys::process::set_variable("TMPDIR", &directory.to_string_lossy());
+    }
+    Ok(())
+}
+
+/// Names this command's configuration file in its environment if the file restricts nodes. The agent, which may have
+/// been started with another file, finds it there.
+pub fn export_restrictions(options: &Options) {
+    let is_relative = std::env::var_os("AFIELD_CONFIG").is_some_and(|path| Path::new(&path).is_relative());
+    if (options.config.is_some() || is_relative)
+        && let Ok(settings) = Settings::load(options)
+        && !settings.restricted.is_empty()
+    {
+        sys::process::set_variable(
+            "AFIELD_CONFIG",
+            &super::absolute(settings.file.0).to_string_lossy(),
+        );
+    }
+}

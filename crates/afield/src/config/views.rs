@@ -1,0 +1,121 @@
+//! The `[layers]` table, and the grants of restricted nodes.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use afield_confine::grant::{Grant, variable};
+use afield_confine::paths::protection;
+use afield_proto::place::Place;
+use afield_view::Rules;
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, Options, Settings};
+
+/// A path in the configuration file. It is absolute, or starts with `~` for the home directory.
+#[derive(Debug, Clone, Deserialize, Serialize)]
+#[serde(try_from = "PathBuf")]
+pub struct ConfiguredPath(pub PathBuf);
+
+impl TryFrom<PathBuf> for ConfiguredPath {
+    type Error = String;
+
+    fn try_from(path: PathBuf) -> Result<Self, String> {
+        match (path.strip_prefix("~"), std::env::home_dir()) {
+            (Ok(rest), Some(home)) => Ok(Self(home.join(rest))),
+            _ if path.is_absolute() => Ok(Self(path)),
+            _ => Err(format!("`{}` must start with `/` or `~/`", path.display())),
+        }
+    }
+}
+
+/// The `[layers]` table, which applies to every job in addition to the options of `afield run`.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Layers {
+    pub read_only: Vec<ConfiguredPath>,
+    pub hide: Vec<ConfiguredPath>,
+    pub allow: Vec<ConfiguredPath>,
+    pub no_network: bool,
+    pub private_tmp: bool,
+    pub audit: Option<ConfiguredPath>,
+}
+
+/// The keys of a `[node.NAME]` table that say what a restricted node may do beyond the preset.
+#[derive(Debug, Serialize)]
+pub struct NodeRights {
+    pub read: Vec<ConfiguredPath>,
+    pub write: Vec<ConfiguredPath>,
+    pub hide: Vec<ConfiguredPath>,
+    pub network: bool,
+    pub signals: bool,
+}
+
+/// Writes the keys of a table in the syntax of the configuration file.
+pub(super) fn show(formatter: &mut fmt::Formatter<'_>, table: &impl Serialize) -> fmt::Result {
+    let table = toml::Table::try_from(table).unwrap_or_default();
+    table
+        .iter()
+        .try_for_each(|(key, value)| writeln!(formatter, "{key} = {value}"))
+}
+
+/// Returns whether two addresses are known to lead to the same machine.
+fn is_same_node(one: &Place, other: &Place) -> bool {
+    match (one, other) {
+        (Place::Tcp { key, .. }, Place::Tcp { key: other, .. }) => key == other,
+        (Place::Shell(one), Place::Shell(other)) => one.words == other.words,
+        (Place::Ssh(one), Place::Ssh(other)) => {
+            let [one, other] = [one, other].map(|url| url.trim_end_matches(":22").rsplit(['/', '@']).next());
+            one == other
+        }
+        _ => false,
+    }
+}
+
+impl Settings {
+    /// Loads the configuration of another process, given its `NAME=value` entries and the options of its agent.
+    pub fn of_environment(environment: &[Vec<u8>], agent: &Options) -> Result<Self, ConfigError> {
+        let options = Options {
+            runtime_dir: agent.runtime_dir.clone(),
+            ..Options::default()
+        };
+        Self::resolve(&options, &|name| variable(environment, name).map(Into::into))
+    }
+
+    /// Returns the grant of the node at `place` if it is restricted, under whichever name.
+    pub fn grant(&self, place: &Place) -> Option<Grant> {
+        let (name, rights) = self.restricted.iter().find(|(name, _)| {
+            let places = self
+                .target_of(name)
+                .map(|target| target.places(name))
+                .unwrap_or_default();
+            places.iter().any(|(other, _)| is_same_node(place, other))
+        })?;
+        let paths = |paths: &[ConfiguredPath]| paths.iter().map(|path| path.0.clone()).collect();
+        Some(Grant {
+            node: name.clone(),
+            read: paths(&rights.read),
+            write: paths(&rights.write),
+            hide: paths(&rights.hide),
+            network: rights.network,
+            signals: rights.signals,
+            protected: self.protected(),
+        })
+    }
+
+    /// Returns rules that keep a confined job from afield's sockets, key, configuration and stored data.
+    pub fn protected(&self) -> Rules {
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let (runtime, key) = (self.runtime(), self.key());
+        let hidden: [&Path; 5] = [
+            runtime.path(),
+            &key,
+            &self.state,
+            &self.contents_directory.value,
+            &self.asked.value,
+        ];
+        protection(
+            &[absolute(&self.folder), absolute(&self.file.0)],
+            &hidden.map(absolute),
+        )
+    }
+}

@@ -1,0 +1,160 @@
+//! Applies a session's view to the requests that its node sends to deputies.
+
+use std::borrow::Cow;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Weak};
+
+use afield_confine::files::Files;
+use afield_confine::processes::Job;
+use afield_confine::requests::{Filter, Verdict, allows_procedure};
+use afield_confine::targets;
+use afield_home_sys::thread::lock;
+use afield_link::control::HOME_INTERFACE;
+use afield_link::frame::{Frame, Kind};
+use afield_proto::messages::ToDeputy;
+use rustix::io::Errno;
+
+use super::confinement::reporting;
+use super::{Session, SessionError};
+use crate::process::deputies::DeputyEntry;
+
+/// Maximum number of paths in one request. Each takes a descriptor in the agent and in the deputy.
+const PATHS_MAX: usize = 256;
+
+/// Returns whether a session's view limits requests, or changes what their paths lead to.
+fn is_filtered(session: &Session) -> bool {
+    let view = session.confinement.view();
+    view.confines() || !view.encrypt.is_empty()
+}
+
+/// Sends a deputy the view of its session, unless it already has it.
+pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), SessionError> {
+    if is_filtered(session) {
+        // The lock keeps another thread's request from overtaking the message.
+        let mut status = lock(&deputy.status);
+        if status.confined_by.replace(session.number) != Some(session.number) {
+            session.send_message(
+                deputy,
+                0,
+                &ToDeputy::Confine(Box::new(session.confinement.view().clone())),
+                None,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks a pending call or descriptor operation. Returns the payload for the deputy, or answers the request.
+pub(super) fn admit<'a>(
+    session: &Session,
+    deputy: &DeputyEntry,
+    frame: &'a Frame,
+) -> Result<Option<Cow<'a, [u8]>>, SessionError> {
+    if !is_filtered(session) {
+        return Ok(Some(Cow::Borrowed(&frame.payload)));
+    }
+    confine(session, deputy)?;
+    let has_deputy = |pid| is_in_job(session, deputy, pid);
+    let filter = Filter {
+        guard: &session.confinement.guard,
+        job: Job {
+            caller: deputy.pid,
+            has_deputy: &has_deputy,
+        },
+    };
+    let (mut payload, mut resolved) = (frame.payload.clone(), Vec::new());
+    let verdict = reporting(session, deputy.pid, || {
+        let verdict = match frame.kind {
+            Kind::Call => filter.call(&mut payload)?,
+            _ => filter.operation(&mut payload)?,
+        };
+        targets::rewrite(frame.kind, &payload, &mut |target| {
+            if resolved.len() == PATHS_MAX {
+                return Err(libc::ETOOMANYREFS);
+            }
+            let directory = lock(&deputy.status).entered.clone();
+            resolved.push(
+                files(session, deputy)
+                    .resolve(target, directory.as_deref())
+                    .map_err(Errno::raw_os_error)?,
+            );
+            Ok(Vec::new())
+        })?;
+        Ok::<_, i32>(verdict)
+    })?;
+    if verdict == Ok(Verdict::Forward) {
+        for (file, name) in resolved {
+            session.send_message(deputy, frame.id, &ToDeputy::Resolved { name }, Some(file))?;
+        }
+        return Ok(Some(Cow::Owned(payload)));
+    }
+    // The request has already been answered if its deputy has just died.
+    if session.pending.remove(frame.id).is_some() {
+        match (frame.kind, verdict.err().unwrap_or(0)) {
+            (Kind::Call, errno) => session.fail_call(frame.id, errno)?,
+            (_, errno) => session.fail_operation(frame.id, errno)?,
+        }
+    }
+    Ok(None)
+}
+
+/// Returns an `O_PATH` descriptor of an inode that a deputy may open with `flags`, or an errno.
+pub(super) fn open(
+    session: &Session,
+    deputy: &DeputyEntry,
+    inode: u64,
+    flags: u32,
+) -> Result<Result<OwnedFd, i32>, SessionError> {
+    if session.confinement.view().is_plain() {
+        return Ok(session.files.path_descriptor(inode));
+    }
+    confine(session, deputy)?;
+    reporting(session, deputy.pid, || {
+        files(session, deputy)
+            .open(inode, flags)
+            .map_err(Errno::raw_os_error)
+    })
+}
+
+/// Fails if a restricted node calls a remote procedure that is not meant for it.
+pub(super) fn check_procedure(session: &Session, operation: u16) -> Result<(), SessionError> {
+    let name = HOME_INTERFACE
+        .operations
+        .get(usize::from(operation))
+        .map_or("", |row| row.name);
+    match session.confinement.view().is_restricted() && !allows_procedure(name) {
+        true => Err(SessionError::Violation(format!(
+            "a restricted node may not call `{name}`"
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn files<'a>(session: &'a Session, deputy: &DeputyEntry) -> Files<'a> {
+    Files {
+        service: &session.files,
+        guard: &session.confinement.guard,
+        pid: deputy.pid,
+    }
+}
+
+/// Returns whether `pid` is a guest, on any node, of the same job as `caller`.
+fn is_in_job(session: &Session, caller: &DeputyEntry, pid: u32) -> bool {
+    let elsewhere = || {
+        session
+            .agent
+            .get()
+            .and_then(Weak::upgrade)?
+            .sessions()
+            .iter()
+            .find_map(|other| other.deputy(pid))
+    };
+    session.deputy(pid).or_else(elsewhere).is_some_and(|other| {
+        let supervisors = caller
+            .job_record
+            .supervisor
+            .as_ref()
+            .zip(other.job_record.supervisor.as_ref());
+        other.job == caller.job || supervisors.is_some_and(|(one, other)| Arc::ptr_eq(one, other))
+    })
+}

@@ -1,0 +1,107 @@
+//! The view that a session's guests have of home, and the reports of what their node is denied.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use afield_home_sys::thread::lock;
+use afield_proto::messages::ToDeputy;
+use afield_view::{Denial, Guard, TemporaryNames, View};
+
+use super::{Session, SessionError};
+
+/// Maximum number of denials that are shown for one job.
+const DENIALS_MAX: usize = 32;
+
+/// Name services that the C library tries before the files in `/etc`. Reporting them would not help the user.
+const NAME_SERVICES: [&str; 3] = ["/run/nscd", "/run/systemd", "/var/lib/sss"];
+
+thread_local! {
+    /// The first denial of the request that this thread is serving, with the name of the restricted node.
+    static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
+}
+
+/// The denials that a job's user has been shown.
+#[derive(Debug, Default)]
+pub struct ShownDenials(Mutex<HashSet<Denial>>);
+
+/// The part of a session that applies its view.
+#[derive(Debug, Default)]
+pub struct Confinement {
+    pub(crate) guard: Arc<Guard>,
+    /// The session, and the number of references to it while it is idle.
+    owner: Arc<OnceLock<(Weak<Session>, usize)>>,
+}
+
+impl Confinement {
+    pub(crate) fn new(view: View, temporary: &Arc<TemporaryNames>) -> Self {
+        let owner: Arc<OnceLock<(Weak<Session>, usize)>> = Arc::default();
+        let shared = Arc::clone(&owner);
+        let is_member = move |pid| {
+            let session = shared.get().and_then(|(session, _)| session.upgrade());
+            session.is_some_and(|session| session.deputy(pid).is_some())
+        };
+        let record = |node: &str, denial| {
+            DENIED.with_borrow_mut(|first| _ = first.get_or_insert((node.to_owned(), denial)))
+        };
+        let guard = Guard::new(view, record).with_ownership(is_member, Arc::clone(temporary));
+        Self {
+            guard: Arc::new(guard),
+            owner,
+        }
+    }
+
+    /// Records the session that this part belongs to, once its threads have started.
+    pub(crate) fn attach(&self, session: &Arc<Session>) {
+        let _ = self
+            .owner
+            .set((Arc::downgrade(session), Arc::strong_count(session)));
+    }
+
+    pub(crate) fn view(&self) -> &View {
+        self.guard.view()
+    }
+
+    /// Returns whether a thread other than its own holds the session, as a starting job, a move or a spread job does.
+    pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
+        self.owner
+            .get()
+            .is_none_or(|(_, idle)| Arc::strong_count(session) > *idle)
+    }
+}
+
+/// Runs `serve` for a request of guest `pid`. If the node's grant denies it, tells the job's user once.
+pub(super) fn reporting<T>(
+    session: &Session,
+    pid: u32,
+    serve: impl FnOnce() -> T,
+) -> Result<T, SessionError> {
+    if !session.confinement.view().is_restricted() {
+        return Ok(serve());
+    }
+    DENIED.set(None);
+    let result = serve();
+    let Some((node, denial)) = DENIED.take() else {
+        return Ok(result);
+    };
+    // Programs look for many files that do not exist.
+    if let Denial::Read(path) = &denial
+        && (path.symlink_metadata().is_err() || NAME_SERVICES.iter().any(|service| path.starts_with(service)))
+    {
+        return Ok(result);
+    }
+    if let Some(root) = session.deputy(pid).and_then(|deputy| session.deputy(deputy.job)) {
+        let (job, text) = (&root.job_record, denial.message(&node));
+        let mut shown = lock(
+            &job.supervisor
+                .as_ref()
+                .map_or(&job.denials, |supervisor| &supervisor.denials)
+                .0,
+        );
+        if shown.len() < DENIALS_MAX && shown.insert(denial) {
+            drop(shown);
+            tracing::info!(pid, "{text}");
+            session.send_message(&root, 0, &ToDeputy::Notice(text), None)?;
+        }
+    }
+    Ok(result)
+}

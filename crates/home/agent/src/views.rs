@@ -1,0 +1,185 @@
+//! Gives each view its own session, and adds the grants of restricted nodes to jobs' views.
+//!
+//! A process has the view of its session. Restrictions accumulate: a process that has been on a restricted node may
+//! contain that node's code, so it keeps the node's grant wherever it moves.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_confine::grant::{Grant, Origin};
+use afield_home_sys::thread::lock;
+use afield_proto::messages::{RunRequest, SANDBOXES_MAX};
+use afield_proto::place::Place;
+use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
+
+use crate::Agent;
+use crate::session::SessionError;
+
+/// Time after which an unused session with a view ends, which revokes its node's access.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Interval between checks for sessions that end with their job.
+const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Reads a node's grant from the configuration that a client's environment selects, or else from the agent's own.
+/// Returns `None` for an unrestricted node.
+type GrantLoader = dyn Fn(&Place, Option<&[Vec<u8>]>) -> Result<Option<Grant>, String> + Send + Sync;
+
+/// A callback that reads the grants of restricted nodes on demand.
+#[derive(Clone)]
+pub struct Grants(pub Arc<GrantLoader>);
+
+impl fmt::Debug for Grants {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Grants")
+    }
+}
+
+/// The views that have sessions, and the nodes that are known to be restricted.
+#[derive(Default)]
+pub(crate) struct Views {
+    in_use: Mutex<InUse>,
+    /// The last grant read for each node. It applies to requests without a client, and while a configuration is invalid.
+    grants: Mutex<HashMap<Place, Grant>>,
+    pub(crate) temporary: Arc<TemporaryNames>,
+}
+
+#[derive(Default)]
+struct InUse {
+    /// Each view's number, and when it was last used. The plain view has number 0 and is not listed.
+    views: HashMap<View, (u32, Instant)>,
+    last_number: u32,
+}
+
+impl Views {
+    /// Returns the index, among one node's sessions, of the session for a view and one of its sandboxes.
+    pub(crate) fn session_index(&self, view: &View, sandbox: u32) -> u32 {
+        let sandbox = sandbox.min(SANDBOXES_MAX - 1);
+        if view.is_plain() {
+            return sandbox;
+        }
+        let InUse { views, last_number } = &mut *lock(&self.in_use);
+        let (number, used) = views.entry(view.clone()).or_insert_with(|| {
+            *last_number += 1;
+            (*last_number, Instant::now())
+        });
+        *used = Instant::now();
+        *number * SANDBOXES_MAX + sandbox
+    }
+}
+
+impl Agent {
+    /// Returns the grant of a node that the client's or the agent's configuration restricts. `environment` is the
+    /// client's, or empty.
+    fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
+        if *place == Place::Embedded {
+            return None;
+        }
+        let load = |environment| (self.options.grants.0)(place, environment).ok();
+        let clients = (!environment.is_empty())
+            .then(|| load(Some(environment)))
+            .flatten();
+        let own = load(None);
+        let mut known = lock(&self.views.grants);
+        match (clients, own) {
+            (Some(Some(grant)), _) | (_, Some(Some(grant))) => _ = known.insert(place.clone(), grant),
+            (Some(None), Some(None)) => _ = known.remove(place),
+            _ => {}
+        }
+        known.get(place).cloned()
+    }
+
+    /// Returns the view that a process with `view` gets on a node. `origin` is called if the node is restricted.
+    pub(crate) fn view_on(
+        &self,
+        place: &Place,
+        view: &View,
+        environment: &[Vec<u8>],
+        origin: impl FnOnce() -> Option<Origin>,
+    ) -> View {
+        let mut view = view.clone();
+        if let Some(grant) = self.grant(place, environment) {
+            grant.restrict(&mut view, origin().as_ref());
+        }
+        view
+    }
+
+    /// Returns whether a process with `view` would lose rights by moving to a node.
+    pub(crate) fn would_restrict(&self, view: &View, place: &Place) -> bool {
+        self.view_on(place, view, &[], || None) != *view
+    }
+
+    /// Completes the view in the request of a new job, and keeps a job with a view from starting natively.
+    pub(crate) fn apply_view(&self, pid: u32, request: &mut RunRequest) {
+        let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
+        let environment = &request.spawn.environment;
+        request.view = match supervisor
+            .as_ref()
+            .and_then(|supervisor| supervisor.views.get(&request.place))
+        {
+            Some(view) if request.view.is_plain() => view.clone(),
+            _ => self.view_on(&request.place, &request.view, environment, || {
+                Some(Origin {
+                    environment: environment.clone(),
+                    ..Origin::of_process(pid)
+                })
+            }),
+        };
+        if !request.view.is_plain() {
+            (request.may_start_at_home, request.may_have_parent) = (false, false);
+        }
+        if request.view.confines() {
+            request
+                .spawn
+                .environment
+                .push(format!("{CONFINED_VARIABLE}=1").into_bytes());
+        }
+    }
+
+    /// Ends the sessions of views that are no longer used, and the unused sessions that predate a node's restriction.
+    /// Returns the time until the next check, if one is needed soon.
+    pub(crate) fn end_unused_views(&self) -> Option<Duration> {
+        self.views.temporary.prune();
+        let restricted: Vec<Place> = lock(&self.views.grants).keys().cloned().collect();
+        let mut ended = Vec::new();
+        let mut in_use = lock(&self.views.in_use);
+        let mut slots = lock(&self.slots);
+        slots.retain(|(place, _), slot| {
+            // Another reference to the slot belongs to a thread that is connecting.
+            let Some(Ok(slot)) = Arc::get_mut(slot).map(Mutex::get_mut) else {
+                return true;
+            };
+            let Some(session) = slot else {
+                return false;
+            };
+            let view = session.confinement.view();
+            // A launch command's node has its own idle timeout, and may be slow to allocate again.
+            let is_kept = matches!(place, Place::Shell(_)) && !ends_with_job(view) && !session.is_over();
+            let is_used = session.deputies.count() > 0 || session.confinement.is_borrowed(session);
+            let has_expired = match in_use.views.get_mut(view) {
+                Some((_, used)) if is_used || is_kept => {
+                    *used = Instant::now();
+                    false
+                }
+                Some((_, used)) => ends_with_job(view) || used.elapsed() >= IDLE_TIME_MAX,
+                None => !is_used && restricted.contains(place),
+            };
+            ended.extend(has_expired.then(|| Arc::clone(session)));
+            !has_expired
+        });
+        in_use.views.retain(|_, (number, used)| {
+            used.elapsed() < IDLE_TIME_MAX || slots.keys().any(|(_, index)| index / SANDBOXES_MAX == *number)
+        });
+        let is_urgent = in_use.views.keys().any(ends_with_job);
+        drop((slots, in_use));
+        ended.iter().for_each(|session| session.end(&SessionError::Idle));
+        is_urgent.then_some(JOB_CHECK_INTERVAL)
+    }
+}
+
+/// Returns whether a view's session holds something that must not outlive its jobs: a key, a lock or private files.
+fn ends_with_job(view: &View) -> bool {
+    view.exclusive.is_some() || view.scratch.is_some() || !view.encrypt.is_empty()
+}

@@ -1,0 +1,67 @@
+//! Tells the processes of a job from the user's other processes.
+
+use afield_home_sys::proc::stat_field;
+
+/// The numbers of the parent's pid and the process group in `/proc/PID/stat`.
+const PARENT: usize = 4;
+const GROUP: usize = 5;
+
+/// The job of a guest that makes a request.
+pub struct Job<'a> {
+    /// The pid of the guest that makes the request.
+    pub caller: u32,
+    /// Tells whether the job has a deputy with a given pid.
+    pub has_deputy: &'a dyn Fn(u32) -> bool,
+}
+
+/// The processes that a job may reach with a signal to a process group or to all processes.
+pub(crate) enum Recipients {
+    /// This whole process group, which has only processes of the job.
+    Group(i32),
+    /// Only these, because the signal is also addressed to others.
+    Some(Vec<u32>),
+    /// There is no such process group.
+    None,
+}
+
+fn number(pid: u32, field: usize) -> Option<u32> {
+    stat_field(pid, field)?.parse().ok()
+}
+
+impl Job<'_> {
+    /// Returns whether `pid` belongs to the job; 0 stands for the caller. Fails with `ESRCH` for an unused pid.
+    pub(crate) fn contains(&self, pid: i32) -> Result<bool, i32> {
+        let Ok(pid) = u32::try_from(pid) else {
+            return Ok(false);
+        };
+        if pid == 0 || (self.has_deputy)(pid) {
+            return Ok(true);
+        }
+        // A child that has exited, or is a spare deputy, is not registered.
+        number(pid, PARENT).map(self.has_deputy).ok_or(libc::ESRCH)
+    }
+
+    /// Resolves a `kill` target of 0 or less.
+    pub(crate) fn recipients(&self, target: i32) -> Recipients {
+        let group = match target {
+            0 => number(self.caller, GROUP).unwrap_or(self.caller),
+            _ => target.unsigned_abs(),
+        };
+        let pids = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let (members, others): (Vec<u32>, Vec<u32>) = pids
+            .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
+            .filter(|&pid| {
+                if target == -1 {
+                    pid != self.caller
+                } else {
+                    number(pid, GROUP) == Some(group)
+                }
+            })
+            .partition(|&pid| self.contains(pid as i32) == Ok(true));
+        match (members.is_empty(), others.is_empty()) {
+            (true, true) => Recipients::None,
+            (false, true) if group > 1 => Recipients::Group(group as i32),
+            _ => Recipients::Some(members),
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! Decides which forwarded system calls and descriptor operations a confined job may make.
+//!
+//! Everything is denied unless it is listed here. The paths in a request are checked separately, by
+//! [`targets`](crate::targets).
+
+use afield_abi::syscalls::{self, nr};
+use afield_link::message;
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
+use afield_view::{Denial, Guard};
+use zerocopy::FromBytes;
+
+use crate::processes::{Job, Recipients};
+
+/// The remote procedures that a restricted node may call. They affect only the node's own guests and session.
+const PROCEDURES: &str = "fork forked unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
+    notice vacate evict farewell released ping descriptors ignores reap opened";
+
+/// The `ioctl` commands that a confined job may use. Among the missing ones is `TIOCSTI`, which types commands into the
+/// user's shell.
+const IOCTLS: &[u64] = &[
+    libc::TCGETS,
+    libc::TCSETS,
+    libc::TCSETSW,
+    libc::TCSETSF,
+    libc::TCGETS2,
+    libc::TCSETS2,
+    libc::TCSETSW2,
+    libc::TCSETSF2,
+    libc::TCGETA,
+    libc::TCSETA,
+    libc::TCSETAW,
+    libc::TCSETAF,
+    libc::TCSBRK,
+    libc::TCXONC,
+    libc::TCFLSH,
+    libc::TIOCSCTTY,
+    libc::TIOCNOTTY,
+    libc::TIOCGPGRP,
+    libc::TIOCSPGRP,
+    libc::TIOCGSID,
+    libc::TIOCOUTQ,
+    libc::TIOCGWINSZ,
+    libc::TIOCSWINSZ,
+    libc::TIOCGETD,
+    libc::TIOCGPTN,
+    libc::TIOCSPTLCK,
+    libc::TIOCGPTLCK,
+    libc::TIOCGPKT,
+    libc::TIOCPKT,
+    libc::TIOCGDEV,
+    libc::TIOCSIG,
+    libc::TIOCMGET,
+    libc::FIONREAD,
+    libc::FIONBIO,
+    libc::FIOASYNC,
+    libc::FS_IOC_GETFLAGS,
+];
+
+/// The `ioctl` commands that describe home's network interfaces.
+const NETWORK_IOCTLS: &[u64] = &[
+    libc::SIOCGIFCONF,
+    libc::SIOCGIFNAME,
+    libc::SIOCGIFINDEX,
+    libc::SIOCGIFFLAGS,
+    libc::SIOCGIFADDR,
+    libc::SIOCGIFBRDADDR,
+    libc::SIOCGIFNETMASK,
+    libc::SIOCGIFMTU,
+    libc::SIOCGIFHWADDR,
+];
+
+const F_SETOWN_EX: i32 = 15;
+const F_OWNER_PGRP: i32 = 2;
+const SO_PASSPIDFD: i32 = 76;
+const IOPRIO_WHO_PROCESS: i32 = 1;
+
+/// Returns whether a restricted node may call the procedure of `afield.home` with this name.
+pub fn allows_procedure(name: &str) -> bool {
+    PROCEDURES.split(' ').any(|allowed| allowed == name)
+}
+
+/// How to proceed with a permitted request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Pass the request to the deputy.
+    Forward,
+    /// Reply with success; the request has been executed.
+    Done,
+}
+
+/// Checks the requests of one guest. Errors are errno values.
+pub struct Filter<'a> {
+    pub guard: &'a Guard,
+    pub job: Job<'a>,
+}
+
+impl Filter<'_> {
+    /// Checks a forwarded system call, and may narrow its arguments.
+    pub fn call(&self, payload: &mut [u8]) -> Result<Verdict, i32> {
+        let (header, rest) = CallHeader::mut_from_prefix(payload).map_err(|_| libc::EINVAL)?;
+        let buffers = wire::decode_buffers(header.buffers.get(), rest).map_err(|_| libc::EINVAL)?;
+        let buffer = |index| {
+            buffers
+                .iter()
+                .find(|buffer| buffer.argument == index)
+                .map_or(&[][..], |buffer| buffer.data)
+        };
+        // The kernel ignores the upper halves of these arguments.
+        let [first, second, third, fourth, ..] = header.arguments.map(|argument| argument.get() as i32);
+        let number = header.number.get();
+        let unless_restricted = || {
+            self.unless_restricted(&format!(
+                "call {}",
+                syscalls::row(number).map_or("this system call", |row| row.name)
+            ))
+        };
+        match number {
+            // These affect or describe only the deputy, its children and its descriptors.
+            nr::RT_SIGACTION
+            | nr::WAIT4
+            | nr::WAITID
+            | nr::GETPPID
+            | nr::GETPGID
+            | nr::GETPGRP
+            | nr::GETSID
+            | nr::SETSID
+            | nr::SETPGID
+            | nr::PRCTL
+            | nr::PERSONALITY
+            | nr::GETRLIMIT
+            | nr::SETRLIMIT
+            | nr::GETRUSAGE
+            | nr::TIMES
+            | nr::SECCOMP
+            | nr::SETUID
+            | nr::SETGID
+            | nr::SETREUID
+            | nr::SETREGID
+            | nr::SETRESUID
+            | nr::SETRESGID
+            | nr::SETFSUID
+            | nr::SETFSGID
+            | nr::GETGROUPS
+            | nr::SETGROUPS
+            | nr::CAPGET
+            | nr::CAPSET
+            | nr::UNAME
+            | nr::SYNC
+            | nr::GETCWD
+            | nr::UMASK
+            | nr::INOTIFY_INIT
+            | nr::INOTIFY_INIT1
+            | nr::INOTIFY_RM_WATCH
+            | nr::TIMERFD_SETTIME
+            | nr::TIMERFD_GETTIME
+            | nr::LISTEN
+            | nr::ACCEPT
+            | nr::ACCEPT4
+            | nr::SHUTDOWN
+            | nr::GETSOCKNAME
+            | nr::GETPEERNAME
+            | nr::GETSOCKOPT => {}
+            // These need only the check of their path.
+            nr::GETXATTR | nr::LGETXATTR | nr::INOTIFY_ADD_WATCH => {}
+            nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR
+                if buffer(1).starts_with(b"system.posix_acl_") => {}
+            nr::IOCTL if second == libc::TIOCGPTPEER as i32 => {}
+            nr::SETXATTR | nr::LSETXATTR | nr::REMOVEXATTR | nr::LREMOVEXATTR | nr::IOCTL | nr::MKNOD => {
+                unless_restricted()?
+            }
+            nr::SOCKET => self.socket(first, second)?,
+            nr::BIND | nr::CONNECT => self.address(buffer(1))?,
+            nr::SETSOCKOPT if (second, third) == (libc::SOL_SOCKET, SO_PASSPIDFD) => self.outsiders()?,
+            nr::SETSOCKOPT => {}
+            nr::KILL if first <= 0 && !self.may_signal_outsiders() => match self.job.recipients(first) {
+                // The caller may change its group before the deputy makes the call.
+                Recipients::Group(group) => header.arguments[0] = (-group as u64).into(),
+                Recipients::Some(members) if members.is_empty() => self.outsiders()?,
+                Recipients::Some(members) => {
+                    for pid in members {
+                        // A member may have exited since it was listed.
+                        let _ = afield_home_sys::process::kill(pid, second);
+                    }
+                    return Ok(Verdict::Done);
+                }
+                Recipients::None => return Err(libc::ESRCH),
+            },
+            nr::KILL
+            | nr::TKILL
+            | nr::TGKILL
+            | nr::RT_SIGQUEUEINFO
+            | nr::RT_TGSIGQUEUEINFO
+            | nr::PIDFD_OPEN => self.recipient(first)?,
+            // A flag extends the signal to a process group.
+            nr::PIDFD_SEND_SIGNAL if fourth != 0 => self.outsiders()?,
+            nr::PIDFD_SEND_SIGNAL => {}
+            nr::PRLIMIT64
+            | nr::SCHED_SETPARAM
+            | nr::SCHED_GETPARAM
+            | nr::SCHED_SETSCHEDULER
+            | nr::SCHED_GETSCHEDULER
+            | nr::SCHED_RR_GET_INTERVAL
+            | nr::SCHED_SETAFFINITY
+            | nr::SCHED_GETAFFINITY
+            | nr::SCHED_SETATTR
+            | nr::SCHED_GETATTR => self.subject(true, first)?,
+            nr::GETPRIORITY | nr::SETPRIORITY => self.subject(first == libc::PRIO_PROCESS as i32, second)?,
+            nr::IOPRIO_GET | nr::IOPRIO_SET => self.subject(first == IOPRIO_WHO_PROCESS, second)?,
+            _ => return unless_restricted().and(Err(libc::EPERM)),
+        }
+        Ok(Verdict::Forward)
+    }
+
+    /// Checks an operation on a descriptor that the deputy holds, and may narrow its arguments.
+    pub fn operation(&self, payload: &mut [u8]) -> Result<Verdict, i32> {
+        let (header, data) = HandleHeader::mut_from_prefix(payload).map_err(|_| libc::EINVAL)?;
+        let command = header.argument.get() as u32;
+        match HandleOp::from_wire(header.op.get()).ok_or(libc::EINVAL)? {
+            // The kernel limits these by the descriptor's access mode, or they concern only new objects.
+            HandleOp::Read
+            | HandleOp::Write
+            | HandleOp::Poll
+            | HandleOp::Seek
+            | HandleOp::Stat
+            | HandleOp::Close
+            | HandleOp::SetFlags
+            | HandleOp::GetFlags
+            | HandleOp::Sync
+            | HandleOp::Allocate
+            | HandleOp::Name
+            | HandleOp::Lock
+            | HandleOp::Receive
+            | HandleOp::Share
+            | HandleOp::Filter
+            | HandleOp::Consume
+            | HandleOp::Append
+            | HandleOp::Make
+            | HandleOp::Seal
+            | HandleOp::FileSystem => {}
+            // The deputy limits these by the descriptor's access mode.
+            HandleOp::SetAttributes | HandleOp::Reopen => {}
+            // `Files::open` checks this one.
+            HandleOp::Open => {}
+            HandleOp::Ioctl => match u64::from(command) {
+                // With the argument 1, root takes the terminal from another session.
+                libc::TIOCSCTTY => header.offset = 0.into(),
+                command if IOCTLS.contains(&command) => {}
+                command if NETWORK_IOCTLS.contains(&command) => self.network()?,
+                _ => return Err(libc::ENOTTY),
+            },
+            HandleOp::Send => {
+                let (messages, _) = message::decode_outgoing(data).map_err(|_| libc::EINVAL)?;
+                messages
+                    .iter()
+                    .filter_map(|message| message.name)
+                    .try_for_each(|name| self.address(name))?;
+            }
+            // A descriptor's owner receives signals.
+            HandleOp::Control => match (command as i32, <[i32; 2]>::read_from_prefix(data)) {
+                (libc::F_SETOWN, _) => self.recipient(header.offset.get() as i32)?,
+                (F_SETOWN_EX, Ok(([F_OWNER_PGRP, _], _))) => self.outsiders()?,
+                (F_SETOWN_EX, Ok(([_, pid], _))) => self.recipient(pid)?,
+                _ => {}
+            },
+            HandleOp::PeerProcess => self.outsiders()?,
+        }
+        Ok(Verdict::Forward)
+    }
+
+    fn socket(&self, family: i32, kind: i32) -> Result<(), i32> {
+        match (family, kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK)) {
+            (libc::AF_UNIX, _) => Ok(()),
+            // The C library tries netlink in `getaddrinfo` and can do without it, so this is not reported.
+            (libc::AF_NETLINK, _) if self.guard.view().is_restricted() => Err(libc::EACCES),
+            (libc::AF_INET | libc::AF_INET6, libc::SOCK_STREAM | libc::SOCK_DGRAM) => self.network(),
+            _ => self
+                .unless_restricted("create raw or special sockets")
+                .and_then(|()| self.network()),
+        }
+    }
+
+    /// Checks a socket address, apart from its path. The socket itself may have been inherited.
+    fn address(&self, address: &[u8]) -> Result<(), i32> {
+        match u16::read_from_prefix(address).map(|(family, rest)| (i32::from(family), rest)) {
+            Ok((libc::AF_UNIX, [0, ..])) => self
+                .unless_restricted("use abstract UNIX sockets")
+                .and_then(|()| self.network()),
+            Ok((libc::AF_UNIX, _)) | Err(_) => Ok(()),
+            Ok(_) => self.network(),
+        }
+    }
+
+    fn network(&self) -> Result<(), i32> {
+        let is_allowed =
+            !self.guard.view().no_network && self.guard.permits(|grant| grant.network, || Denial::Network);
+        is_allowed.then_some(()).ok_or(libc::EACCES)
+    }
+
+    fn may_signal_outsiders(&self) -> bool {
+        self.guard.view().restrictions.iter().all(|grant| grant.signals)
+    }
+
+    /// Checks a request that could signal any of the user's processes.
+    fn outsiders(&self) -> Result<(), i32> {
+        self.guard
+            .permits(|grant| grant.signals, || Denial::Signal)
+            .then_some(())
+            .ok_or(libc::EPERM)
+    }
+
+    /// Checks the process that a request would signal.
+    fn recipient(&self, pid: i32) -> Result<(), i32> {
+        if self.may_signal_outsiders() || self.job.contains(pid)? {
+            Ok(())
+        } else {
+            self.outsiders()
+        }
+    }
+
+    /// Checks the process, group or user whose limits or scheduling a call reads or changes.
+    fn subject(&self, is_process: bool, pid: i32) -> Result<(), i32> {
+        if !self.guard.view().is_restricted() || is_process && self.job.contains(pid)? {
+            return Ok(());
+        }
+        self.unless_restricted("inspect or change processes outside the job")
+    }
+
+    fn unless_restricted(&self, action: &str) -> Result<(), i32> {
+        self.guard
+            .permits(|_| false, || Denial::Other(action.to_owned()))
+            .then_some(())
+            .ok_or(libc::EPERM)
+    }
+}

@@ -1,0 +1,164 @@
+//! Finds and replaces the paths in requests that a deputy executes.
+//!
+//! Home's kernel would resolve such a path without the job's layers, and the job could change a symbolic link after
+//! a check. So the agent resolves each path through the [layers](crate::files) and sends the deputy a descriptor, and
+//! the deputy replaces the path by that descriptor's link in `/proc`. Both use [`rewrite`], so they see the same
+//! paths in the same order.
+
+use afield_abi::syscalls::nr;
+use afield_link::frame::Kind;
+use afield_link::message::{self, PassedDescriptor};
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
+use zerocopy::{FromBytes, IntoBytes};
+
+/// The start of a `struct sockaddr_un`.
+pub const UNIX_FAMILY: [u8; 2] = (libc::AF_UNIX as u16).to_ne_bytes();
+
+/// What a request does with a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    ReadAttribute,
+    ChangeAttribute,
+    Watch,
+    /// Opens the file with these flags, to pass it over a socket.
+    Open(u32),
+    /// Connects or sends to a UNIX socket.
+    Connect,
+    /// Binds the UNIX socket with this handle.
+    Bind(u64),
+    MakeDevice,
+}
+
+/// A path in a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Target<'a> {
+    pub path: &'a [u8],
+    /// Whether a symbolic link at the end of the path is followed.
+    pub follow: bool,
+    pub purpose: Purpose,
+}
+
+/// Returns the path to use instead of a given one, or an errno.
+pub type Replace<'a> = dyn FnMut(Target<'_>) -> Result<Vec<u8>, i32> + 'a;
+
+/// Replaces the paths in a forwarded call or descriptor operation, and makes it follow the replacements if they are
+/// links. Returns the new payload, or `None` if there is no path.
+pub fn rewrite(kind: Kind, payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
+    match kind {
+        Kind::Call => rewrite_call(payload, replace),
+        _ => rewrite_operation(payload, replace),
+    }
+}
+
+fn before_nul(bytes: &[u8]) -> &[u8] {
+    bytes.split(|&byte| byte == 0).next().unwrap_or_default()
+}
+
+fn rewrite_address(
+    address: &[u8],
+    purpose: Purpose,
+    replace: &mut Replace<'_>,
+) -> Result<Option<Vec<u8>>, i32> {
+    let Some(path) = address
+        .strip_prefix(&UNIX_FAMILY)
+        .map(before_nul)
+        .filter(|path| !path.is_empty())
+    else {
+        return Ok(None);
+    };
+    Ok(Some(
+        [
+            &UNIX_FAMILY[..],
+            &replace(Target {
+                path,
+                follow: true,
+                purpose,
+            })?,
+        ]
+        .concat(),
+    ))
+}
+
+fn rewrite_call(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
+    let (mut header, rest) = CallHeader::read_from_prefix(payload).map_err(|_| libc::EINVAL)?;
+    let (original, arguments) = (
+        header.number.get(),
+        header.arguments.map(|argument| argument.get()),
+    );
+    let (number, index, purpose) = match original {
+        nr::GETXATTR | nr::LGETXATTR => (nr::GETXATTR, 0, Purpose::ReadAttribute),
+        nr::SETXATTR | nr::LSETXATTR => (nr::SETXATTR, 0, Purpose::ChangeAttribute),
+        nr::REMOVEXATTR | nr::LREMOVEXATTR => (nr::REMOVEXATTR, 0, Purpose::ChangeAttribute),
+        nr::IOCTL => (original, 0, Purpose::ChangeAttribute),
+        nr::MKNOD => (original, 0, Purpose::MakeDevice),
+        nr::INOTIFY_ADD_WATCH => (original, 1, Purpose::Watch),
+        nr::BIND => (original, 1, Purpose::Bind(arguments[0])),
+        nr::CONNECT => (original, 1, Purpose::Connect),
+        _ => return Ok(None),
+    };
+    header.number = number.into();
+    let mut follow = number == original;
+    if purpose == Purpose::Watch {
+        header.arguments[2] = (arguments[2] & !u64::from(libc::IN_DONT_FOLLOW)).into();
+        follow = header.arguments[2].get() == arguments[2];
+    }
+    let mut buffers = wire::decode_buffers(header.buffers.get(), rest).map_err(|_| libc::EINVAL)?;
+    let Some(buffer) = buffers.iter_mut().find(|buffer| buffer.argument == index) else {
+        return Ok(None);
+    };
+    let replacement = if let Purpose::Bind(_) | Purpose::Connect = purpose {
+        let Some(address) = rewrite_address(buffer.data, purpose, replace)? else {
+            return Ok(None);
+        };
+        header.arguments[2] = (address.len() as u64).into();
+        address
+    } else {
+        [
+            replace(Target {
+                path: before_nul(buffer.data),
+                follow,
+                purpose,
+            })?,
+            vec![0],
+        ]
+        .concat()
+    };
+    (buffer.data, buffer.length) = (&replacement, replacement.len());
+    let mut payload = header.as_bytes().to_vec();
+    buffers
+        .iter()
+        .for_each(|buffer| wire::encode_buffer(&mut payload, buffer));
+    Ok(Some(payload))
+}
+
+fn rewrite_operation(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
+    let (header, data) = HandleHeader::ref_from_prefix(payload).map_err(|_| libc::EINVAL)?;
+    if header.op.get() != HandleOp::Send as u32 {
+        return Ok(None);
+    }
+    let (mut messages, mut objects) = message::decode_outgoing(data).map_err(|_| libc::EINVAL)?;
+    let names = messages
+        .iter()
+        .map(|message| rewrite_address(message.name.unwrap_or_default(), Purpose::Connect, replace));
+    let names = names.collect::<Result<Vec<_>, _>>()?;
+    let mut has_path = names.iter().any(Option::is_some);
+    for (message, name) in messages.iter_mut().zip(&names) {
+        message.name = name.as_deref().or(message.name);
+    }
+    for object in &mut objects {
+        match object {
+            PassedDescriptor::File { path, flags, .. } => {
+                let follow = *flags & libc::O_NOFOLLOW as u32 == 0;
+                *flags &= !(libc::O_NOFOLLOW as u32);
+                *path = replace(Target {
+                    path,
+                    follow,
+                    purpose: Purpose::Open(*flags),
+                })?;
+                has_path = true;
+            }
+            PassedDescriptor::Handle(_) | PassedDescriptor::InFlight(_) => {}
+        }
+    }
+    Ok(has_path.then(|| [header.as_bytes(), &message::encode_outgoing(&messages, &objects)].concat()))
+}

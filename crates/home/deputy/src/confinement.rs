@@ -1,0 +1,208 @@
+//! The deputy's part in enforcing its job's view.
+//!
+//! The agent decides which requests reach a deputy. The deputy applies them to the files that the agent has resolved,
+//! never widens the access mode of a descriptor, and runs under Landlock.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_abi::fuse::{SetAttributesRequest, set_flag};
+use afield_confine::targets::{self, Purpose, Target, UNIX_FAMILY};
+use afield_home_sys::call::Prepared;
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::thread::lock;
+use afield_link::frame::{Frame, Kind};
+use afield_link::wire::HandleOp;
+use afield_view::View;
+use rustix::fs::{self, FileType, OFlags};
+use zerocopy::FromBytes;
+
+use crate::operations::Operation;
+use crate::{Deputy, move_to_high_fd};
+
+/// Maximum number of socket addresses that a deputy remembers for `getsockname`.
+const ADDRESSES_MAX: usize = 1024;
+
+/// Like Landlock's rules, this state belongs to the process and is inherited by its children. Only the main thread
+/// locks it, so it is never locked during a fork.
+static STATE: Mutex<Option<State>> = Mutex::new(None);
+
+/// Whether `STATE` is set, for use by worker threads.
+static IS_CONFINED: AtomicBool = AtomicBool::new(false);
+
+#[derive(Default)]
+struct State {
+    view: View,
+    has_landlock: bool,
+    /// The inode numbers of sockets that were bound through `/proc`, with the addresses that the guest gave.
+    addresses: Vec<(u64, Vec<u8>)>,
+}
+
+/// An `O_PATH` descriptor of a file, or of a directory together with the name to create in it.
+type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
+
+/// The files that the agent has resolved for unanswered requests, by request id.
+#[derive(Debug, Default)]
+pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
+
+impl ResolvedPaths {
+    pub(crate) fn add(&self, id: u64, file: OwnedFd, name: Option<Vec<u8>>) {
+        lock(&self.0)
+            .entry(id)
+            .or_default()
+            .push((move_to_high_fd(file), name));
+    }
+
+    pub(crate) fn release(&self, id: u64) {
+        if is_confined() {
+            lock(&self.0).remove(&id);
+        }
+    }
+}
+
+/// Returns whether this process has served a guest with a view. If so, it must not execute the job's program.
+pub fn is_confined() -> bool {
+    IS_CONFINED.load(Ordering::Relaxed)
+}
+
+/// Returns the view for starting a job from this process, which keeps the grants of restricted nodes from earlier attempts.
+pub(crate) fn effective_view(requested: &View) -> View {
+    let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
+    earlier.unwrap_or_else(|| requested.clone())
+}
+
+impl Deputy {
+    /// Confines this process to `view` for the rest of its life.
+    pub(crate) fn confine(&self, view: View) {
+        let mut state = lock(&STATE);
+        let state = state.get_or_insert_default();
+        IS_CONFINED.store(true, Ordering::Relaxed);
+        if state.view != view && view.confines() {
+            let files: Vec<_> = lock(&self.handles).regular_files().cloned().collect();
+            let open: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+            let result = afield_confine::kernel::restrict_self(&view, &open, &self.dump_directory);
+            state.has_landlock = result
+                .inspect_err(|error| self.log(format!("Landlock: {error}")))
+                .unwrap_or(false);
+        }
+        state.view = view;
+    }
+
+    /// Replaces the paths in a request by those of the files that the agent has resolved. Fails the request and
+    /// returns `false` if one is missing.
+    pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
+        let mut state = lock(&STATE);
+        let (Some(state), Kind::Call | Kind::Handle) = (&mut *state, frame.kind) else {
+            return true;
+        };
+        let result = {
+            let resolved = lock(&self.resolved.0);
+            let mut resolved = resolved.get(&frame.id).into_iter().flatten();
+            targets::rewrite(frame.kind, &frame.payload, &mut |target| {
+                self.substitute(state, target, resolved.next().ok_or(libc::EACCES)?)
+            })
+        };
+        match result {
+            Ok(None) => return true,
+            Ok(Some(payload)) => {
+                frame.payload = payload;
+                return true;
+            }
+            Err(errno) if frame.kind == Kind::Call => self.fail_call(frame.id, errno),
+            Err(errno) => self.answer_operation(frame.id, Err(errno), &[]),
+        }
+        false
+    }
+
+    fn substitute(
+        &self,
+        state: &mut State,
+        target: Target<'_>,
+        (file, name): &ResolvedPath,
+    ) -> Result<Vec<u8>, i32> {
+        let link = format!("/proc/self/fd/{}", file.as_raw_fd()).into_bytes();
+        let Some(name) = name else {
+            return Ok(link);
+        };
+        if let Purpose::Bind(handle) = target.purpose {
+            // Peers see the path that is bound, so keep it where possible. Changing a link in it after this check can
+            // at most create a socket file elsewhere, and Landlock keeps that within a node's grant.
+            if (state.has_landlock || !state.view.is_restricted()) && leads_to(target.path, file, name) {
+                return Ok(target.path.to_vec());
+            }
+            let socket = lock(&self.handles)
+                .get(handle)
+                .and_then(|handle| inode(handle.file.as_fd()))
+                .ok_or(libc::EBADF)?;
+            state
+                .addresses
+                .insert(0, (socket, [&UNIX_FAMILY, target.path, b"\0"].concat()));
+            state.addresses.truncate(ADDRESSES_MAX);
+        }
+        Ok([&link[..], b"/", name].concat())
+    }
+}
+
+fn inode(file: BorrowedFd<'_>) -> Option<u64> {
+    Some(fs::fstat(file).ok()?.st_ino)
+}
+
+/// Returns whether home's kernel resolves `path` to the entry `name` of `directory`.
+fn leads_to(path: &[u8], directory: &OwnedFd, name: &[u8]) -> bool {
+    let path = Path::new(OsStr::from_bytes(path));
+    let identity = |status: fs::Stat| (status.st_dev, status.st_ino);
+    path.file_name().map(OsStr::as_bytes) == Some(name)
+        && fs::stat(path.with_file_name(".")).map(identity) == fs::fstat(directory).map(identity)
+}
+
+/// Executes `getsockname`, reporting the address that the guest has bound rather than its substitute.
+pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
+    let (result, socket, state) = (
+        call.execute(&Flag::default()),
+        call.file().and_then(inode),
+        lock(&STATE),
+    );
+    let bound = state
+        .iter()
+        .flat_map(|state| &state.addresses)
+        .find(|(inode, _)| Some(*inode) == socket);
+    if let Some((_, address)) = bound {
+        for (index, value) in [(1, &address[..]), (2, &(address.len() as u32).to_ne_bytes())] {
+            let padded = value.iter().chain(std::iter::repeat(&0));
+            call.memory(index)
+                .into_iter()
+                .flatten()
+                .zip(padded)
+                .for_each(|(to, from)| *to = *from);
+        }
+    }
+    result
+}
+
+/// Returns whether an operation stays within the access mode of its descriptor. The kernel checks reopening and
+/// changes of attributes only against the user's permissions.
+pub(crate) fn is_within_mode(op: HandleOp, operation: &Operation) -> bool {
+    if !matches!(op, HandleOp::Reopen | HandleOp::SetAttributes) || !is_confined() {
+        return true;
+    }
+    let (Ok(held), Ok(status)) = (fs::fcntl_getfl(operation.file()), fs::fstat(operation.file())) else {
+        return false;
+    };
+    let (mode, kind) = (held & OFlags::RWMODE, FileType::from_raw_mode(status.st_mode));
+    if op == HandleOp::Reopen {
+        let wanted = OFlags::from_bits_retain(operation.offset() as u32);
+        return kind == FileType::RegularFile
+            && !held.contains(OFlags::PATH)
+            && (mode == OFlags::RDWR || mode == wanted & OFlags::RWMODE)
+            && (mode != OFlags::RDONLY || !wanted.contains(OFlags::TRUNC));
+    }
+    let lends_rights = SetAttributesRequest::read_from_prefix(operation.data()).is_ok_and(|(request, _)| {
+        request.valid & set_flag::MODE != 0 && request.mode & (libc::S_ISUID | libc::S_ISGID) != 0
+    });
+    mode != OFlags::RDONLY && kind != FileType::CharacterDevice && !lends_rights
+}
