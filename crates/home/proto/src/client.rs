@@ -339,9 +339,9 @@ fn wait_for(process: &OwnedFd) {
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A connection to the agent.
-struct AgentConnection {
+pub(crate) struct AgentConnection {
     path: PathBuf,
-    socket: UnixStream,
+    pub(crate) socket: UnixStream,
     incoming: Incoming,
     /// The agent's version, if it is incompatible with this program's.
     version: Option<String>,
@@ -349,7 +349,7 @@ struct AgentConnection {
 
 impl AgentConnection {
     /// Connects to the agent and performs the handshake. Returns `None` if no agent is running.
-    fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
+    pub(crate) fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
         let path = runtime.socket();
         match runtime.check() {
             Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -388,21 +388,25 @@ impl AgentConnection {
     }
 
     fn ask(&mut self, request: &Request) -> Result<Answer, ClientError> {
+        self.request(request)?;
+        self.receive()
+    }
+
+    pub(crate) fn request(&mut self, request: &Request) -> Result<(), ClientError> {
         if let Some(theirs) = self.version.take() {
             return Err(ClientError::Version {
                 theirs,
                 ours: env!("CARGO_PKG_VERSION").to_owned(),
             });
         }
-        self.send(request)?;
-        self.receive()
+        self.send(request)
     }
 
     fn send<T: Serialize>(&mut self, message: &T) -> Result<(), ClientError> {
         channel::send_control(self.socket.as_fd(), 0, message, None).map_err(|error| self.failed(error))
     }
 
-    fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ClientError> {
+    pub(crate) fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ClientError> {
         let frame = self
             .incoming
             .wait_frame(self.socket.as_fd())

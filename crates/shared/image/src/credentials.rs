@@ -163,6 +163,13 @@ impl Credentials {
         read().step(STEP)
     }
 
+    /// Returns these credentials with all capabilities dropped, except from the bounding set.
+    pub fn without_capabilities(mut self) -> Self {
+        let sets = &mut self.privileges;
+        (sets.effective, sets.permitted, sets.inheritable, sets.ambient) = (0, 0, 0, 0);
+        self
+    }
+
     /// Reads the credentials of a ptrace-stopped thread.
     pub(crate) fn read(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<Self, Error> {
         let mut get = |option, place| injector.call_checked(caller, STEP, prctl(option, place, 0));

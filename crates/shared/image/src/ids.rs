@@ -40,28 +40,35 @@ impl Image {
     /// Searches the captured memory in `pieces` for words that equal the id of a non-leader thread, and so
     /// may be a lock's owner field. Returns their addresses and values.
     pub fn find_lock_owners<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
-        let mut ids: Vec<u32> = self.threads.iter().skip(1).map(|thread| thread.id).collect();
-        ids.sort_unstable();
-        let mut found: BTreeMap<u64, u32> = BTreeMap::new();
-        let (Some(&lowest), Some(&highest)) = (ids.first(), ids.last()) else {
-            return found;
-        };
-        for (spans, mut bytes) in pieces.into_iter().filter_map(|piece| pages::parse(piece)) {
-            for span in spans {
-                let (words, _) = bytes
-                    .split_off(..span.length() as usize)
-                    .unwrap_or_default()
-                    .as_chunks::<4>();
-                for (index, word) in words.iter().enumerate().step_by(2) {
-                    let id = u32::from_ne_bytes(*word);
-                    if (lowest..=highest).contains(&id) && ids.binary_search(&id).is_ok() {
-                        found.insert(span.start + 4 * index as u64, id);
-                    }
+        find_ids(
+            self.threads.iter().skip(1).map(|thread| thread.id).collect(),
+            pieces,
+        )
+    }
+}
+
+/// Returns the addresses and values of the 8-byte-aligned words in the captured memory that equal one of `ids`.
+pub fn find_ids<'a>(mut ids: Vec<u32>, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
+    ids.sort_unstable();
+    let mut found: BTreeMap<u64, u32> = BTreeMap::new();
+    let (Some(&lowest), Some(&highest)) = (ids.first(), ids.last()) else {
+        return found;
+    };
+    for (spans, mut bytes) in pieces.into_iter().filter_map(|piece| pages::parse(piece)) {
+        for span in spans {
+            let (words, _) = bytes
+                .split_off(..span.length() as usize)
+                .unwrap_or_default()
+                .as_chunks::<4>();
+            for (index, word) in words.iter().enumerate().step_by(2) {
+                let id = u32::from_ne_bytes(*word);
+                if (lowest..=highest).contains(&id) && ids.binary_search(&id).is_ok() {
+                    found.insert(span.start + 4 * index as u64, id);
                 }
             }
         }
-        found
     }
+    found
 }
 
 /// The bits of a futex word that hold a thread id.

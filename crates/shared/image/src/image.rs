@@ -2,6 +2,9 @@
 //!
 //! Images arrive from other machines. [`Image::decode`] validates everything that this crate relies on, but
 //! not state that affects only the process itself, such as register values.
+//!
+//! Checkpoint files store these types as JSON, which later releases must read: a new field needs
+//! `#[serde(default)]`, and a renamed one `#[serde(alias)]`.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +18,7 @@ use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
 /// Image format version. Must change whenever the encoding does.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// Page size in bytes.
 pub const PAGE_BYTES: u64 = 4096;
@@ -87,7 +90,6 @@ pub struct Image {
     pub credentials: Option<Credentials>,
     /// Addresses and values of the memory words that may hold a lock owner's thread ID
     /// ([`Image::find_lock_owners`]). They are candidates for patching if the restored threads get new IDs.
-    #[serde(skip)]
     pub lock_owners: std::collections::BTreeMap<u64, u32>,
     /// Bitmask of the process's `membarrier` registrations.
     pub barriers: u32,
@@ -286,7 +288,11 @@ impl Image {
         Ok(image)
     }
 
-    fn check(&self) -> Result<(), Error> {
+    /// Validates an image that was deserialized from another encoding.
+    ///
+    /// # Errors
+    /// Fails if the image is malformed.
+    pub fn check(&self) -> Result<(), Error> {
         let malformed = |condition: bool, what| match condition {
             true => Err(Error::Malformed(what)),
             false => Ok(()),

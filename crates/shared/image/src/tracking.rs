@@ -110,12 +110,37 @@ impl Tracking {
         for &span in &self.tracked {
             written.extend(pages::take_written(&pagemap, span)?);
         }
+        self.read_all(written)
+    }
+
+    fn read_all(&self, written: Vec<Span>) -> io::Result<Pages> {
         let wanted = |span| ScanRange {
             span,
             selection: PageSelection::All,
             skip_zero_pages: false,
         };
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
+    }
+
+    /// Like [`next_round`](Self::next_round), but also starts tracking the mappings that are new in `image`, and
+    /// includes their pages. Only for a target that can store pages at any address, as a file can.
+    pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
+        let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
+        let mut written = Vec::new();
+        self.tracked.clear();
+        for &Mapping { span, flags, .. } in image.mappings.iter().filter(|mapping| mapping.is_private()) {
+            if flags & flags::TRACKED != 0 {
+                written.extend(pages::take_written(&pagemap, span)?);
+            } else if userfault::register(&self.descriptor, span).is_ok() {
+                protect(self.tid, &[span])?;
+                pages::find_present(&pagemap, span, &mut written)?;
+            } else {
+                continue;
+            }
+            self.tracked.push(span);
+        }
+        self.former.clone_from(&image.mappings);
+        self.read_all(written)
     }
 
     /// Returns the remaining pages once the process has been stopped and captured. Also records the populated

@@ -52,6 +52,9 @@ pub struct Restore {
 }
 
 impl Restore {
+    /// The ptrace options that a restore requires. A partly restored process is killed if its tracer exits.
+    pub const TRACE_OPTIONS: i32 = crate::hold::OPTIONS | libc::PTRACE_O_EXITKILL;
+
     /// Recreates the image's address space in a process that the calling thread has stopped at its exec
     /// event. `files` gives that process's descriptor for each of the image's files, or -1 for
     /// [memory](crate::MappedFile::memory) that must be recreated.

@@ -54,6 +54,15 @@ impl Restore {
         self.describe_memory()?;
         self.close_files()?;
         self.set_properties()?;
+        if self
+            .image
+            .threads
+            .first()
+            .is_some_and(|leader| leader.id != self.leader.inner)
+        {
+            // A checkpoint is being restored under another pid.
+            self.rename_thread(0, self.leader.inner)?;
+        }
         let mut callers = vec![self.caller];
         for index in 1..self.image.threads.len() {
             callers.push(self.make_thread(index)?);
@@ -157,7 +166,13 @@ impl Restore {
         self.write(place, arguments.as_bytes(), "creating a thread")?;
         let call = Call::new(libc::SYS_clone3, [place, size_of::<CloneArguments>() as u64]);
         let child = self.injector.clone(&self.caller, "creating a thread", call)?;
-        let inner = procfs::status(child)?.inner_id;
+        self.rename_thread(index, procfs::status(child)?.inner_id)?;
+        Caller::prepare(child)
+    }
+
+    /// Replaces a thread's former ID with `inner` in the C library's data, the thread's locks and its timers.
+    fn rename_thread(&mut self, index: usize, inner: u32) -> Result<(), Error> {
+        let Thread { id, clear_tid, .. } = self.image.threads[index];
         self.write(clear_tid, &inner.to_ne_bytes(), "correcting a thread's id")?;
         for (&address, _) in self.image.lock_owners.iter().filter(|(_, owner)| **owner == id) {
             transfer_lock(self.leader.outer, address, id, inner).step("correcting a lock's owner")?;
@@ -166,7 +181,7 @@ impl Restore {
         for timer in &mut self.image.timers {
             timer.rename_thread(id as i32, inner as i32);
         }
-        Caller::prepare(child)
+        Ok(())
     }
 
     /// Restores each thread's settings and credentials. Must follow every step that may need a privilege

@@ -265,3 +265,16 @@ fn wait_with(tid: i32, flags: i32) -> io::Result<Option<i32>> {
         }
     }
 }
+
+/// Runs a tracee until its next `execve`. Returns `false` if it exits instead.
+pub fn run_until_exec(pid: i32) -> io::Result<bool> {
+    loop {
+        let status = wait(pid)?;
+        match status >> 16 {
+            _ if !libc::WIFSTOPPED(status) => return Ok(false),
+            libc::PTRACE_EVENT_EXEC => return Ok(true),
+            0 => resume(pid, Resume::Run, libc::WSTOPSIG(status))?,
+            _ => resume(pid, Resume::Run, 0)?,
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Operations on stored chunks of memory, as produced by [`crate::Pages`].
+
+use crate::sys::memory::Span;
+use crate::{pages, reuse};
+
+/// Returns a chunk's address ranges with their contents. A chunk of a memfd has none.
+fn parts(chunk: &[u8]) -> impl Iterator<Item = (Span, &[u8])> {
+    let (spans, mut bytes) = pages::parse(chunk).unwrap_or_default();
+    spans
+        .into_iter()
+        .map_while(move |span| Some((span, bytes.split_off(..span.length() as usize)?)))
+}
+
+/// Removes all but the pages in the sorted ranges `within` from a chunk. Returns false if none remain.
+pub fn clip(chunk: &mut Vec<u8>, within: &[Span]) -> bool {
+    let (mut clipped, mut kept) = (Vec::with_capacity(chunk.len()), Vec::new());
+    for (span, bytes) in parts(chunk) {
+        for part in reuse::common(span, within) {
+            clipped.extend_from_slice(&bytes[(part.start - span.start) as usize..][..part.length() as usize]);
+            kept.push(part);
+        }
+    }
+    for span in &kept {
+        clipped.extend([span.start, span.end].map(u64::to_le_bytes).as_flattened());
+    }
+    clipped.extend((kept.len() as u32).to_le_bytes());
+    *chunk = clipped;
+    !kept.is_empty()
+}
+
+/// For each pair of address and variable, stores the word at that address if the chunk contains it.
+pub fn read_words<'a>(chunk: &[u8], words: impl Iterator<Item = (u64, &'a mut u32)>) {
+    let parts: Vec<_> = parts(chunk).collect();
+    for (address, word) in words {
+        let read = |(span, bytes): &(Span, &[u8])| {
+            bytes
+                .get(address.checked_sub(span.start)? as usize..)?
+                .first_chunk()
+                .copied()
+        };
+        *word = parts.iter().find_map(read).map_or(*word, u32::from_ne_bytes);
+    }
+}
