@@ -1,0 +1,60 @@
+//! Decides which forwarded system calls and signals rule out a rerun. A call that is not listed does.
+
+use afield_abi::syscalls::{self, nr};
+
+use crate::{Journal, Severity};
+
+/// Calls that only query, or whose effect stays within the program and may be repeated.
+#[rustfmt::skip]
+const HARMLESS: &[u32] = &[
+    nr::WAIT4, nr::WAITID, nr::PIDFD_OPEN, nr::GETPPID, nr::GETPGID, nr::GETPGRP, nr::GETSID, nr::SETPGID,
+    nr::GETRLIMIT, nr::SETRLIMIT, nr::PRLIMIT64, nr::GETRUSAGE, nr::TIMES, nr::UNAME, nr::GETCWD, nr::UMASK,
+    nr::GETPRIORITY, nr::SETPRIORITY, nr::IOPRIO_GET, nr::IOPRIO_SET, nr::PRCTL, nr::SECCOMP, nr::RT_SIGACTION,
+    nr::SCHED_GETPARAM, nr::SCHED_GETSCHEDULER, nr::SCHED_GETAFFINITY, nr::SCHED_GETATTR,
+    nr::GETGROUPS, nr::CAPGET, nr::GETXATTR, nr::LGETXATTR, nr::SYNC,
+    nr::INOTIFY_INIT, nr::INOTIFY_INIT1, nr::INOTIFY_ADD_WATCH, nr::INOTIFY_RM_WATCH,
+    nr::SOCKET, nr::GETSOCKNAME, nr::GETPEERNAME, nr::GETSOCKOPT, nr::SETSOCKOPT,
+    // `posix_spawn` sets the ids that the process has already. The deputy checks for real changes.
+    nr::SETUID, nr::SETGID, nr::SETRESUID, nr::SETRESGID,
+];
+
+/// Returns whether an `ioctl` on a terminal, pipe or socket only reads its state.
+pub fn is_query(request: libc::Ioctl) -> bool {
+    matches!(
+        request,
+        libc::TCGETS | libc::TCGETS2 | libc::TIOCGWINSZ | libc::TIOCGPGRP | libc::TIOCGSID | libc::FIONREAD
+    )
+}
+
+impl Journal {
+    /// Records a system call that a deputy has executed with the given raw result.
+    pub fn record_call(&self, number: u32, arguments: &[u64; 6], result: i64) {
+        let continues = number == nr::CONNECT && matches!(-result as i32, libc::EINPROGRESS | libc::EINTR);
+        if result < 0 && !continues || HARMLESS.contains(&number) {
+            return;
+        }
+        let noticeable = |reason: &str| self.rule_out(Severity::Noticeable, reason);
+        match number {
+            nr::KILL if arguments[1] == 0 => {}
+            nr::KILL => noticeable("it has sent a signal"),
+            nr::CONNECT | nr::BIND | nr::ACCEPT | nr::ACCEPT4 => {
+                noticeable("it has used the network or a socket")
+            }
+            _ => noticeable(&format!(
+                "it has called {}",
+                syscalls::row(number).map_or("home", |row| row.name)
+            )),
+        }
+    }
+
+    /// Records a signal that was sent on to the program's first process. A rerun would not receive it.
+    pub fn record_signal(&self, signal: i32) {
+        let severity = match signal {
+            libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return,
+            libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return,
+            libc::SIGINT | libc::SIGQUIT | libc::SIGTERM | libc::SIGHUP => Severity::Final,
+            _ => Severity::Noticeable,
+        };
+        self.rule_out(severity, &format!("it has received signal {signal}"));
+    }
+}

@@ -1,0 +1,177 @@
+//! Refuses the late requests of guests that home has given up while their node was cut off.
+//!
+//! The session with such a node continues for its other guests, so the node delivers all that it has
+//! buffered when it comes back. Two kinds of guest are fenced:
+//!
+//! - An *evicted* guest has no deputy any more. Until the node confirms that all such guests are gone, every
+//!   pid without a deputy is refused, which includes children that home has not heard of.
+//! - A guest that has lost a lock stays fenced with its descendants, until it is granted a lock again.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Mutex;
+
+use afield_abi::fuse::{
+    EntryReply, Opcode, OpenReply, ReleaseRequest, ReplyHeader, RequestHeader, release_flag,
+};
+use afield_export::files::{FileService, Outcome, status_reply};
+use afield_home_sys::thread::lock;
+use zerocopy::{FromBytes, IntoBytes};
+
+/// The fenced guests of one session.
+#[derive(Debug, Default)]
+pub struct Fence(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    evicted: HashSet<u32>,
+    /// Maps each guest that has lost a lock, and each of its descendants, to that guest.
+    expired: HashMap<u32, u32>,
+    /// The pid and inode ID behind each FUSE handle that is writable or locked.
+    handles: HashMap<u64, (u32, u64)>,
+}
+
+impl Fence {
+    /// Fences a guest whose deputy has left the session. Closes its files, which releases their locks and
+    /// lets a program that it was writing be executed.
+    pub fn evict(&self, pid: u32, files: &FileService) {
+        let handles: Vec<_> = {
+            let mut state = lock(&self.0);
+            state.evicted.insert(pid);
+            state.handles.extract_if(|_, (owner, _)| *owner == pid).collect()
+        };
+        for (handle, (_, node)) in handles {
+            let header = RequestHeader {
+                length: (size_of::<RequestHeader>() + size_of::<ReleaseRequest>()) as u32,
+                opcode: Opcode::Release as u32,
+                node,
+                uid: rustix::process::geteuid().as_raw(),
+                gid: rustix::process::getegid().as_raw(),
+                ..RequestHeader::default()
+            };
+            let release = ReleaseRequest {
+                handle,
+                release_flags: release_flag::FLOCK_UNLOCK,
+                ..ReleaseRequest::default()
+            };
+            files.handle(&[header.as_bytes(), release.as_bytes()].concat(), &mut Vec::new());
+        }
+    }
+
+    /// Fences a guest that is about to lose its deputy, and leaves its files open for others that share them.
+    pub fn exclude(&self, pid: u32) {
+        lock(&self.0).evicted.insert(pid);
+    }
+
+    /// Returns the guests without a deputy that may still exist on the node.
+    pub fn evicted(&self) -> HashSet<u32> {
+        lock(&self.0).evicted.clone()
+    }
+
+    /// Ends the fencing of guests that the node has confirmed to be gone.
+    pub fn forget_evicted(&self, pids: &HashSet<u32>) {
+        lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
+    }
+
+    /// Fences `pids` because `holder` has lost a lock.
+    pub fn expire(&self, holder: u32, pids: impl IntoIterator<Item = u32>) {
+        lock(&self.0)
+            .expired
+            .extend(pids.into_iter().map(|pid| (pid, holder)));
+    }
+
+    /// Ends the fencing of a guest that has been granted a lock, so it knows that it lost the previous one.
+    pub fn renew(&self, holder: u32) {
+        lock(&self.0).expired.remove(&holder);
+    }
+
+    /// Returns whether `pid` itself has lost a lock, as opposed to an ancestor.
+    pub fn has_lost_lock(&self, pid: u32) -> bool {
+        lock(&self.0).expired.get(&pid) == Some(&pid)
+    }
+
+    /// Registers a new guest, which is fenced if its parent is.
+    pub fn admit(&self, pid: u32, parent: Option<u32>) {
+        let expired = &mut lock(&self.0).expired;
+        match parent.and_then(|parent| expired.get(&parent).copied()) {
+            Some(holder) => expired.insert(pid, holder),
+            None => expired.remove(&pid),
+        };
+    }
+
+    /// Returns whether the guest `pid` may change nothing at home.
+    pub fn blocks(&self, pid: u32, has_deputy: impl Fn(u32) -> bool) -> bool {
+        let state = lock(&self.0);
+        let (has_expired, is_evicting) = (state.expired.contains_key(&pid), !state.evicted.is_empty());
+        drop(state);
+        has_expired || is_evicting && pid != 0 && !has_deputy(pid)
+    }
+
+    /// Passes a FUSE request to the file service, or fails it with `EIO` if it is a change by a fenced guest.
+    /// `reply` must be empty.
+    pub fn serve(
+        &self,
+        files: &FileService,
+        request: &[u8],
+        reply: &mut Vec<u8>,
+        has_deputy: impl Fn(u32) -> bool,
+    ) -> Outcome {
+        let Some((header, opcode, first)) = parse(request) else {
+            return files.handle(request, reply);
+        };
+        let changes = is_change(opcode, first as i32);
+        let pid = match (opcode, header.pid) {
+            // The kernel writes mapped pages back on behalf of no process.
+            (Opcode::Write, 0) => lock(&self.0).handles.get(&first).map_or(0, |(owner, _)| *owner),
+            (_, pid) => pid,
+        };
+        if changes && self.blocks(pid, has_deputy) {
+            reply.extend_from_slice(&status_reply(header.unique, libc::EIO));
+            return Outcome::Reply;
+        }
+        let outcome = files.handle(request, reply);
+        let is_success = ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error == 0);
+        let body = reply.get(size_of::<ReplyHeader>()..).unwrap_or_default();
+        let opened = |node: u64, body: &[u8]| {
+            OpenReply::read_from_prefix(body)
+                .ok()
+                .map(|(open, _)| (open.handle, node))
+        };
+        let held = match opcode {
+            Opcode::Open if changes => opened(header.node, body),
+            Opcode::Create | Opcode::TemporaryFile => EntryReply::read_from_prefix(body)
+                .ok()
+                .and_then(|(entry, rest)| opened(entry.node, rest)),
+            Opcode::SetLock | Opcode::SetLockWait if is_success || matches!(outcome, Outcome::Wait(_)) => {
+                Some((first, header.node))
+            }
+            Opcode::Release | Opcode::ReleaseDirectory if is_success => {
+                lock(&self.0).handles.remove(&first);
+                None
+            }
+            _ => None,
+        };
+        if let Some((handle, node)) = held {
+            lock(&self.0).handles.entry(handle).or_insert((pid, node));
+        }
+        outcome
+    }
+}
+
+/// Returns a FUSE request's header, its opcode and its first word, which is the handle or the open flags.
+fn parse(request: &[u8]) -> Option<(RequestHeader, Opcode, u64)> {
+    let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
+    let first = body.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
+    Some((header, Opcode::from_wire(header.opcode)?, first))
+}
+
+/// Returns whether a FUSE request can change a file. `flags` matters only for an open.
+fn is_change(opcode: Opcode, flags: i32) -> bool {
+    use Opcode::*;
+    match opcode {
+        Open => flags & (libc::O_ACCMODE | libc::O_TRUNC) != 0,
+        Write | Allocate | CopyRange | CopyRange64 | SetAttributes | SetExtended | RemoveExtended => true,
+        Create | TemporaryFile | MakeNode | MakeDirectory | SymbolicLink | Link => true,
+        Unlink | RemoveDirectory | Rename | Rename2 => true,
+        _ => false,
+    }
+}

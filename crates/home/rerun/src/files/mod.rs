@@ -1,0 +1,152 @@
+//! An undo log of a program's changes to home's files.
+//!
+//! The agent appends to the log before it makes a change ([`RecordingLayer`]), and the deputy of a lost
+//! program applies it backwards ([`undo`]). If the agent died, the last change may not have happened, so each
+//! step first checks the file system.
+//!
+//! Home does not see reads that a node's cache serves. Any file that the program truncates or removes may
+//! therefore have been its input, and the log holds a copy.
+
+mod record;
+mod rollback;
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rustix::fs::{FileType, Statx};
+use serde::{Deserialize, Serialize};
+
+use crate::Journal;
+use crate::journal::{LOG_START, Word};
+pub use record::{Recorder, RecordingLayer};
+pub use rollback::{UndoError, undo};
+
+/// Maximum size of one program's undo log, including the copies of files.
+const LOG_BYTES_MAX: u64 = 512 << 20;
+
+/// Identifies a file by device, inode number and birth time, since inode numbers are reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Identity(u32, u32, u64, i64, u32);
+
+/// The attributes of a file that the undo log compares or restores.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Status {
+    identity: Identity,
+    mode: u32,
+    size: u64,
+    modified: (i64, u32),
+}
+
+impl Status {
+    fn of(stat: Statx) -> Self {
+        let born = stat.stx_btime;
+        Self {
+            identity: Identity(
+                stat.stx_dev_major,
+                stat.stx_dev_minor,
+                stat.stx_ino,
+                born.tv_sec,
+                born.tv_nsec,
+            ),
+            mode: stat.stx_mode.into(),
+            size: stat.stx_size,
+            modified: (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec),
+        }
+    }
+
+    fn kind(&self) -> FileType {
+        FileType::from_raw_mode(self.mode)
+    }
+}
+
+/// An entry of the undo log. A `Status` is the file's before the change.
+#[derive(Debug, Serialize, Deserialize)]
+enum Change {
+    Created(OsString),
+    /// The log holds the file's contents or link target.
+    Removed(OsString, Status),
+    /// The log holds the file's contents.
+    Truncated(OsString, Status),
+    Renamed {
+        from: OsString,
+        to: OsString,
+        file: Identity,
+    },
+    /// The mode or times of a file were set.
+    Touched(OsString, Status),
+    /// The program has created, linked or opened this file, and may be changing it.
+    Owned(Identity),
+    /// The program has closed a file in this state, so later changes are another process's.
+    Closed(Status),
+}
+
+/// Returns whether `path` is rustc's metadata of a crate. cargo starts the dependent crates as soon as that
+/// file is renamed into place, so it must stay there until the rerun replaces it.
+fn is_used_early(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "rmeta")
+        && path
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"lib") && name != "lib.rmeta")
+}
+
+/// Size of the lengths that precede an entry of the undo log and its data.
+const PREFIX_BYTES: usize = 8;
+
+/// Appends a change and the data that undoes it. The entry becomes visible only when it is complete.
+fn append(journal: &Journal, change: &Change, data: &mut dyn io::Read) -> io::Result<()> {
+    let encoded = postcard::to_stdvec(change).map_err(io::Error::other)?;
+    let start = LOG_START as u64 + journal.get(Word::LogLength);
+    let data_start = start + (PREFIX_BYTES + encoded.len()) as u64;
+    let mut end = data_start;
+    let mut buffer = [0; 16 << 10];
+    loop {
+        check_space(end - LOG_START as u64)?;
+        match data.read(&mut buffer)? {
+            0 => break,
+            count => {
+                journal.file.write_all_at(&buffer[..count], end)?;
+                end += count as u64;
+            }
+        }
+    }
+    let lengths = [encoded.len() as u32, (end - data_start) as u32].map(u32::to_ne_bytes);
+    journal
+        .file
+        .write_all_at(&[lengths.as_flattened(), &encoded].concat(), start)?;
+    journal.set(Word::LogLength, end - LOG_START as u64);
+    Ok(())
+}
+
+/// Fails if the undo log may not grow to `length` bytes.
+fn check_space(length: u64) -> io::Result<()> {
+    match length <= LOG_BYTES_MAX {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "it has replaced more than {} MiB",
+            LOG_BYTES_MAX >> 20
+        ))),
+    }
+}
+
+/// Returns all changes in the undo log with their data, oldest first.
+fn read(journal: &Journal) -> io::Result<Vec<(Change, Vec<u8>)>> {
+    let (mut offset, mut changes) = (LOG_START as u64, Vec::new());
+    let end = offset + journal.get(Word::LogLength);
+    while offset < end {
+        let mut lengths = [[0; 4]; 2];
+        journal.file.read_exact_at(lengths.as_flattened_mut(), offset)?;
+        offset += PREFIX_BYTES as u64;
+        let mut parts = lengths.map(|length| vec![0; u32::from_ne_bytes(length) as usize]);
+        for part in &mut parts {
+            journal.file.read_exact_at(part, offset)?;
+            offset += part.len() as u64;
+        }
+        let [encoded, data] = parts;
+        changes.push((postcard::from_bytes(&encoded).map_err(io::Error::other)?, data));
+    }
+    Ok(changes)
+}

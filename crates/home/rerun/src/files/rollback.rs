@@ -1,0 +1,213 @@
+//! Applies an undo log backwards.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, Timespec, Timestamps,
+};
+use rustix::io::Errno;
+use thiserror::Error;
+
+use super::{Change, Identity, Status, is_used_early, read};
+use crate::Journal;
+
+/// Why a program's changes to files could not be undone completely.
+#[derive(Debug, Error)]
+pub enum UndoError {
+    #[error("its undo log is unreadable: {0}")]
+    Log(io::Error),
+    #[error("its change to {} cannot be undone: {source}", path.display())]
+    File { path: PathBuf, source: io::Error },
+}
+
+/// Restores the files that a lost program has changed. Stops at a file that another process has changed since.
+pub fn undo(journal: &Journal) -> Result<(), UndoError> {
+    let changes = read(journal).map_err(UndoError::Log)?;
+    let mut rollback = Rollback::default();
+    for (change, _) in &changes {
+        match change {
+            Change::Owned(file) => rollback.owned.insert(*file, None),
+            Change::Closed(status) => rollback.owned.insert(status.identity, Some(*status)),
+            _ => None,
+        };
+    }
+    for (age, (change, data)) in changes.iter().rev().enumerate() {
+        let (path, result) = match change {
+            Change::Created(path) => (path, rollback.remove(path, age == 0)),
+            Change::Removed(path, status) => (path, rollback.recreate(path, status, data)),
+            Change::Truncated(path, status) => (path, rollback.refill(path, status, data)),
+            Change::Renamed { from, to, file } => (to, rollback.rename_back(from, to, *file)),
+            Change::Touched(path, status) => (path, rollback.reset(path, status)),
+            Change::Owned(_) | Change::Closed(_) => continue,
+        };
+        match result {
+            // The program's removal of its own files is not logged.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result.map_err(|source| UndoError::File {
+                path: path.into(),
+                source,
+            })?,
+        }
+    }
+    Ok(())
+}
+
+/// A directory entry. Logged paths contain no symbolic links, and none is followed, because a node could
+/// have planted it to redirect the rollback.
+struct Location<'a> {
+    directory: OwnedFd,
+    name: &'a OsStr,
+}
+
+impl<'a> Location<'a> {
+    fn of(path: &'a OsStr) -> io::Result<Self> {
+        let path = Path::new(path);
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = fs::openat2(CWD, parent, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+        Ok(Self { directory, name })
+    }
+
+    fn status(&self) -> io::Result<Status> {
+        let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+        Ok(Status::of(fs::statx(
+            &self.directory,
+            self.name,
+            AtFlags::SYMLINK_NOFOLLOW,
+            wanted,
+        )?))
+    }
+
+    fn open(&self, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        Ok(fs::openat(&self.directory, self.name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Sets the file's mode and modification time.
+    fn set_attributes(&self, status: &Status) -> io::Result<()> {
+        if self.status()?.mode != status.mode {
+            let file = self.open(OFlags::PATH)?;
+            let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+            fs::chmod(path, Mode::from_raw_mode(status.mode))?;
+        }
+        let times = Timestamps {
+            last_access: Timespec {
+                tv_sec: 0,
+                tv_nsec: fs::UTIME_OMIT,
+            },
+            last_modification: Timespec {
+                tv_sec: status.modified.0,
+                tv_nsec: status.modified.1.into(),
+            },
+        };
+        match fs::utimensat(&self.directory, self.name, &times, AtFlags::SYMLINK_NOFOLLOW) {
+            // Only a file's owner may set its times.
+            Ok(()) | Err(Errno::PERM) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+}
+
+/// Tells a lost program's files from those of other processes while its changes are undone.
+#[derive(Default)]
+struct Rollback {
+    /// The files that the program has made or changed, with their state when it closed them.
+    owned: HashMap<Identity, Option<Status>>,
+    /// Maps each file that was recreated from the log to the removed original.
+    originals: HashMap<Identity, Identity>,
+}
+
+impl Rollback {
+    /// Returns the identity under which the log knows a file.
+    fn logged(&self, status: &Status) -> Identity {
+        *self.originals.get(&status.identity).unwrap_or(&status.identity)
+    }
+
+    /// Fails unless `found` describes `file` as the program left it.
+    fn expect(&mut self, found: &Status, file: Identity) -> io::Result<()> {
+        let closed = self.owned.get_mut(&file).and_then(Option::take);
+        let is_unchanged =
+            closed.is_none_or(|left| (left.size, left.modified) == (found.size, found.modified));
+        match self.logged(found) == file && is_unchanged {
+            true => Ok(()),
+            false => Err(io::Error::other("another process has changed the file since")),
+        }
+    }
+
+    /// Removes a file that the program created. If that `is_last` in the log, the agent died before it could
+    /// log the file's identity.
+    fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
+        let location = Location::of(path)?;
+        let found = location.status()?;
+        let file = self.logged(&found);
+        if !is_last && !self.owned.contains_key(&file) {
+            return Ok(());
+        }
+        self.expect(&found, file)?;
+        let flags = match found.kind() {
+            FileType::Directory => AtFlags::REMOVEDIR,
+            _ => AtFlags::empty(),
+        };
+        match fs::unlinkat(&location.directory, location.name, flags) {
+            // Other programs have put their output there.
+            Ok(()) | Err(Errno::NOTEMPTY) => Ok(()),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    fn recreate(&mut self, path: &OsStr, status: &Status, data: &[u8]) -> io::Result<()> {
+        let location = Location::of(path)?;
+        if location.status().is_ok() {
+            return Ok(());
+        }
+        match status.kind() {
+            FileType::Directory => fs::mkdirat(&location.directory, location.name, Mode::RWXU)?,
+            FileType::Symlink => fs::symlinkat(data, &location.directory, location.name)?,
+            _ => location
+                .open(OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?
+                .write_all(data)?,
+        }
+        self.originals
+            .insert(location.status()?.identity, status.identity);
+        self.owned
+            .entry(status.identity)
+            .and_modify(|closed| *closed = None);
+        location.set_attributes(status)
+    }
+
+    fn refill(&mut self, path: &OsStr, status: &Status, data: &[u8]) -> io::Result<()> {
+        let location = Location::of(path)?;
+        self.expect(&location.status()?, status.identity)?;
+        location.open(OFlags::WRONLY | OFlags::TRUNC)?.write_all(data)?;
+        location.set_attributes(status)
+    }
+
+    fn rename_back(&mut self, from: &OsStr, to: &OsStr, file: Identity) -> io::Result<()> {
+        let (source, target) = (Location::of(from)?, Location::of(to)?);
+        if is_used_early(Path::new(to)) && self.owned.contains_key(&file) {
+            return Ok(());
+        }
+        let found = target.status()?;
+        if let Ok(unmoved) = source.status() {
+            return self.expect(&unmoved, file);
+        }
+        self.expect(&found, file)?;
+        Ok(fs::renameat(
+            &target.directory,
+            target.name,
+            &source.directory,
+            source.name,
+        )?)
+    }
+
+    fn reset(&mut self, path: &OsStr, status: &Status) -> io::Result<()> {
+        let location = Location::of(path)?;
+        self.expect(&location.status()?, status.identity)?;
+        location.set_attributes(status)
+    }
+}

@@ -1,0 +1,83 @@
+//! Counts the tokens that a program has taken from the job server of make, cargo or ninja.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::{AsFd, RawFd};
+use std::sync::atomic::Ordering::SeqCst;
+
+use afield_home_sys::process;
+use rustix::fs::{FileType, Mode, OFlags};
+
+use crate::Journal;
+use crate::journal::Word;
+use crate::streams::{FileId, file_id};
+
+/// The environment variables that name a job server, in order of precedence.
+const VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
+
+/// The pipe or FIFO from which a build's programs take one byte for each additional thread or process.
+#[derive(Debug)]
+pub struct JobServer {
+    /// The pipe's device and inode number.
+    pub id: FileId,
+    /// The FIFO's path, or that of the inherited write end in `/proc`.
+    path: String,
+}
+
+impl JobServer {
+    /// Finds the job server that this process has inherited.
+    pub fn inherited() -> Option<Self> {
+        let path = VARIABLES
+            .iter()
+            .find_map(|name| path_in(&std::env::var_os(name)?.to_string_lossy()))?;
+        let status = rustix::fs::stat(&path).ok()?;
+        let id = (status.st_dev, status.st_ino);
+        (FileType::from_raw_mode(status.st_mode) == FileType::Fifo).then_some(Self { id, path })
+    }
+
+    /// Writes back the tokens that a lost program held. The inherited descriptors must have their original
+    /// numbers.
+    pub fn return_tokens(&self, journal: &Journal) {
+        let held = (journal.word(Word::Tokens).swap(0, SeqCst) as i64).clamp(0, libc::PIPE_BUF as i64);
+        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        if let Ok(pipe) = rustix::fs::open(&self.path, flags, Mode::empty())
+            && file_id(pipe.as_fd()) == Some(self.id)
+        {
+            // If this fails, the build merely continues with less parallelism.
+            let _ = File::from(pipe).write(&vec![journal.get(Word::Token) as u8; held as usize]);
+        }
+    }
+}
+
+/// Returns a path of the job server that a value of `MAKEFLAGS` names.
+fn path_in(flags: &str) -> Option<String> {
+    let value = flags.rsplit(' ').find_map(|word| {
+        word.strip_prefix("--jobserver-auth=")
+            .or_else(|| word.strip_prefix("--jobserver-fds="))
+    })?;
+    if let Some(path) = value.strip_prefix("fifo:") {
+        return Some(path.to_owned());
+    }
+    let (read, write) = value.split_once(',')?;
+    // make closes the descriptors for most recipes, and their numbers may have been reused.
+    let id = |number: &str| {
+        let number: RawFd = number.parse().ok().filter(|&number| process::is_open(number))?;
+        file_id(process::borrow(number))
+    };
+    (id(read)? == id(write)?).then(|| format!("/proc/self/fd/{write}"))
+}
+
+impl Journal {
+    /// Records that the program has read `tokens` from its job server.
+    pub fn took_tokens(&self, tokens: &[u8]) {
+        if let Some(&token) = tokens.first() {
+            self.set(Word::Token, token.into());
+            self.word(Word::Tokens).fetch_add(tokens.len() as u64, SeqCst);
+        }
+    }
+
+    /// Records that the program has written `count` tokens to its job server.
+    pub fn gave_tokens(&self, count: usize) {
+        self.word(Word::Tokens).fetch_sub(count as u64, SeqCst);
+    }
+}

@@ -1,0 +1,240 @@
+//! Records the data that passes through a program's inherited descriptors, and replays it in a rerun.
+//!
+//! A rerun reads the recorded input first. Its output is compared with the record and dropped until it gets
+//! further than the lost run. A stream is identified by inode and direction, so duplicates and `/dev/stdout`
+//! count as the same one.
+
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+use crate::journal::{STREAMS_START, Word};
+use crate::{Journal, Severity};
+
+/// Maximum number of streams recorded for one program.
+pub(crate) const STREAMS_MAX: usize = 6;
+
+/// Number of bytes recorded for one stream. Further ones are only counted.
+pub(crate) const STREAM_BYTES: usize = 32 << 20;
+
+/// The device and inode number of a file.
+pub type FileId = (u64, u64);
+
+/// Returns the device and inode number of an open file.
+pub fn file_id(file: BorrowedFd<'_>) -> Option<FileId> {
+    rustix::fs::fstat(file)
+        .ok()
+        .map(|status| (status.st_dev, status.st_ino))
+}
+
+/// What a program uses an inherited descriptor for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// Reading from a pipe.
+    Input = 1,
+    /// Writing data, which a rerun must repeat exactly.
+    Data,
+    /// Writing messages for people. If a rerun prints others, they are shown too.
+    Messages,
+}
+
+/// The indices of one stream's counters.
+#[derive(Clone, Copy)]
+enum Field {
+    /// The stream's `Role`, or 0 if the slot is free.
+    Role,
+    Device,
+    Inode,
+    /// Number of bytes that the current run has read or written.
+    Position,
+    /// Number of bytes that earlier runs have read or written.
+    Replay,
+    /// Number of transfers that the agent has begun but not recorded.
+    Unrecorded,
+    Count,
+}
+
+/// The record of one inherited pipe, terminal, socket or file, in one direction.
+#[derive(Debug, Clone, Copy)]
+pub struct Stream<'a> {
+    journal: &'a Journal,
+    index: usize,
+}
+
+impl Journal {
+    pub(crate) fn streams(&self) -> impl Iterator<Item = Stream<'_>> {
+        (0..STREAMS_MAX).map(|index| Stream { journal: self, index })
+    }
+
+    /// Starts recording a stream, unless it is known already or there are too many. Call before the program
+    /// starts.
+    pub fn add_stream(&self, id: FileId, role: Role) {
+        if self.stream(id, role == Role::Input).is_none()
+            && let Some(free) = self.streams().find(|stream| stream.get(Field::Role) == 0)
+        {
+            for (field, value) in [
+                (Field::Role, role as u64),
+                (Field::Device, id.0),
+                (Field::Inode, id.1),
+            ] {
+                free.field(field).store(value, SeqCst);
+            }
+        }
+    }
+
+    /// Returns the record of the input from, or the output to, a file.
+    pub fn stream(&self, id: FileId, is_input: bool) -> Option<Stream<'_>> {
+        self.streams().find(|stream| {
+            (stream.get(Field::Device), stream.get(Field::Inode)) == id && stream.is(Role::Input) == is_input
+        })
+    }
+
+    /// Returns whether the current run has yet to catch up with the input or output of a lost one. Until
+    /// then it cannot run natively, because only deputies replay.
+    pub fn is_replaying(&self) -> bool {
+        self.streams().any(|stream| stream.outstanding() > 0)
+    }
+
+    /// Returns whether a rerun that has ended wrote other data than the lost run had delivered, or less.
+    pub fn has_diverged(&self) -> bool {
+        let is_short = |stream: Stream<'_>| stream.is_strict() && stream.outstanding() > 0;
+        self.get(Word::Diverged) != 0 || self.streams().any(is_short)
+    }
+
+    /// Rules out a rerun if the agent died between a transfer and recording it.
+    pub fn check_transfers(&self) {
+        for stream in self.streams().filter(|stream| stream.get(Field::Unrecorded) > 0) {
+            stream.rule_out("an unknown amount of");
+        }
+    }
+}
+
+impl<'a> Stream<'a> {
+    fn field(self, field: Field) -> &'a AtomicU64 {
+        let first = Word::Streams as usize + self.index * Field::Count as usize;
+        &self.journal.memory.words()[first + field as usize]
+    }
+
+    fn get(self, field: Field) -> u64 {
+        self.field(field).load(SeqCst)
+    }
+
+    fn is(self, role: Role) -> bool {
+        self.get(Field::Role) == role as u64
+    }
+
+    /// Returns whether a rerun fails if it does not repeat this output.
+    fn is_strict(self) -> bool {
+        self.is(Role::Data) && self.journal.get(Word::Retries) == 0
+    }
+
+    fn rule_out(self, amount: &str) {
+        match self.is(Role::Input) {
+            true => self
+                .journal
+                .rule_out(Severity::Final, &format!("it has consumed {amount} input")),
+            false => self
+                .journal
+                .rule_out(Severity::Noticeable, &format!("it has written {amount} output")),
+        }
+    }
+
+    /// Returns the offset in shared memory and the length of the part of a range that is stored.
+    fn stored(self, position: u64, length: usize) -> (usize, usize) {
+        let position = (position as usize).min(STREAM_BYTES);
+        let offset = STREAMS_START + self.index * STREAM_BYTES + position;
+        (offset, length.min(STREAM_BYTES - position))
+    }
+
+    /// Returns how many bytes of earlier runs the current one has yet to read or write again.
+    pub fn outstanding(self) -> usize {
+        self.get(Field::Replay).saturating_sub(self.get(Field::Position)) as usize
+    }
+
+    /// Records data that home's kernel has just transferred.
+    pub fn record(self, data: &[u8]) {
+        let position = self.field(Field::Position).fetch_add(data.len() as u64, SeqCst);
+        let (offset, length) = self.stored(position, data.len());
+        if self.journal.is_reversible() || self.journal.get(Word::RetriesLeft) > 0 {
+            self.journal.memory.put(offset, &data[..length]);
+        }
+        if length < data.len() {
+            self.rule_out(&format!("more than {} MiB of", STREAM_BYTES >> 20));
+        }
+    }
+
+    /// Advances over at most `length` bytes of earlier runs. Returns their number and those that are stored.
+    pub fn replay(self, length: usize) -> (usize, Vec<u8>) {
+        let end = self.get(Field::Replay);
+        let count = |position: u64| end.saturating_sub(position).min(length as u64);
+        let advance = |position| Some(position + count(position));
+        let (Ok(position) | Err(position)) =
+            self.field(Field::Position).fetch_update(SeqCst, SeqCst, advance);
+        let count = count(position) as usize;
+        let (offset, length) = self.stored(position, count);
+        (count, self.journal.memory.get(offset, length))
+    }
+
+    /// Returns how many bytes at the start of `data` an earlier run has delivered. Returns `None` if the
+    /// write must fail, because the reader has received other data.
+    pub fn skip_delivered(self, data: &[u8]) -> Option<usize> {
+        if self.is_strict() && self.journal.get(Word::Diverged) != 0 {
+            return None;
+        }
+        let (count, delivered) = self.replay(data.len());
+        if data.starts_with(&delivered) {
+            return Some(count);
+        }
+        if self.is_strict() {
+            self.journal.set(Word::Diverged, 1);
+            self.journal
+                .rule_out(Severity::Final, "its output differs from run to run");
+            return None;
+        }
+        self.field(Field::Replay).store(0, SeqCst);
+        self.field(Field::Position).fetch_sub(count as u64, SeqCst);
+        Some(0)
+    }
+
+    pub(crate) fn rewind(self) {
+        let position = self.field(Field::Position).swap(0, SeqCst);
+        self.field(Field::Replay).fetch_max(position, SeqCst);
+        self.field(Field::Unrecorded).store(0, SeqCst);
+    }
+}
+
+/// Records the transfers that the agent makes on a stream for read-ahead or write-behind. The default
+/// records nothing.
+#[derive(Debug, Default)]
+pub struct Tap(Option<(Arc<Journal>, usize)>);
+
+impl Tap {
+    /// Creates the tap for reads from, or writes to, `file`.
+    pub fn new(journal: &Arc<Journal>, file: BorrowedFd<'_>, is_input: bool) -> Self {
+        let stream = file_id(file).and_then(|id| journal.stream(id, is_input));
+        if stream.is_none() {
+            journal.rule_out(Severity::Noticeable, "it has used a connection or pipe");
+        }
+        Self(stream.map(|stream| (Arc::clone(journal), stream.index)))
+    }
+
+    /// Runs `transfer`, which reads into or writes from `buffer`, and records as many bytes as it returns.
+    pub fn pass<B: AsRef<[u8]>, E>(
+        &self,
+        mut buffer: B,
+        transfer: impl FnOnce(&mut B) -> Result<usize, E>,
+    ) -> Result<usize, E> {
+        let Some((journal, index)) = &self.0 else {
+            return transfer(&mut buffer);
+        };
+        let stream = Stream {
+            journal,
+            index: *index,
+        };
+        stream.field(Field::Unrecorded).fetch_add(1, SeqCst);
+        let result = transfer(&mut buffer).inspect(|&count| stream.record(&buffer.as_ref()[..count]));
+        stream.field(Field::Unrecorded).fetch_sub(1, SeqCst);
+        result
+    }
+}
