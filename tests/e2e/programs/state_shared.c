@@ -181,6 +181,26 @@ PROBE(MAPPED_MEMORY_FILE__sealed) {
     print_rest("end", fd);
 }
 
+// The unmodified pages of a private mapping follow the file.
+static void map_privately(int fd, int also_shared) {
+    MUST(ftruncate(fd, 8192));
+    volatile char *private = mmap(NULL, 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
+    if (also_shared) MUST((long)mmap(NULL, 8192, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0));
+    private[4096] = private[0] + 'p';
+    move_here();
+    MUST(pwrite(fd, "a", 1, 0));
+    MUST(pwrite(fd, "b", 1, 4096));
+    printf("%d %d\n", private[0], private[4096]);
+}
+
+PROBE(MAPPED_MEMORY_FILE__private) { map_privately(MUST(memfd_create("probe", 0)), 1); }
+
+PROBE(REMOVED_FILE__private) {
+    int fd = MUST(open("private", O_RDWR | O_CREAT, 0600));
+    MUST(unlink("private"));
+    map_privately(fd, 0);
+}
+
 PROBE(LOCKED_MEMORY_FILE) {
     int fd = sized(memfd_create("probe", 0));
     MUST(flock(fd, LOCK_EX));

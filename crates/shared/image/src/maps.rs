@@ -134,6 +134,26 @@ impl Mapping {
         )
     }
 
+    /// Returns whether this is a shared mapping of the whole file range that `other` maps.
+    pub(crate) fn shares_range_of(&self, other: &Self) -> bool {
+        let (
+            Content::File {
+                file,
+                offset,
+                shared: true,
+            },
+            Content::File {
+                file: other_file,
+                offset: start,
+                ..
+            },
+        ) = (&self.content, &other.content)
+        else {
+            return false;
+        };
+        file == other_file && offset <= start && start + other.span.length() <= offset + self.span.length()
+    }
+
     /// Returns whether the mapping is provided by the kernel, like the vDSO.
     pub fn is_kernel(&self) -> bool {
         matches!(self.content, Content::Kernel { .. })

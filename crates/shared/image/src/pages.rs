@@ -124,8 +124,12 @@ pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
         _ => false,
     };
+    // Copying the unmodified pages of a private mapping would hide later stores through a shared one.
+    let is_also_shared = |mapping: &Mapping| {
+        mapping.is_private() && image.mappings.iter().any(|other| other.shares_range_of(mapping))
+    };
     let wanted = image.mappings.iter().rev().filter_map(|mapping| {
-        let all = is_memory(mapping) || mapping.flags & flags::COPIED != 0;
+        let all = is_memory(mapping) && !is_also_shared(mapping) || mapping.flags & flags::COPIED != 0;
         let travels = (mapping.is_private() || all) && mapping.flags & flags::DROPPABLE == 0;
         travels.then_some(ScanRange {
             span: mapping.span,

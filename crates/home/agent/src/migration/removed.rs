@@ -73,6 +73,17 @@ impl Session {
     }
 }
 
+/// Looks for an unlinked, mapped file among the descriptors of process `pid`.
+fn find_open(pid: u32, file: &afield_image::MappedFile) -> Option<OwnedFd> {
+    let shown = [&file.path[..], b" (deleted)"].concat();
+    afield_link::open_files::links(pid as i32)
+        .ok()?
+        .into_iter()
+        .filter(|(_, link)| *link == shown)
+        .filter_map(|(number, _)| open_path(format!("/proc/{pid}/fd/{number}")))
+        .find(|open| rustix::fs::fstat(open).is_ok_and(|status| status.st_ino == file.inode))
+}
+
 /// Temporary names by which the target node opens unlinked files during one migration. Dropping this removes
 /// them.
 pub(super) struct Aliases {
@@ -100,6 +111,12 @@ impl Aliases {
             file.path = self
                 .path_to(executable)
                 .map_err(|why| format!("it executes {why}"))?;
+        }
+        // A copy would not reflect what the process writes through a descriptor.
+        for file in image.files.iter_mut().filter(|file| file.deleted && !file.memory) {
+            if let Some(path) = find_open(pid, file).and_then(|open| self.path_to(open).ok()) {
+                (file.path, file.deleted) = (path, false);
+            }
         }
         image
             .copy_removed_files(pid as i32)
