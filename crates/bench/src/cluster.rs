@@ -7,6 +7,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use afield_proto::runtime::RuntimeDir;
@@ -81,7 +82,9 @@ impl Cluster {
 
     /// Creates a home without nodes.
     pub fn without_nodes(line: LinkProfile) -> Result<Self, Failure> {
-        let place = std::env::temp_dir().join(format!("afield-bench-far-{}", std::process::id()));
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let place = std::env::temp_dir().join(format!("afield-bench-far-{}-{number}", std::process::id()));
         fs::create_dir_all(place.join("home")).map_err(Failure::workload_command)?;
         Ok(Self {
             line,
@@ -112,6 +115,16 @@ impl Cluster {
         self.nodes.push([relay, node]);
         let trust = side_command(place, "home", &["trust", "add", name, &relayed, &node_key])?;
         output_of(trust).map(drop)
+    }
+
+    /// Drains the first node, and waits until it has exited.
+    pub fn drain(&self) -> Result<(), Failure> {
+        output_of(side_command(
+            &self.directory,
+            NAME,
+            &["node", "drain", "--timeout", "600"],
+        )?)
+        .map(drop)
     }
 
     /// Sets the environment of `command` so that it uses this cluster's home.

@@ -78,7 +78,7 @@ pub trait Configuration {
                   requests requests-recv requests-threads accept send receive ping1 ping4k ping64k, and of\n\
                   the link alone link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
-                  status grep cold-tree cold-walk print input read fill random storm), rpc, messages, move, spread.\n\n\
+                  status grep cold-tree cold-walk print input read fill random storm), rpc, messages, move, drain, spread.\n\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -164,9 +164,11 @@ pub enum Name {
     Rpc,
     /// Messages and locks against a ping-pong and redis (only if named)
     Messages,
-    /// Move of an idle or writing process of 16 MiB to 1 GiB between nodes, against a plain copy (only if
-    /// named)
+    /// Move of an idle or writing process of 16 MiB to 1 GiB to a node and home, against a plain copy
+    /// (only if named)
     Move,
+    /// Drain of a node with 20 writing guests of 60 MiB, against a plain copy (only if named)
+    Drain,
     /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
     /// icecc; also syscall overhead at home (only if named)
     Spread,
@@ -276,7 +278,7 @@ impl Name {
     fn is_special(self) -> bool {
         matches!(
             self,
-            Self::Rpc | Self::Messages | Self::Move | Self::Spread | Self::Files
+            Self::Rpc | Self::Messages | Self::Move | Self::Drain | Self::Spread | Self::Files
         ) || Self::FILES.contains(&self)
     }
 
@@ -308,7 +310,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     let can_be_far = names.iter().all(|name| {
         Name::FILES.contains(name)
             || name.has_sockets()
-            || matches!(name, Name::Move | Name::Spread | Name::Messages)
+            || matches!(name, Name::Move | Name::Drain | Name::Spread | Name::Messages)
     });
     if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
         return Err(Failure::workload_command(
@@ -356,6 +358,18 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     for name in names {
         if name == Name::Messages {
             messages::bench(configuration, options.runs, options.json)?;
+            continue;
+        }
+        if name == Name::Drain {
+            let near = LinkProfile {
+                delay: Duration::ZERO,
+                rate: None,
+            };
+            migration::drain(
+                far.as_ref().map_or(near, |far| far.line),
+                options.runs,
+                options.json,
+            )?;
             continue;
         }
         if name == Name::Move {

@@ -1,8 +1,8 @@
 //! Benchmarks the downtime and total duration of a process move, against a plain copy of as many bytes over
 //! the same link.
 //!
-//! Processes move from a node behind a delaying relay to a node embedded at home, so their memory crosses the
-//! link once.
+//! Processes move from a node behind a delaying relay to home, or to a node embedded there, so their memory
+//! crosses the link once. A drain moves many of them home at the same time.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};
@@ -13,7 +13,7 @@ use afield_proto::place::Place;
 use serde::Serialize;
 
 use crate::cluster::{self, Cluster};
-use crate::{Failure, afield, command, own_program};
+use crate::{Failure, LinkProfile, afield, command, own_program};
 
 /// Memory sizes of the moved processes, in MiB.
 const SIZES: [u32; 3] = [16, 256, 1024];
@@ -28,6 +28,7 @@ const PAGE_BYTES: usize = 4096;
 struct Figure {
     mebibytes: u32,
     writes: bool,
+    to: &'static str,
     pause_ns: u64,
     total_ns: u64,
     copy_ns: u64,
@@ -96,8 +97,8 @@ pub fn bench(far: &Cluster, runs: u32, json: bool) -> Result<(), Failure> {
     let mut output = io::stdout();
     if !json {
         let head = format!(
-            "{:>8} {:<8} {:>9} {:>9} {:>9} {:>10}\n",
-            "memory", "", "pause", "total", "copy", "total/copy"
+            "{:>8} {:<8} {:<8} {:>9} {:>9} {:>9} {:>10}\n",
+            "memory", "", "to", "pause", "total", "copy", "total/copy"
         );
         output
             .write_all(head.as_bytes())
@@ -105,13 +106,18 @@ pub fn bench(far: &Cluster, runs: u32, json: bool) -> Result<(), Failure> {
     }
     let mut figures = Vec::new();
     for mebibytes in SIZES {
-        for writes in [false, true] {
-            let figure = measure(far, (mebibytes, writes), runs)?;
+        for (writes, to) in [
+            (false, "embedded"),
+            (true, "embedded"),
+            (false, "home"),
+            (true, "home"),
+        ] {
+            let figure = measure(far, (mebibytes, writes), to, runs)?;
             if !json {
                 let ms = |ns: u64| format!("{:.0} ms", ns as f64 / 1e6);
                 writeln!(
                     output,
-                    "{:>4} MiB {:<8} {:>9} {:>9} {:>9} {:>10.2}",
+                    "{:>4} MiB {:<8} {to:<8} {:>9} {:>9} {:>9} {:>10.2}",
                     mebibytes,
                     if writes { "written" } else { "idle" },
                     ms(figure.pause_ns),
@@ -131,29 +137,70 @@ pub fn bench(far: &Cluster, runs: u32, json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn measure(far: &Cluster, (mebibytes, writes): (u32, bool), runs: u32) -> Result<Figure, Failure> {
+fn measure(
+    far: &Cluster,
+    (mebibytes, writes): (u32, bool),
+    to: &'static str,
+    runs: u32,
+) -> Result<Figure, Failure> {
     let [mut pauses, mut totals, mut copies] = [const { Vec::new() }; 3];
     for _ in 0..runs {
         let held = MovedProcess::start(far, mebibytes, writes)?;
         let copied =
             cluster::copy(u64::from(mebibytes) << 20, far.line, None).map_err(Failure::workload_command)?;
         let begun = Instant::now();
-        let target = (Some(Place::Embedded), "embedded");
+        let target = ((to != "home").then_some(Place::Embedded), to);
         let moved = client::move_to(&far.runtime(), held.0.id(), target, false, |_| ())
             .map_err(Failure::workload_command)?;
         totals.push(begun.elapsed().as_nanos() as u64);
         pauses.push(moved.pause.as_nanos() as u64);
         copies.push(copied as u64);
     }
-    let median = |mut values: Vec<u64>| {
-        values.sort_unstable();
-        values.get(values.len() / 2).copied().unwrap_or(0)
-    };
+
     Ok(Figure {
         mebibytes,
         writes,
+        to,
         pause_ns: median(pauses),
         total_ns: median(totals),
         copy_ns: median(copies),
     })
+}
+
+/// Measures how long a node with many writing guests takes to drain, and prints the result.
+pub fn drain(line: LinkProfile, runs: u32, json: bool) -> Result<(), Failure> {
+    const GUESTS: u32 = 20;
+    const MEBIBYTES: u32 = 60;
+    let (mut totals, mut copies, mut lost) = (Vec::new(), Vec::new(), 0);
+    for _ in 0..runs {
+        let copied = cluster::copy(u64::from(GUESTS * MEBIBYTES) << 20, line, None);
+        copies.push(copied.map_err(Failure::workload_command)? as u64);
+        let far = Cluster::new(line)?;
+        let guests = (0..GUESTS).map(|_| MovedProcess::start(&far, MEBIBYTES, true));
+        let guests = guests.collect::<Result<Vec<_>, _>>()?;
+        let begun = Instant::now();
+        far.drain()?;
+        totals.push(begun.elapsed().as_nanos() as u64);
+        for mut guest in guests {
+            lost += u32::from(!matches!(guest.0.try_wait(), Ok(None)));
+        }
+    }
+    let (total, copy) = (median(totals), median(copies));
+    let text = match json {
+        true => serde_json::json!([{
+            "guests": GUESTS, "mebibytes": MEBIBYTES, "lost": lost, "total_ns": total, "copy_ns": copy,
+        }])
+        .to_string(),
+        false => format!(
+            "drain of {GUESTS} guests of {MEBIBYTES} MiB: {:.1} s, plain copy {:.1} s, {lost} lost",
+            total as f64 / 1e9,
+            copy as f64 / 1e9
+        ),
+    };
+    writeln!(io::stdout(), "{text}").map_err(Failure::workload_command)
+}
+
+fn median(mut values: Vec<u64>) -> u64 {
+    values.sort_unstable();
+    values.get(values.len() / 2).copied().unwrap_or(0)
 }

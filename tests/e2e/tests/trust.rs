@@ -290,15 +290,11 @@ fn memory(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("memory=80M {key}\n"));
     run(arena, "exec perl -e '$x = \"x\" x 20_000_000; sleep 1; exit 9'").expect_exit(9);
-    // Each process alone is within the limit; together they exceed it, and the larger is killed.
-    let script = "perl -e '$x = \"x\" x 30_000_000; sleep 1000' & perl -e '$x = \"x\" x 20_000_000; sleep 5' & wait %1; echo $?; wait %2; echo $?";
-    let outcome = run(arena, script);
-    assert_eq!(outcome.output(), "137\n0\n", "{}", outcome.message());
-    assert!(
-        outcome.message().contains("guests are limited to 80 MiB"),
-        "{}",
-        outcome.message()
-    );
+    // Each process alone is within the limit; together they exceed it, and the larger moves home.
+    let script = "mkfifo go; perl -e '$x = \"x\" x 30_000_000; <STDIN>' < go & perl -e '$x = \"x\" x 20_000_000; sleep 5' > go; wait $!";
+    run(arena, script).expect_exit(0);
+    let log = arena.run(&arena.afield(&["log"])).output();
+    assert!(log.contains("is short of memory"), "{log}");
 }
 
 fn asked(arena: &mut Arena) {

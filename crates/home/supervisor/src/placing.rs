@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use afield_link::control::Availability;
 use afield_link::machine::Cpus;
 use afield_proto::messages::{Capacity, RemoteUsage};
+use afield_sched::memory::reserve_bytes;
 use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, RunUsage, Site, Ticket};
 
 /// The round-trip time to a node that program placement assumes until one is measured.
@@ -172,6 +173,7 @@ impl Placer {
         self.external_load += (others - self.external_load) * 0.5;
         let home = Load {
             busy: self.external_load,
+            memory_free: spare_memory(),
             ..self.home
         };
         self.planner.record_load(Site::Home, home, self.began.elapsed());
@@ -284,7 +286,9 @@ fn node_load(state: &Capacity, taken: f64) -> Load {
     Load {
         cpus: reported.cpus,
         busy: reported.taken_by_others() + (reported.used - taken).max(0.0),
-        memory_free: reported.memory_free,
+        memory_free: reported
+            .memory_free
+            .saturating_sub(reserve_bytes(reported.memory_total)),
         // Relative to home, whose speed is 1.
         speed: reported.speed / state.home_speed,
         cpu_fraction: reported.part,
@@ -298,11 +302,17 @@ fn load(cpus: u32, round_trip: Duration) -> Load {
     Load {
         cpus,
         busy: 0.0,
-        memory_free: u64::MAX,
+        memory_free: spare_memory(),
         speed: 1.0,
         cpu_fraction: 1.0,
         round_trip,
         rate: None,
         closed: false,
     }
+}
+
+/// Returns the memory that home can give to new programs without coming under pressure.
+fn spare_memory() -> u64 {
+    let (total, free) = afield_link::machine::memory();
+    free.saturating_sub(reserve_bytes(total))
 }

@@ -61,6 +61,8 @@ pub enum PlacementReason {
     Pinned,
     /// No node exists or has free capacity.
     NoCapacity,
+    /// Home has less free memory than the program needed in earlier runs.
+    Memory,
     /// The program spawns others, which can be distributed to nodes only if it stays at home.
     Executes,
     /// The choice was based on expected completion times.
@@ -77,6 +79,7 @@ impl fmt::Display for PlacementReason {
         match self {
             Self::Pinned => formatter.write_str("set by the configuration"),
             Self::NoCapacity => formatter.write_str("no node has free capacity"),
+            Self::Memory => formatter.write_str("home has too little free memory"),
             Self::Executes => formatter.write_str("it executes other programs, which can be spread"),
             Self::Soonest { home, node } => write!(
                 formatter,
@@ -479,6 +482,9 @@ impl Planner {
         let home_speed = self.home.speed();
         let usual = self.usual_busy();
         let cpu = self.profiles.required_cpu(program);
+        let home_memory = self.home.report.map_or(u64::MAX, |(load, _)| load.memory_free);
+        // Sharing a CPU costs less than swapping.
+        let must_leave = home_memory.saturating_sub(self.home.recent_memory) < estimate.memory;
         let mut best: Option<(f64, u32)> = None;
         for (number, machine) in self.nodes.iter().enumerate() {
             let Some((load, _)) = &machine.report else {
@@ -486,11 +492,16 @@ impl Planner {
             };
             let idle_cpus = machine.idle_cpus(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed || machine.cpu < cpu || idle_cpus < FREE_CPU_MIN || memory < estimate.memory {
+            if load.closed
+                || machine.cpu < cpu
+                || idle_cpus < FREE_CPU_MIN && !must_leave
+                || memory < estimate.memory
+            {
                 continue;
             }
             let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
-            let compute = compute_seconds(estimate.cpu, home_speed, load) / idle_cpus.min(1.0);
+            let compute =
+                compute_seconds(estimate.cpu, home_speed, load) / idle_cpus.clamp(FREE_CPU_MIN, 1.0);
             // Penalize busy machines, whose CPUs share caches and memory. Add jitter so that different homes
             // do not all choose the same node.
             let crowded = 0.05 * (1.0 - idle_cpus / f64::from(load.cpus.max(1)));
@@ -508,6 +519,9 @@ impl Planner {
         let site = Site::Node(NodeId(node));
         if is_sent {
             return (site, PlacementReason::Pinned);
+        }
+        if must_leave {
+            return (site, PlacementReason::Memory);
         }
         let home_seconds = estimate.cpu.as_secs_f64() * self.home.contention_if_added(now) / self.home.part();
         let why = PlacementReason::Soonest {

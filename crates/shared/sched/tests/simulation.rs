@@ -133,7 +133,7 @@ impl Simulation {
             cpus: 1,
             // Nothing runs at home in this simulation: jobs wait for a free node.
             busy: 1e6,
-            memory_free: 0,
+            memory_free: 1 << 50,
             speed: 1.0,
             cpu_fraction: 1.0,
             round_trip: Duration::ZERO,

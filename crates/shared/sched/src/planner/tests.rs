@@ -251,3 +251,21 @@ fn a_chatty_program_comes_home_and_gets_another_try() {
     }
     assert!((20..200).contains(&home), "{home}");
 }
+
+#[test]
+fn a_program_that_does_not_fit_at_home_goes_to_a_busy_node() {
+    for (memory_free, leaves) in [(8 << 30, false), (50 << 20, true)] {
+        let (mut planner, node) = planner(Pins::default());
+        planner.record_load(Site::Node(node), load(4, 4.0), Duration::ZERO);
+        planner.record_load(
+            Site::Home,
+            Load {
+                memory_free,
+                ..load(2, 0.0)
+            },
+            Duration::ZERO,
+        );
+        let site = planner.place(program("compiler b"), Duration::ZERO).site;
+        assert_eq!(site == Site::Node(node), leaves);
+    }
+}
