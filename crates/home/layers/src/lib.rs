@@ -4,8 +4,11 @@
 //! that adds it to a chain at its level if the view asks for it.
 
 mod audit;
+mod encrypt;
 mod hide;
 mod read_only;
+mod scratch;
+mod tree;
 
 use std::io;
 use std::path::Path;
@@ -35,6 +38,8 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     }
     let mut chain = Chain::default();
     audit::register(&mut chain, view)?;
+    encrypt::register(&mut chain, view);
+    scratch::register(&mut chain, view)?;
     in_use.push((view.clone(), chain.downgrade()));
     Ok(chain)
 }

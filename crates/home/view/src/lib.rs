@@ -50,6 +50,8 @@ pub struct Scratch {
     pub roots: Vec<PathBuf>,
     /// The directory that stores the changes.
     pub store: PathBuf,
+    /// The trees in which a job may change other users' files as if they were its own.
+    pub writable: Vec<PathBuf>,
 }
 
 /// A directory that holds ciphertext at home and plaintext inside the job.

@@ -1,0 +1,182 @@
+//! Maintains the extra files of an encrypted directory: its IV, and a sidecar for each long name.
+
+use std::ffi::{CStr, CString};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use afield_export::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
+use afield_gocryptfs::contents::Storage;
+use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, new_iv, sidecar_of};
+use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::Inode;
+use super::handle::Ciphertext;
+use crate::tree::lock;
+
+/// Buffer size that holds an IV or an encrypted name.
+const SMALL_FILE_BYTES: usize = 512;
+
+/// Maximum number of long names per directory for which change notifications are translated.
+const LONG_NAMES_MAX: usize = 1 << 16;
+
+fn is_dot(name: &CStr) -> bool {
+    matches!(name.to_bytes(), b"." | b"..")
+}
+
+/// Runs `work` with the service's credentials. If that fails with `EACCES`, runs it again while the owner of
+/// `file` has all permissions.
+pub(super) fn as_owner<T>(next: Next<'_>, file: &File, work: impl Fn() -> Result<T>) -> Result<T> {
+    next.as_service(|| match work() {
+        Err(Errno::ACCESS) => {
+            let mode = Mode::from_raw_mode(next.stat(file)?.stx_mode.into());
+            next.set_attribute(file, Attribute::Mode(mode | Mode::RWXU))
+                .map_err(|_| Errno::ACCESS)?;
+            let result = work();
+            next.set_attribute(file, Attribute::Mode(mode))?;
+            result
+        }
+        result => result,
+    })
+}
+
+fn read_small(next: Next<'_>, entry: &Entry<'_>) -> Result<Vec<u8>> {
+    let open = next.as_service(|| next.open(&next.lookup(entry)?, OFlags::RDONLY | OFlags::NONBLOCK))?;
+    let mut bytes = vec![0; SMALL_FILE_BYTES];
+    let length = Ciphertext(open.as_fd()).read(&mut bytes, 0)?;
+    bytes.truncate(length);
+    Ok(bytes)
+}
+
+fn write_small(next: Next<'_>, entry: &Entry<'_>, bytes: &[u8]) -> Result<()> {
+    let mode = Mode::from_raw_mode(0o444);
+    let (file, open) = next.create(entry, OFlags::WRONLY, mode)?;
+    // Undoes the umask. A file system without modes may refuse.
+    let _ = next.set_attribute(&file, Attribute::Mode(mode));
+    Ciphertext(open.as_fd()).write(bytes, 0).inspect_err(|_| {
+        let _ = next.remove(entry, AtFlags::empty());
+    })
+}
+
+/// Creates an encrypted directory with a new IV.
+pub(super) fn create(next: Next<'_>, stored: &Entry<'_>, mode: Mode) -> Result<()> {
+    let iv = new_iv()?;
+    next.make(stored, NewFile::Directory(mode))?;
+    let directory = next.lookup(stored)?;
+    as_owner(next, &directory, || {
+        write_small(next, &Entry::new(&directory, IV_FILE), &iv)
+    })
+    .inspect_err(|_| {
+        let _ = next.remove(stored, AtFlags::REMOVEDIR);
+    })
+}
+
+/// Runs `operation`, which removes or replaces `stored`. If that is a directory that holds only its IV, the
+/// IV is removed for a second attempt.
+pub(super) fn replace(next: Next<'_>, stored: &Entry<'_>, operation: impl Fn() -> Result<()>) -> Result<()> {
+    match operation() {
+        Err(Errno::NOTEMPTY | Errno::EXIST) => {}
+        result => return result,
+    }
+    let directory = next.lookup(stored)?;
+    let iv_file = Entry::new(&directory, IV_FILE);
+    let iv = as_owner(next, &directory, || {
+        if !next
+            .entries(&directory)?
+            .iter()
+            .all(|entry| is_dot(&entry.name) || *entry.name == *IV_FILE)
+        {
+            return Err(Errno::NOTEMPTY);
+        }
+        let iv = read_small(next, &iv_file)?;
+        next.remove(&iv_file, AtFlags::empty()).map(|()| iv)
+    })?;
+    operation()
+        .or_else(|errno| as_owner(next, &directory, || write_small(next, &iv_file, &iv)).and(Err(errno)))
+}
+
+impl Inode {
+    fn iv(&self, next: Next<'_>) -> Result<&DirectoryIv> {
+        if let Some(iv) = self.iv.get() {
+            return Ok(iv);
+        }
+        let bytes = match read_small(next, &Entry::new(&self.stored, IV_FILE)) {
+            Err(Errno::NOENT) if next.stat(&self.stored)?.stx_nlink > 0 => return Err(Errno::IO),
+            bytes => bytes?,
+        };
+        let iv = bytes.try_into().map_err(|_| Errno::IO)?;
+        Ok(self.iv.get_or_init(|| iv))
+    }
+
+    /// Encrypts the name of an entry of this directory.
+    pub(super) fn stored_name(&self, next: Next<'_>, name: &CStr) -> Result<StoredName> {
+        let stored = self.cipher.encrypt_name(name, self.iv(next)?)?;
+        let mut long_names = lock(&self.long_names);
+        if stored.sidecar.is_some() && long_names.len() < LONG_NAMES_MAX {
+            long_names.insert(stored.entry.as_bytes().to_vec(), name.to_owned());
+        }
+        Ok(stored)
+    }
+
+    /// Runs `operation`, which may create or remove the encrypted entry for `name`. A long name's sidecar is
+    /// created before and removed after, so that it exists whenever the entry does.
+    pub(super) fn change<T>(
+        &self,
+        next: Next<'_>,
+        name: &CStr,
+        operation: impl FnOnce(&Entry<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let stored = self.stored_name(next, name)?;
+        let entry = Entry::new(&self.stored, &stored.entry);
+        let Some((sidecar, text)) = &stored.sidecar else {
+            return operation(&entry);
+        };
+        let sidecar = Entry::new(&self.stored, sidecar);
+        let remove_unused = || {
+            let is_unused = matches!(next.stat_entry(&entry), Err(Errno::NOENT));
+            if is_unused {
+                let _ = next.as_service(|| next.remove(&sidecar, AtFlags::empty()));
+            }
+            is_unused
+        };
+        if remove_unused() {
+            write_small(next, &sidecar, text.as_bytes())?;
+        }
+        let result = operation(&entry);
+        remove_unused();
+        result
+    }
+
+    /// Lists this directory with decrypted names. Like gocryptfs, it omits what is not an encrypted name.
+    pub(super) fn list(&self, next: Next<'_>) -> Result<Vec<Listed>> {
+        let mut entries = Vec::new();
+        for entry in next.entries(&self.stored)? {
+            let name = match sidecar_of(&entry.name) {
+                _ if is_dot(&entry.name) => Some(entry.name),
+                None => self.cipher.decrypt_name(entry.name.as_bytes(), self.iv(next)?),
+                Some(sidecar) => match read_small(next, &Entry::new(&self.stored, &sidecar)) {
+                    Err(Errno::NOENT) => None,
+                    text => self.cipher.decrypt_name(&text?, self.iv(next)?),
+                },
+            };
+            entries.extend(name.map(|name| Listed { name, ..entry }));
+        }
+        Ok(entries)
+    }
+
+    /// Returns the function that decrypts names in this directory's change notifications.
+    pub(super) fn name_map(&self, next: Next<'_>) -> Result<NameMap> {
+        let (iv, cipher, long_names) = (
+            *self.iv(next)?,
+            Arc::clone(&self.cipher),
+            Arc::clone(&self.long_names),
+        );
+        Ok(Arc::new(move |stored| {
+            let plain = cipher
+                .decrypt_name(stored, &iv)
+                .or_else(|| lock(&long_names).get(stored).cloned());
+            // No node has cached an unknown long name, but any name invalidates the listing.
+            Some(plain.map_or_else(|| stored.to_vec(), CString::into_bytes))
+        }))
+    }
+}

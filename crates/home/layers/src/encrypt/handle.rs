@@ -1,0 +1,146 @@
+//! Open files in an encrypted tree.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, PoisonError};
+
+use afield_export::chain::{Contents, Handle, Next, Result};
+use afield_gocryptfs::contents::{Plaintext, Storage, stored_range};
+use rustix::fs::{Access, FallocateFlags, OFlags};
+use rustix::io::{Errno, pread, pwrite, retry_on_intr};
+
+use super::Inode;
+use super::directory::as_owner;
+
+/// Returns the flags with which to open an encrypted file. A write has to read the rest of its blocks, and
+/// neither its offset nor its alignment is the guest's.
+pub(super) fn stored_flags(flags: OFlags) -> OFlags {
+    let flags = flags - OFlags::APPEND - OFlags::DIRECT;
+    match flags.contains(OFlags::WRONLY) {
+        true => (flags - OFlags::WRONLY) | OFlags::RDWR,
+        false => flags,
+    }
+}
+
+/// An open file that holds encrypted data.
+pub(super) struct Ciphertext<'a>(pub BorrowedFd<'a>);
+
+impl Storage for Ciphertext<'_> {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
+        let mut done = 0;
+        while done < buffer.len() {
+            match retry_on_intr(|| pread(self.0, &mut buffer[done..], offset + done as u64))? {
+                0 => break,
+                count => done += count,
+            }
+        }
+        Ok(done)
+    }
+
+    fn write(&self, data: &[u8], offset: u64) -> Result<()> {
+        let mut done = 0;
+        while done < data.len() {
+            match retry_on_intr(|| pwrite(self.0, &data[done..], offset + done as u64))? {
+                0 => return Err(Errno::IO),
+                count => done += count,
+            }
+        }
+        Ok(())
+    }
+
+    fn size(&self) -> Result<u64> {
+        Ok(rustix::fs::fstat(self.0)?.st_size as u64)
+    }
+
+    fn set_size(&self, size: u64) -> Result<()> {
+        rustix::fs::ftruncate(self.0, size)
+    }
+}
+
+/// An open encrypted file, whose plaintext guests read and write.
+#[derive(Debug)]
+pub(super) struct OpenFile {
+    pub inode: Arc<Inode>,
+    pub stored: Box<dyn Handle>,
+}
+
+impl OpenFile {
+    pub fn open(next: Next<'_>, inode: Arc<Inode>, flags: OFlags) -> Result<Self> {
+        let truncating = flags.contains(OFlags::TRUNC).then(|| inode.blocks.write());
+        let open = || next.open(&inode.stored, stored_flags(flags));
+        let stored = match open() {
+            Err(Errno::ACCESS) if flags & OFlags::RWMODE == OFlags::WRONLY => {
+                next.access(&inode.stored, Access::WRITE_OK)?;
+                as_owner(next, &inode.stored, open)?
+            }
+            stored => stored?,
+        };
+        drop(truncating);
+        Ok(Self { inode, stored })
+    }
+
+    fn inspect<T>(&self, work: impl FnOnce(Plaintext<'_>) -> T) -> T {
+        let _shared = self.inode.blocks.read().unwrap_or_else(PoisonError::into_inner);
+        let (cipher, storage) = (&self.inode.cipher, &Ciphertext(self.as_fd()));
+        work(Plaintext { cipher, storage })
+    }
+
+    fn change<T>(&self, work: impl FnOnce(Plaintext<'_>) -> T) -> T {
+        let _exclusive = self.inode.blocks.write().unwrap_or_else(PoisonError::into_inner);
+        let (cipher, storage) = (&self.inode.cipher, &Ciphertext(self.as_fd()));
+        work(Plaintext { cipher, storage })
+    }
+}
+
+impl AsFd for OpenFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stored.as_fd()
+    }
+}
+
+impl Handle for OpenFile {
+    fn contents(&self) -> Option<&dyn Contents> {
+        Some(self)
+    }
+
+    fn lockable(&self) -> Result<BorrowedFd<'_>> {
+        self.stored.lockable()
+    }
+}
+
+impl Contents for OpenFile {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
+        self.inspect(|file| file.read(buffer, offset))
+    }
+
+    fn write(&self, data: &[u8], offset: Option<u64>) -> Result<usize> {
+        self.change(|file| file.write(data, offset.map_or_else(|| file.size(), Ok)?))?;
+        Ok(data.len())
+    }
+
+    fn size(&self) -> Result<u64> {
+        self.inspect(|file| file.size())
+    }
+
+    fn set_size(&self, size: u64) -> Result<()> {
+        self.change(|file| file.set_size(size))
+    }
+
+    /// Supports only preallocation, like gocryptfs.
+    fn allocate(&self, mode: FallocateFlags, offset: u64, length: u64) -> Result<()> {
+        if !FallocateFlags::KEEP_SIZE.contains(mode) {
+            return Err(Errno::OPNOTSUPP);
+        }
+        let end = offset.checked_add(length).ok_or(Errno::FBIG)?;
+        let stored = stored_range(offset..end)?;
+        rustix::fs::fallocate(
+            self,
+            FallocateFlags::KEEP_SIZE,
+            stored.start,
+            stored.end - stored.start,
+        )?;
+        self.change(|file| match mode.is_empty() && file.size()? < end {
+            true => file.set_size(end),
+            false => Ok(()),
+        })
+    }
+}

@@ -1,0 +1,401 @@
+//! The encryption layer of `--encrypt`, which stores a directory tree in gocryptfs's format.
+//!
+//! Names, file data, link targets and extended attributes of the `user` namespace are translated. All other
+//! metadata is that of the encrypted files, so home's kernel enforces permissions as usual. Every access goes
+//! through the next layer, so a scratch layer below this one holds only ciphertext.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `directory` | the files that hold directory IVs and long names |
+//! | `handle` | open files |
+
+mod directory;
+mod handle;
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::ffi::{CStr, CString};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
+
+use afield_export::chain::{
+    Attribute, Chain, Contents, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, NameMap,
+    NewFile, Next, Object, Result,
+};
+use afield_gocryptfs::Cipher;
+use afield_gocryptfs::contents::plain_size;
+use afield_gocryptfs::names::{DirectoryIv, plain_target_size};
+use afield_scratch::files::{file_type, optional};
+use afield_scratch::journal::FileId;
+use afield_view::View;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, XattrFlags};
+use rustix::io::Errno;
+
+use crate::tree::{Located, Location, Table, component, lock};
+use handle::{OpenFile, stored_flags};
+
+/// Linux's maximum size of the value or list of extended attributes.
+const XATTR_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) fn register(chain: &mut Chain, view: &View) {
+    for options in &view.encrypt {
+        let layer = Encrypt {
+            directory: options.directory.clone(),
+            cipher: Arc::new(Cipher::new(&options.key)),
+            inodes: Table::new(),
+            names: Mutex::default(),
+        };
+        chain.register(Level::Translate, Arc::new(layer));
+    }
+}
+
+#[derive(Debug)]
+struct Encrypt {
+    /// The top of the encrypted tree.
+    directory: PathBuf,
+    cipher: Arc<Cipher>,
+    inodes: Table<Inode>,
+    /// Serializes changes to directories, which may take several steps.
+    names: Mutex<()>,
+}
+
+/// A file in an encrypted tree.
+#[derive(Debug)]
+struct Inode {
+    /// The encrypted file in the next layer.
+    stored: File,
+    file_type: FileType,
+    cipher: Arc<Cipher>,
+    /// Keeps reads and writes of a regular file from seeing partly written blocks.
+    blocks: RwLock<()>,
+    iv: OnceLock<DirectoryIv>,
+    /// A directory's long names that have been looked up, by their hashed names. Change notifications must
+    /// be translated without reading files.
+    long_names: Arc<Mutex<HashMap<Vec<u8>, CString>>>,
+    location: Location<Self>,
+}
+
+impl AsFd for Inode {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stored.as_fd()
+    }
+}
+
+impl Object for Inode {
+    fn origin(&self) -> Option<BorrowedFd<'_>> {
+        self.stored.origin()
+    }
+}
+
+impl Located for Inode {
+    fn location(&self) -> &Location<Self> {
+        &self.location
+    }
+}
+
+impl Encrypt {
+    /// Returns the inode of a file in this layer's tree.
+    fn inode(&self, file: &File) -> Option<Arc<Inode>> {
+        Inode::of(file).filter(|inode| Arc::ptr_eq(&inode.cipher, &self.cipher))
+    }
+
+    /// Returns the inode for the encrypted file that guests know as `entry`.
+    fn wrap(&self, next: Next<'_>, entry: &Entry<'_>, stored: File) -> Result<Arc<Inode>> {
+        let stat = next.stat(&stored)?;
+        let new = Inode {
+            stored,
+            file_type: file_type(&stat),
+            cipher: Arc::clone(&self.cipher),
+            blocks: RwLock::default(),
+            iv: OnceLock::new(),
+            long_names: Arc::default(),
+            location: Location::new(),
+        };
+        let inode = self.inodes.share((stat.stx_mnt_id, FileId::of(&stat)), new);
+        if let Some(parent) = self.inode(&entry.directory) {
+            self.inodes.locate(&inode, &parent, &entry.name)?;
+        }
+        Ok(inode)
+    }
+
+    fn wrap_open(
+        &self,
+        next: Next<'_>,
+        entry: &Entry<'_>,
+        (file, stored): (File, Box<dyn Handle>),
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let inode = self.wrap(next, entry, file)?;
+        Ok((inode.clone(), Box::new(OpenFile { inode, stored })))
+    }
+
+    /// Refuses to remove or rename the top of the tree or a directory above it, as for a mount point. Files
+    /// would otherwise be written to it unencrypted.
+    fn check_movable(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
+        let is_above = self.directory.iter().any(|name| name == component(&entry.name))
+            && self.directory.starts_with(next.entry_path(entry)?);
+        if is_above { Err(Errno::BUSY) } else { Ok(()) }
+    }
+
+    /// Returns the stored name of an extended attribute, if it is encrypted.
+    fn xattr_name(&self, file: &File, name: &CStr) -> Result<Option<CString>> {
+        let is_encrypted = name.to_bytes().starts_with(b"user.") && self.inode(file).is_some();
+        is_encrypted
+            .then(|| self.cipher.encrypt_xattr_name(name))
+            .transpose()
+    }
+}
+
+/// Returns `value` in `buffer` as `getxattr` does: an empty buffer only queries the size.
+fn return_xattr(value: &[u8], buffer: &mut [u8]) -> Result<usize> {
+    if !buffer.is_empty() {
+        buffer
+            .get_mut(..value.len())
+            .ok_or(Errno::RANGE)?
+            .copy_from_slice(value);
+    }
+    Ok(value.len())
+}
+
+impl Layer for Encrypt {
+    fn lower<'a>(&self, _: Next<'_>, file: &'a File, _: Intent) -> Result<Cow<'a, File>> {
+        Ok(self
+            .inode(file)
+            .map_or(Cow::Borrowed(file), |inode| Cow::Owned(inode.stored.clone())))
+    }
+
+    fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
+        Ok(match self.inode(&entry.directory) {
+            Some(parent) => Entry {
+                name: Cow::Owned(parent.stored_name(next, &entry.name)?.entry),
+                directory: Cow::Owned(parent.stored.clone()),
+            },
+            None => Entry::new(&entry.directory, &entry.name),
+        })
+    }
+
+    fn path(&self, next: Next<'_>, file: &File) -> Result<PathBuf> {
+        self.inode(file)
+            .map_or_else(|| next.path(file), |inode| Ok(inode.path_below(&self.directory)))
+    }
+
+    fn lookup(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<File> {
+        let file = next.lookup(&self.lower_entry(next, entry, EntryIntent::Find)?)?;
+        let is_encrypted = self.inode(&entry.directory).is_some()
+            || self.directory.file_name() == Some(component(&entry.name))
+                && next.entry_path(entry)? == self.directory;
+        Ok(if is_encrypted {
+            self.wrap(next, entry, file)?
+        } else {
+            file
+        })
+    }
+
+    fn stat(&self, next: Next<'_>, file: &File) -> Result<Statx> {
+        let Some(inode) = self.inode(file) else {
+            return next.stat(file);
+        };
+        let mut stat = next.stat(&inode.stored)?;
+        stat.stx_size = match inode.file_type {
+            FileType::RegularFile => plain_size(stat.stx_size),
+            FileType::Symlink => plain_target_size(stat.stx_size),
+            _ => stat.stx_size,
+        };
+        Ok(stat)
+    }
+
+    fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
+        match self.inode(&entry.directory) {
+            Some(_) => self.stat(next, &self.lookup(next, entry)?),
+            None => next.stat_entry(entry),
+        }
+    }
+
+    fn read_link(&self, next: Next<'_>, file: &File) -> Result<CString> {
+        match self.inode(file) {
+            Some(inode) => self
+                .cipher
+                .decrypt_target(next.read_link(&inode.stored)?.as_bytes()),
+            None => next.read_link(file),
+        }
+    }
+
+    fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
+        match self.inode(file) {
+            Some(inode) => Ok(Box::new(OpenFile::open(next, inode, flags)?)),
+            None => next.open(file, flags),
+        }
+    }
+
+    fn list(&self, next: Next<'_>, directory: &File) -> Result<Option<Vec<Listed>>> {
+        self.inode(directory)
+            .map_or_else(|| next.list(directory), |inode| inode.list(next).map(Some))
+    }
+
+    fn name_map(&self, next: Next<'_>, directory: &File) -> Result<Option<NameMap>> {
+        match self
+            .inode(directory)
+            .filter(|inode| inode.file_type == FileType::Directory)
+        {
+            Some(inode) => inode.name_map(next).map(Some),
+            None => next.name_map(&*self.lower(next, directory, Intent::Inspect)?),
+        }
+    }
+
+    fn create(
+        &self,
+        next: Next<'_>,
+        entry: &Entry<'_>,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let Some(parent) = self.inode(&entry.directory) else {
+            return next.create(entry, flags, mode);
+        };
+        let _names = lock(&self.names);
+        let created = parent.change(next, &entry.name, |stored| {
+            next.create(stored, stored_flags(flags), mode)
+        })?;
+        self.wrap_open(next, entry, created)
+    }
+
+    fn create_unnamed(
+        &self,
+        next: Next<'_>,
+        directory: &File,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let Some(parent) = self.inode(directory) else {
+            return next.create_unnamed(directory, flags, mode);
+        };
+        let created = next.create_unnamed(&parent.stored, stored_flags(flags), mode)?;
+        self.wrap_open(next, &Entry::new(directory, c"#unnamed"), created)
+    }
+
+    fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
+        let Some(parent) = self.inode(&entry.directory) else {
+            return next.make(entry, new);
+        };
+        let _names = lock(&self.names);
+        parent.change(next, &entry.name, |stored| match new {
+            NewFile::Directory(mode) => directory::create(next, stored, mode),
+            NewFile::Symlink(target) => {
+                next.make(stored, NewFile::Symlink(&self.cipher.encrypt_target(target)?))
+            }
+            _ => next.make(stored, new),
+        })
+    }
+
+    fn link(&self, next: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
+        match (self.inode(file), self.inode(&entry.directory)) {
+            (None, None) => next.link(file, entry),
+            (Some(inode), Some(parent)) => {
+                let _names = lock(&self.names);
+                parent.change(next, &entry.name, |stored| next.link(&inode.stored, stored))
+            }
+            _ => Err(Errno::XDEV),
+        }
+    }
+
+    fn remove(&self, next: Next<'_>, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
+        let Some(parent) = self.inode(&entry.directory) else {
+            self.check_movable(next, entry)?;
+            return next.remove(entry, flags);
+        };
+        let _names = lock(&self.names);
+        parent.change(next, &entry.name, |stored| {
+            directory::replace(next, stored, || next.remove(stored, flags))
+        })
+    }
+
+    fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        let (old, new) = match (self.inode(&from.directory), self.inode(&to.directory)) {
+            (Some(old), Some(new)) => (old, new),
+            (None, None) => {
+                self.check_movable(next, from)?;
+                self.check_movable(next, to)?;
+                return next.rename(from, to, flags);
+            }
+            _ => return Err(Errno::XDEV),
+        };
+        let _names = lock(&self.names);
+        old.change(next, &from.name, |from| {
+            new.change(next, &to.name, |to| match flags.is_empty() {
+                true => directory::replace(next, to, || next.rename(from, to, flags)),
+                false => next.rename(from, to, flags),
+            })
+        })?;
+        // A lookup records a file's new path.
+        [from, to]
+            .into_iter()
+            .try_for_each(|entry| optional(self.lookup(next, entry)).map(drop))
+    }
+
+    fn set_attribute(&self, next: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
+        match (self.inode(file), attribute) {
+            (Some(inode), Attribute::Size(size)) if inode.file_type == FileType::RegularFile => {
+                OpenFile::open(next, inode, OFlags::WRONLY)?.set_size(size)
+            }
+            _ => next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute),
+        }
+    }
+
+    fn get_xattr(&self, next: Next<'_>, file: &File, name: &CStr, value: &mut [u8]) -> Result<usize> {
+        let stored = self.lower(next, file, Intent::Inspect)?;
+        let Some(name) = self.xattr_name(file, name)? else {
+            return next.get_xattr(&stored, name, value);
+        };
+        let mut encrypted = vec![0; XATTR_BYTES_MAX];
+        let length = next.get_xattr(&stored, &name, &mut encrypted)?;
+        encrypted.truncate(length);
+        return_xattr(&self.cipher.decrypt_value(encrypted)?, value)
+    }
+
+    fn list_xattrs(&self, next: Next<'_>, file: &File, names: &mut [u8]) -> Result<usize> {
+        let Some(inode) = self.inode(file) else {
+            return next.list_xattrs(file, names);
+        };
+        let (mut stored, mut plain) = (vec![0; XATTR_BYTES_MAX], Vec::new());
+        let length = next.list_xattrs(&inode.stored, &mut stored)?;
+        for name in stored[..length].split_inclusive(|&byte| byte == 0) {
+            if !name.starts_with(b"user.") {
+                plain.extend_from_slice(name);
+            } else if let Some(name) = self.cipher.decrypt_xattr_name(&name[..name.len() - 1]) {
+                plain.extend_from_slice(name.as_bytes_with_nul());
+            }
+        }
+        return_xattr(&plain, names)
+    }
+
+    fn set_xattr(
+        &self,
+        next: Next<'_>,
+        file: &File,
+        name: &CStr,
+        value: &[u8],
+        flags: XattrFlags,
+    ) -> Result<()> {
+        let stored = self.lower(next, file, Intent::Change)?;
+        match self.xattr_name(file, name)? {
+            Some(name) => next.set_xattr(&stored, &name, &self.cipher.encrypt_value(value)?, flags),
+            None => next.set_xattr(&stored, name, value, flags),
+        }
+    }
+
+    fn remove_xattr(&self, next: Next<'_>, file: &File, name: &CStr) -> Result<()> {
+        let encrypted = self.xattr_name(file, name)?;
+        next.remove_xattr(
+            &*self.lower(next, file, Intent::Change)?,
+            encrypted.as_deref().unwrap_or(name),
+        )
+    }
+
+    fn expose(&self, next: Next<'_>, file: &File, intent: Intent) -> Result<OwnedFd> {
+        match (self.inode(file).map(|inode| inode.file_type), intent) {
+            (Some(FileType::RegularFile), Intent::Read | Intent::Change)
+            | (Some(FileType::Directory), Intent::Change) => Err(Errno::OPNOTSUPP),
+            _ => next.expose(&*self.lower(next, file, intent)?, intent),
+        }
+    }
+}

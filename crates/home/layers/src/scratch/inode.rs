@@ -1,0 +1,292 @@
+//! The merged tree of home's (lower) and the store's (upper) files: lookups, attributes and listings.
+
+use std::collections::HashMap;
+use std::ffi::CStr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use afield_export::chain::{Entry, File, Listed, Next, Object, Result, host_file};
+use afield_scratch::files::{file_type, optional};
+use afield_scratch::journal::{FileId, Snapshot, time};
+use rustix::fs::{FileType, Statx};
+use rustix::io::Errno;
+
+use super::Scratch;
+use super::copy_up::Redirection;
+use crate::tree::{Key, Located, Location, component, lock};
+
+/// Distinguishes the inode numbers of new files from home's, if the store is on another file system. The
+/// file service uses the higher bits.
+const STORE_INODE_BIT: u64 = 1 << 47;
+
+/// A file as jobs see it: home's, the store's, or home's together with its copy.
+#[derive(Debug)]
+pub(super) struct Inode {
+    /// The identity that jobs see.
+    pub key: Key,
+    pub file_type: FileType,
+    /// False for a directory that only leads to a tree that the layer covers.
+    pub is_covered: bool,
+    /// The file that the lookup found.
+    first: File,
+    /// Whether `first` is home's file. Cleared when a directory is renamed or removed.
+    pub has_lower: AtomicBool,
+    /// The file in the store.
+    pub upper: OnceLock<File>,
+    /// The open files that read home's file, and must switch to its copy. Locked during the copy.
+    pub readers: Mutex<Vec<Weak<Redirection>>>,
+    location: Location<Self>,
+}
+
+impl Inode {
+    fn new(key: Key, stat: &Statx, first: File, has_lower: bool, is_covered: bool) -> Self {
+        Self {
+            key,
+            file_type: file_type(stat),
+            is_covered,
+            first,
+            has_lower: AtomicBool::new(has_lower),
+            upper: OnceLock::new(),
+            readers: Mutex::default(),
+            location: Location::new(),
+        }
+    }
+
+    /// Returns home's file, if the inode was found there.
+    pub fn merged(&self) -> Option<&File> {
+        self.has_lower.load(Ordering::Acquire).then_some(&self.first)
+    }
+
+    /// Returns the file in the store if there is one, and home's otherwise.
+    pub fn current(&self) -> &File {
+        self.upper.get().unwrap_or(&self.first)
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.path_below(Path::new("/"))
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.file_type == FileType::Directory
+    }
+}
+
+impl AsFd for Inode {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.current().as_fd()
+    }
+}
+
+impl Object for Inode {
+    fn origin(&self) -> Option<BorrowedFd<'_>> {
+        self.upper.get().map(|_| self.first.as_fd())
+    }
+}
+
+impl Located for Inode {
+    fn location(&self) -> &Location<Self> {
+        &self.location
+    }
+}
+
+/// The result of a lookup in the merged tree.
+pub(super) struct Found {
+    pub inode: Arc<Inode>,
+    /// The attributes of home's file, if the name still leads to it or is merged with it.
+    pub at_home: Option<Statx>,
+}
+
+impl Scratch {
+    /// Looks up a name in the store, then at home. The caller holds the lock on names.
+    pub(super) fn find(&self, next: Next<'_>, parent: &Arc<Inode>, name: &CStr) -> Result<Found> {
+        let search = |directory: Option<&File>| {
+            let file = directory.map_or(Ok(None), |directory| {
+                optional(next.lookup(&Entry::new(directory, name)))
+            })?;
+            file.map(|file| Ok::<_, Errno>((next.stat(&file)?, file)))
+                .transpose()
+        };
+        let is_directory = |stat: &Statx| file_type(stat) == FileType::Directory;
+        let upper = search(parent.upper.get())?;
+        let mut lower = None;
+        if parent.merged().is_some() && upper.as_ref().is_none_or(|(stat, _)| is_directory(stat)) {
+            let path = parent.path().join(component(name));
+            let is_hidden = path == self.options.store || self.store.journal().is_hidden(&path);
+            let found = match parent.upper.get() {
+                _ if is_hidden => None,
+                // The search permission that counts is the copy's.
+                Some(_) => next.as_service(|| search(parent.merged()))?,
+                None => search(parent.merged())?,
+            };
+            lower = found
+                .filter(|(stat, _)| upper.is_none() || is_directory(stat))
+                .zip(Some(path));
+        }
+        let at_home = lower.as_ref().map(|((stat, _), _)| *stat);
+        let inode = match (lower, upper) {
+            (None, None) => return Err(Errno::NOENT),
+            (None, Some((stat, upper))) => self.wrap_upper(parent, upper, &stat),
+            (Some(((stat, lower), path)), upper) => {
+                let inode = self.wrap_lower(&path, lower, &stat, upper.map(|(_, file)| file));
+                // The file may have been copied through another hard link.
+                let copy = self.store.journal().copy_of(&inode.key.1).cloned();
+                if let Some(copy) = copy.filter(|_| inode.upper.get().is_none()) {
+                    let _copying = lock(&inode.readers);
+                    let copy = next.as_service(|| self.store.open_copy(&copy))?;
+                    inode.upper.get_or_init(|| host_file(copy));
+                }
+                inode
+            }
+        };
+        self.inodes.locate(&inode, parent, name)?;
+        Ok(Found { inode, at_home })
+    }
+
+    /// Returns the inode for home's file at `path`. `upper` is the copy with which a directory is merged.
+    pub(super) fn wrap_lower(
+        &self,
+        path: &Path,
+        lower: File,
+        stat: &Statx,
+        upper: Option<File>,
+    ) -> Arc<Inode> {
+        let key = (stat.stx_mnt_id, FileId::of(stat));
+        let inode = self
+            .inodes
+            .share(key, Inode::new(key, stat, lower, true, self.covers(path)));
+        if let Some(upper) = upper {
+            inode.upper.get_or_init(|| upper);
+        }
+        inode
+    }
+
+    fn wrap_upper(&self, parent: &Inode, upper: File, stat: &Statx) -> Arc<Inode> {
+        let key = self.upper_key(parent, FileId::of(stat));
+        let inode = self
+            .inodes
+            .share(key, Inode::new(key, stat, upper.clone(), false, true));
+        inode.upper.get_or_init(|| upper);
+        inode
+    }
+
+    /// Returns the inode for a file that a guest has just created in the store.
+    pub(super) fn wrap_new(
+        &self,
+        next: Next<'_>,
+        parent: &Arc<Inode>,
+        name: &CStr,
+        upper: File,
+    ) -> Result<File> {
+        let stat = next.stat(&upper)?;
+        let inode = self.wrap_upper(parent, upper, &stat);
+        self.inodes.locate(&inode, parent, name)?;
+        Ok(inode)
+    }
+
+    /// Returns the identity that jobs see for a file in the store: its original's, or else a new one on the
+    /// file system of `parent`.
+    fn upper_key(&self, parent: &Inode, stored: FileId) -> Key {
+        let (mount, FileId { device, .. }) = parent.key;
+        if let Some(key) = lock(&self.inherited).get(&stored.inode) {
+            return *key;
+        }
+        if let Some(copy) = self.store.journal().copy_with_inode(stored.inode) {
+            return (mount, copy.original.id);
+        }
+        let inode = stored.inode
+            ^ if stored.device == device {
+                0
+            } else {
+                STORE_INODE_BIT
+            };
+        (
+            mount,
+            FileId {
+                device,
+                inode,
+                ..stored
+            },
+        )
+    }
+
+    /// Returns the attributes that jobs see.
+    pub(super) fn attributes(&self, next: Next<'_>, inode: &Inode) -> Result<Statx> {
+        let (mount, id) = inode.key;
+        let Some(upper) = inode.upper.get() else {
+            let mut stat = next.stat(&inode.first)?;
+            stat.stx_nlink = stat
+                .stx_nlink
+                .saturating_sub(self.store.journal().hidden_links(&id));
+            return Ok(stat);
+        };
+        let mut stat = next.stat(upper)?;
+        let mut permissions = (stat.stx_mode, stat.stx_uid, stat.stx_gid);
+        let lower = inode
+            .merged()
+            .filter(|_| inode.is_directory())
+            .map(|lower| next.stat(lower))
+            .transpose()?;
+        let journal = self.store.journal();
+        if let Some(lower) = lower {
+            if let Some(entry) = journal.entry(&inode.path()) {
+                if let Some(initial) = &entry.initial {
+                    permissions = initial.translate(&Snapshot::of(&lower), permissions);
+                }
+                if time(lower.stx_mtime) > entry.original.mtime.max(time(stat.stx_mtime)) {
+                    (stat.stx_mtime, stat.stx_ctime) = (lower.stx_mtime, lower.stx_ctime);
+                }
+            }
+            // By convention, a link count of 1 means that the number of subdirectories is unknown.
+            (stat.stx_nlink, stat.stx_size, stat.stx_blocks) = (1, lower.stx_size, lower.stx_blocks);
+        } else if let Some(copy) = journal.copy_with_inode(stat.stx_ino) {
+            permissions = copy.initial.translate(&copy.original, permissions);
+            // One of the copy's links is its entry in the store's index.
+            stat.stx_nlink = stat.stx_nlink.saturating_sub(1)
+                + copy.original.links.saturating_sub(journal.hidden_links(&id));
+        }
+        (stat.stx_mode, stat.stx_uid, stat.stx_gid) = permissions;
+        (stat.stx_mnt_id, stat.stx_ino) = (mount, id.inode);
+        (stat.stx_dev_major, stat.stx_dev_minor) = id.device;
+        (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec) = id.birth;
+        Ok(stat)
+    }
+
+    /// Lists a directory as jobs see it, without checking permissions. The caller holds the lock on names.
+    pub(super) fn listing(&self, next: Next<'_>, directory: &Inode) -> Result<Vec<Listed>> {
+        let mut entries = HashMap::new();
+        if let Some(lower) = directory.merged() {
+            let path = directory.path();
+            for entry in next.as_service(|| next.entries(lower))? {
+                let path = path.join(component(&entry.name));
+                let is_hidden = self.store.journal().is_hidden(&path) && self.serves(directory, &entry.name);
+                if !is_hidden && path != self.options.store {
+                    entries.insert(entry.name.clone(), entry);
+                }
+            }
+        }
+        if let Some(upper) = directory.upper.get() {
+            let stored = FileId::of(&next.stat(upper)?);
+            for mut entry in next.as_service(|| next.entries(upper))? {
+                let is_directory = |entry: &Listed| entry.kind == FileType::Directory;
+                let is_merged = is_directory(&entry) && entries.get(&entry.name).is_some_and(is_directory);
+                if !is_merged && self.serves(directory, &entry.name) {
+                    let (_, id) = match directory.location().get() {
+                        Some((parent, _)) if *entry.name == *c".." => parent.key,
+                        _ => self.upper_key(
+                            directory,
+                            FileId {
+                                inode: entry.inode,
+                                ..stored
+                            },
+                        ),
+                    };
+                    entry.inode = id.inode;
+                    entries.insert(entry.name.clone(), entry);
+                }
+            }
+        }
+        Ok(entries.into_values().collect())
+    }
+}

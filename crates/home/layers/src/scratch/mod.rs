@@ -1,0 +1,312 @@
+//! The copy-on-write layer of `--scratch`.
+//!
+//! As in overlayfs, a *lower* file is home's and an *upper* file is in the [`Store`]. A lower file is *copied
+//! up* before its first change, and home's kernel then executes the request on the copy, with the guest's
+//! credentials. Unlike in overlayfs, a copy takes over the original's inode number, other hard links and
+//! open descriptors.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `inode` | lookups, attributes and listings of the merged tree |
+//! | `copy_up` | copying files and trees, and redirecting their readers |
+//! | `rights` | permission checks that the kernel cannot make on a copy |
+//! | `names` | removing and renaming |
+//!
+//! Lock order: `Scratch::names`, an inode's `readers`, the store's journal. `stat` takes only the last.
+
+mod copy_up;
+mod inode;
+mod names;
+mod rights;
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::ffi::CStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+
+use afield_export::chain::{
+    Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Result, host_file,
+};
+use afield_scratch::Store;
+use afield_scratch::files::optional;
+use afield_view::View;
+use rustix::fs::{Access, AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, UTIME_NOW};
+use rustix::io::Errno;
+
+use crate::tree::{Key, Located, Table, component};
+use inode::Inode;
+
+/// Trees whose files are kernel interfaces, which a copy could not stand for.
+const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// The one directory of ordinary files below `/dev`.
+const SHARED_MEMORY: &str = "/dev/shm";
+
+pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
+    if let Some(options) = &view.scratch {
+        let store = Store::open_for_jobs(&options.store).map_err(io::Error::other)?;
+        let layer = Arc::new_cyclic(|this| Scratch {
+            this: Weak::clone(this),
+            options: options.clone(),
+            user: rustix::process::geteuid().as_raw(),
+            store,
+            names: RwLock::default(),
+            inodes: Table::new(),
+            inherited: Mutex::default(),
+        });
+        chain.register(Level::Store, layer);
+    }
+    Ok(())
+}
+
+#[derive(Debug)]
+struct Scratch {
+    this: Weak<Self>,
+    options: afield_view::Scratch,
+    /// The file service's user ID.
+    user: u32,
+    store: Store,
+    /// Makes a change to both the upper tree and the journal atomic for lookups.
+    names: RwLock<()>,
+    inodes: Table<Inode>,
+    /// The identities of copies, by upper inode number, where a lookup could not derive them: for renamed
+    /// directories and for files that are mount points.
+    inherited: Mutex<HashMap<u64, Key>>,
+}
+
+impl Scratch {
+    fn read_names(&self) -> RwLockReadGuard<'_, ()> {
+        self.names.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write_names(&self) -> RwLockWriteGuard<'_, ()> {
+        self.names.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether changes to `path` go into the store.
+    fn covers(&self, path: &Path) -> bool {
+        self.options.roots.iter().any(|root| path.starts_with(root))
+            && (path.starts_with(SHARED_MEMORY) || !KERNEL_TREES.iter().any(|tree| path.starts_with(tree)))
+    }
+
+    /// Returns whether the entry `name` of `directory` is covered by the layer, or leads to a tree that is.
+    fn serves(&self, directory: &Inode, name: &CStr) -> bool {
+        if directory.merged().is_none() || directory.is_covered && directory.location().get().is_some() {
+            return true;
+        }
+        let path = directory.path().join(component(name));
+        let trees = self
+            .options
+            .roots
+            .iter()
+            .map(PathBuf::as_path)
+            .chain([Path::new(SHARED_MEMORY)]);
+        self.covers(&path)
+            || trees
+                .filter(|tree| self.covers(tree))
+                .any(|tree| tree.starts_with(&path))
+    }
+
+    /// Returns the directory of an entry that this layer serves.
+    fn parent(&self, entry: &Entry<'_>) -> Option<Arc<Inode>> {
+        Inode::of(&entry.directory).filter(|directory| self.serves(directory, &entry.name))
+    }
+}
+
+/// Returns the entry at home for one that the layer does not serve.
+fn at_home<'a>(entry: &'a Entry<'_>) -> Entry<'a> {
+    let lower = entry.directory.downcast::<Inode>().and_then(Inode::merged);
+    Entry::new(lower.unwrap_or(&entry.directory), &entry.name)
+}
+
+/// Returns the inode of a file whose changes go into the store.
+fn covered(file: &File) -> Option<Arc<Inode>> {
+    Inode::of(file).filter(|inode| inode.is_covered)
+}
+
+impl Layer for Scratch {
+    fn lower<'a>(&self, next: Next<'_>, file: &'a File, intent: Intent) -> Result<Cow<'a, File>> {
+        let Some(inode) = Inode::of(file) else {
+            return Ok(Cow::Borrowed(file));
+        };
+        Ok(Cow::Owned(match inode.merged() {
+            Some(lower) if !inode.is_covered => lower.clone(),
+            _ if intent == Intent::Change => {
+                self.check_change(next, &inode)?;
+                self.copy_up(next, &inode, true)?
+            }
+            _ => inode.current().clone(),
+        }))
+    }
+
+    /// Prepares the creation of an entry. All other operations on entries are overridden.
+    fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
+        let Some(parent) = self.parent(entry) else {
+            return Ok(at_home(entry));
+        };
+        if parent.merged().is_some() && optional(self.lookup(next, entry))?.is_some() {
+            return Err(Errno::EXIST);
+        }
+        self.check_change(next, &parent)?;
+        Ok(Entry {
+            directory: Cow::Owned(self.copy_up(next, &parent, true)?),
+            name: Cow::Borrowed(&entry.name),
+        })
+    }
+
+    fn root(&self, next: Next<'_>, exported: OwnedFd) -> Result<File> {
+        let _names = self.read_names();
+        let lower = next.root(exported)?;
+        let stat = next.stat(&lower)?;
+        Ok(self.wrap_lower(Path::new("/"), lower, &stat, self.store.tree()?.map(host_file)))
+    }
+
+    fn path(&self, next: Next<'_>, file: &File) -> Result<PathBuf> {
+        Inode::of(file).map_or_else(|| next.path(file), |inode| Ok(inode.path()))
+    }
+
+    fn lookup(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<File> {
+        let Some(parent) = self.parent(entry) else {
+            return next.lookup(&at_home(entry));
+        };
+        let _names = self.read_names();
+        Ok(self.find(next, &parent, &entry.name)?.inode)
+    }
+
+    fn stat(&self, next: Next<'_>, file: &File) -> Result<Statx> {
+        Inode::of(file).map_or_else(|| next.stat(file), |inode| self.attributes(next, &inode))
+    }
+
+    fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
+        self.stat(next, &self.lookup(next, entry)?)
+    }
+
+    fn access(&self, next: Next<'_>, file: &File, access: Access) -> Result<()> {
+        if let Some(inode) = Inode::of(file)
+            && let Some(lower) = inode.merged()
+            && self.is_foreign(next, &inode)?
+        {
+            return next.access(lower, access);
+        }
+        next.access(&*self.lower(next, file, Intent::Inspect)?, access)
+    }
+
+    fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
+        let Some(inode) = Inode::of(file) else {
+            return next.open(file, flags);
+        };
+        if Intent::of_open(flags) != Intent::Change {
+            return self.open_reader(next, &inode, flags);
+        }
+        self.check_write(next, &inode)?;
+        // The data may be left out of the copy only if nothing else can make the open fail.
+        let truncates = flags.contains(OFlags::TRUNC | OFlags::WRONLY)
+            && !flags.intersects(OFlags::DIRECT | OFlags::NOATIME);
+        next.open(&self.copy_up(next, &inode, !truncates)?, flags)
+    }
+
+    /// Opens home's directory if there is one, so that `flock` refers to the same inode before and after a
+    /// copy-up.
+    fn open_directory(&self, next: Next<'_>, directory: &File, flags: OFlags) -> Result<OwnedFd> {
+        let open = next.open_directory(&*self.lower(next, directory, Intent::Read)?, flags)?;
+        let inode = directory
+            .downcast::<Inode>()
+            .filter(|inode| inode.upper.get().is_some());
+        match inode.and_then(Inode::merged) {
+            Some(lower) => next.as_service(|| next.open_directory(lower, flags)),
+            None => Ok(open),
+        }
+    }
+
+    fn list(&self, next: Next<'_>, directory: &File) -> Result<Option<Vec<Listed>>> {
+        let Some(inode) = Inode::of(directory) else {
+            return next.list(directory);
+        };
+        let _names = self.read_names();
+        if inode.upper.get().is_none() && self.store.journal().entry(&inode.path()).is_none() {
+            return next.list(inode.current());
+        }
+        self.listing(next, &inode).map(Some)
+    }
+
+    fn create(
+        &self,
+        next: Next<'_>,
+        entry: &Entry<'_>,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let (file, handle) = next.create(&self.lower_entry(next, entry, EntryIntent::Add)?, flags, mode)?;
+        match self.parent(entry) {
+            Some(parent) => Ok((self.wrap_new(next, &parent, &entry.name, file)?, handle)),
+            None => Ok((file, handle)),
+        }
+    }
+
+    fn create_unnamed(
+        &self,
+        next: Next<'_>,
+        directory: &File,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let (file, handle) =
+            next.create_unnamed(&*self.lower(next, directory, Intent::Change)?, flags, mode)?;
+        match covered(directory) {
+            Some(parent) => Ok((self.wrap_new(next, &parent, c"#unnamed", file)?, handle)),
+            None => Ok((file, handle)),
+        }
+    }
+
+    fn link(&self, next: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
+        let mount = |inode: Arc<Inode>| inode.key.0;
+        if Inode::of(file).map(mount) != self.parent(entry).map(mount) {
+            return Err(Errno::XDEV);
+        }
+        let entry = self.lower_entry(next, entry, EntryIntent::Add)?;
+        next.link(&*self.lower(next, file, Intent::Change)?, &entry)
+    }
+
+    fn remove(&self, next: Next<'_>, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
+        match self.parent(entry) {
+            Some(parent) => self.remove_entry(next, &parent, &entry.name, flags),
+            None => next.remove(&at_home(entry), flags),
+        }
+    }
+
+    fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        match (self.parent(from), self.parent(to)) {
+            (None, None) => next.rename(&at_home(from), &at_home(to), flags),
+            (Some(old), Some(new)) => self.rename_entry(next, (&old, &from.name), (&new, &to.name), flags),
+            _ => Err(Errno::XDEV),
+        }
+    }
+
+    fn set_attribute(&self, next: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
+        if let Some(inode) = covered(file) {
+            match attribute {
+                Attribute::Size(_) => self.check_write(next, &inode)?,
+                Attribute::Times(times) if times.last_modification.tv_nsec == UTIME_NOW => {}
+                _ => self.check_owner(next, &inode)?,
+            }
+        }
+        next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
+    }
+
+    fn expose(&self, next: Next<'_>, file: &File, intent: Intent) -> Result<OwnedFd> {
+        // Writing to a FIFO, socket or device changes no file, and a copy would not reach the other end.
+        let is_channel = covered(file).is_some_and(|inode| {
+            !matches!(
+                inode.file_type,
+                FileType::RegularFile | FileType::Directory | FileType::Symlink
+            )
+        });
+        next.expose(
+            &*self.lower(next, file, if is_channel { Intent::Read } else { intent })?,
+            intent,
+        )
+    }
+}

@@ -1,0 +1,114 @@
+//! Tracks the files that a layer wraps, whose paths the kernel cannot report because they are stored
+//! elsewhere.
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::ffi::{CStr, CString, OsStr};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use afield_export::chain::{File, Object, Result};
+use afield_scratch::journal::FileId;
+use rustix::io::Errno;
+
+/// A mount ID and an inode in that mount.
+pub(crate) type Key = (u64, FileId);
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Converts the name of a directory entry into a path component.
+pub(crate) fn component(name: &CStr) -> &OsStr {
+    OsStr::from_bytes(name.to_bytes())
+}
+
+/// The directory and name by which a file was last reached. It is empty for the top of a tree.
+#[derive(Debug)]
+pub(crate) struct Location<T: Located>(Mutex<Option<(Arc<T>, CString)>>);
+
+impl<T: Located> Location<T> {
+    pub fn new() -> Self {
+        Self(Mutex::new(None))
+    }
+
+    pub fn get(&self) -> Option<(Arc<T>, CString)> {
+        lock(&self.0).clone()
+    }
+}
+
+impl<T: Located> Drop for Location<T> {
+    /// Releases the ancestors in a loop, because recursion could overflow the stack in a deep tree.
+    fn drop(&mut self) {
+        let mut next = lock(&self.0).take();
+        while let Some(parent) = next.and_then(|(parent, _)| Arc::into_inner(parent)) {
+            next = lock(&parent.location().0).take();
+        }
+    }
+}
+
+/// A layer's file type that remembers its parent directory and name.
+pub(crate) trait Located: Object + Sized {
+    fn location(&self) -> &Location<Self>;
+
+    /// Returns `file` as this type, if it has it.
+    fn of(file: &File) -> Option<Arc<Self>> {
+        (Arc::clone(file) as Arc<dyn Any + Send + Sync>).downcast().ok()
+    }
+
+    /// Iterates over this file and the directories above it, from the bottom up.
+    fn ancestors(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
+        std::iter::successors(Some(Arc::clone(self)), |file| {
+            lock(&file.location().0)
+                .as_ref()
+                .map(|(parent, _)| Arc::clone(parent))
+        })
+    }
+
+    /// Returns the file's path, given the path of the top of its tree.
+    fn path_below(&self, top: &Path) -> PathBuf {
+        let steps: Vec<_> =
+            std::iter::successors(self.location().get(), |(parent, _)| parent.location().get()).collect();
+        let mut path = top.to_owned();
+        path.extend(steps.iter().rev().map(|(_, name)| component(name)));
+        path
+    }
+}
+
+/// A layer's files that are in use, so that all lookups of one inode return the same object.
+#[derive(Debug)]
+pub(crate) struct Table<T>(Mutex<HashMap<Key, Weak<T>>>);
+
+impl<T: Located> Table<T> {
+    pub fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// Returns the object for `key` if it is in use, and otherwise registers `new` for it.
+    pub fn share(&self, key: Key, new: T) -> Arc<T> {
+        let mut files = lock(&self.0);
+        if let Some(known) = files.get(&key).and_then(Weak::upgrade) {
+            return known;
+        }
+        if files.len() == files.capacity() {
+            files.retain(|_, file| file.strong_count() > 0);
+            let live = files.len();
+            files.reserve(live);
+        }
+        let new = Arc::new(new);
+        files.insert(key, Arc::downgrade(&new));
+        new
+    }
+
+    /// Records that `file` is now reached as `name` in `parent`. Fails with `ESTALE` if renames at home have
+    /// left `file` recorded as an ancestor of `parent`.
+    pub fn locate(&self, file: &Arc<T>, parent: &Arc<T>, name: &CStr) -> Result<()> {
+        let _serialized = lock(&self.0);
+        if parent.ancestors().any(|ancestor| Arc::ptr_eq(&ancestor, file)) {
+            return Err(Errno::STALE);
+        }
+        let _previous = lock(&file.location().0).replace((Arc::clone(parent), name.to_owned()));
+        Ok(())
+    }
+}

@@ -1,0 +1,294 @@
+//! The record of which files at home a scratch layer has copied or removed, and of their state at that time.
+//!
+//! On disk, each record is one line of JSON, and a later record supersedes an earlier one for the same path
+//! or number. Later releases must be able to read these types, so fields may only be added, with defaults.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{FileType, Statx, StatxTimestamp};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::files::Metadata;
+
+/// Seconds and nanoseconds since the epoch.
+pub type Time = (i64, u32);
+
+/// Converts a `statx` timestamp into a value that can be compared and stored.
+pub fn time(stamp: StatxTimestamp) -> Time {
+    (stamp.tv_sec, stamp.tv_nsec)
+}
+
+/// Identifies an inode. The birth time distinguishes inodes that reuse a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct FileId {
+    /// The major and minor number of the file system's device.
+    pub device: (u32, u32),
+    pub inode: u64,
+    /// The birth time, or zero if the file system has none.
+    pub birth: Time,
+}
+
+impl FileId {
+    /// Extracts the device, inode number and birth time from `statx` output.
+    pub fn of(stat: &Statx) -> Self {
+        Self {
+            device: (stat.stx_dev_major, stat.stx_dev_minor),
+            inode: stat.stx_ino,
+            birth: time(stat.stx_btime),
+        }
+    }
+
+    /// Compares two IDs that were read from the same path. Ignores the device, whose number may differ after
+    /// a reboot.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        (self.inode, self.birth) == (other.inode, other.birth)
+    }
+}
+
+/// The attributes of a file at one time, from which a later change can be detected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub id: FileId,
+    /// The file type and permissions, as in `st_mode`.
+    pub mode: u16,
+    pub uid: u32,
+    pub gid: u32,
+    /// The number of hard links.
+    pub links: u32,
+    pub size: u64,
+    pub mtime: Time,
+    pub ctime: Time,
+}
+
+impl Snapshot {
+    /// Extracts the attributes that the journal stores from `statx` output.
+    pub fn of(stat: &Statx) -> Self {
+        Self {
+            id: FileId::of(stat),
+            mode: stat.stx_mode,
+            uid: stat.stx_uid,
+            gid: stat.stx_gid,
+            links: stat.stx_nlink,
+            size: stat.stx_size,
+            mtime: time(stat.stx_mtime),
+            ctime: time(stat.stx_ctime),
+        }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        FileType::from_raw_mode(self.mode.into()) == FileType::Directory
+    }
+
+    pub(crate) fn permissions(&self) -> (u16, u32, u32) {
+        (self.mode, self.uid, self.gid)
+    }
+}
+
+/// The metadata that a copy had when it was made. It can differ from the original's, because only root can
+/// create files for other users.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Initial {
+    mode: u16,
+    uid: u32,
+    gid: u32,
+    /// A hash of the extended attributes, or the empty string if there are none.
+    xattrs: String,
+}
+
+impl Initial {
+    pub(crate) fn of(metadata: &Metadata) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        for part in metadata.xattrs.iter().flat_map(|(name, value)| [name, value]) {
+            hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+        }
+        Self {
+            mode: metadata.mode,
+            uid: metadata.uid,
+            gid: metadata.gid,
+            xattrs: match metadata.xattrs.is_empty() {
+                true => String::new(),
+                false => hasher.finalize().to_string(),
+            },
+        }
+    }
+
+    /// Translates a copy's current mode, user and group: each one that no job has changed stands for the
+    /// original's.
+    pub fn translate(&self, original: &Snapshot, (mode, uid, gid): (u16, u32, u32)) -> (u16, u32, u32) {
+        (
+            if mode == self.mode { original.mode } else { mode },
+            if uid == self.uid { original.uid } else { uid },
+            if gid == self.gid { original.gid } else { gid },
+        )
+    }
+}
+
+/// A path at home that the layer has taken over.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    pub path: PathBuf,
+    /// Home's file at that path, when a job first changed it.
+    pub original: Snapshot,
+    /// Whether jobs no longer see home's file. If false, it is a directory that is merged with its copy.
+    pub hidden: bool,
+    /// For a merged directory, the metadata with which its copy was created.
+    pub initial: Option<Initial>,
+}
+
+/// The layer's copy of a file other than a directory. It stands for all hard links to the original.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileCopy {
+    /// The copy's name in the directory `copies`.
+    pub number: u64,
+    /// A path of the original at home.
+    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    pub path: PathBuf,
+    /// The original's attributes when it was copied.
+    pub original: Snapshot,
+    /// The metadata with which the copy was created.
+    pub initial: Initial,
+}
+
+/// One line of the journal.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Record {
+    Entry(Entry),
+    Copy(FileCopy),
+    /// `--keep` is about to change the link count of a file at home or, with `rewrite`, to modify it in
+    /// place. A repeated `--keep` must not mistake that for a conflict.
+    Touch {
+        id: FileId,
+        rewrite: bool,
+    },
+}
+
+impl Record {
+    pub fn to_line(&self) -> String {
+        format!("{}\n", serde_json::json!(self))
+    }
+}
+
+/// The current records of a journal, indexed for lookups.
+#[derive(Debug, Default)]
+pub struct Journal {
+    /// Entries by parent directory and name. The root directory has an empty parent and name.
+    entries: HashMap<PathBuf, BTreeMap<OsString, Entry>>,
+    pub(crate) copies: HashMap<u64, FileCopy>,
+    /// Copy numbers by the ID of the original.
+    originals: HashMap<FileId, u64>,
+    /// Copy numbers by the inode number of the copy. This is not stored, so that a store can be moved.
+    pub(crate) inodes: HashMap<u64, u64>,
+    hidden_links: HashMap<FileId, u32>,
+    /// The `rewrite` flags of the `Touch` records.
+    pub(crate) touched: HashMap<FileId, bool>,
+    /// Size of the complete lines in the journal's file.
+    pub(crate) bytes: u64,
+}
+
+/// Splits a path into its parent and name, which are both empty for the root directory.
+pub(crate) fn split(path: &Path) -> (&Path, &OsStr) {
+    (
+        path.parent().unwrap_or(Path::new("")),
+        path.file_name().unwrap_or_default(),
+    )
+}
+
+impl Journal {
+    /// Parses a journal, ignoring a last line that a crash has cut short. The error is the number of the
+    /// first invalid line.
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, usize> {
+        let mut journal = Self::default();
+        for (index, line) in text.split_inclusive(|&byte| byte == b'\n').enumerate() {
+            if line.ends_with(b"\n") {
+                journal.insert(serde_json::from_slice(line).map_err(|_| index + 1)?);
+                journal.bytes += line.len() as u64;
+            }
+        }
+        Ok(journal)
+    }
+
+    pub(crate) fn insert(&mut self, record: Record) {
+        match record {
+            Record::Entry(entry) => {
+                if entry.hidden && !self.is_hidden(&entry.path) {
+                    *self.hidden_links.entry(entry.original.id).or_default() += 1;
+                }
+                let (parent, name) = split(&entry.path);
+                let siblings = self.entries.entry(parent.to_owned()).or_default();
+                siblings.insert(name.to_owned(), entry);
+            }
+            Record::Copy(copy) => {
+                self.originals.insert(copy.original.id, copy.number);
+                self.copies.insert(copy.number, copy);
+            }
+            Record::Touch { id, rewrite } => *self.touched.entry(id).or_default() |= rewrite,
+        }
+    }
+
+    /// Returns the record for a path at home, if the layer has taken it over.
+    pub fn entry(&self, path: &Path) -> Option<&Entry> {
+        let (parent, name) = split(path);
+        self.entries.get(parent)?.get(name)
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values().flat_map(BTreeMap::values)
+    }
+
+    pub(crate) fn names_in(&self, directory: &Path) -> impl Iterator<Item = &OsString> {
+        self.entries.get(directory).into_iter().flat_map(BTreeMap::keys)
+    }
+
+    /// Returns whether a job has removed or replaced home's file at `path`.
+    pub fn is_hidden(&self, path: &Path) -> bool {
+        self.entry(path).is_some_and(|entry| entry.hidden)
+    }
+
+    /// Returns how many names of a file at home jobs have removed or replaced.
+    pub fn hidden_links(&self, original: &FileId) -> u32 {
+        self.hidden_links.get(original).copied().unwrap_or(0)
+    }
+
+    /// Returns the record of the layer's copy of a file at home.
+    pub fn copy_of(&self, original: &FileId) -> Option<&FileCopy> {
+        self.copies.get(self.originals.get(original)?)
+    }
+
+    /// Returns the record for a file in the store, if it is a copy and not a file that a job created.
+    pub fn copy_with_inode(&self, inode: u64) -> Option<&FileCopy> {
+        self.copies.get(self.inodes.get(&inode)?)
+    }
+
+    /// Returns whether nothing but `--keep` has changed a file at home since `then`.
+    pub(crate) fn is_unchanged(&self, then: &Snapshot, now: &Snapshot) -> bool {
+        let state = |file: &Snapshot| (file.permissions(), file.size, file.mtime);
+        then.id.matches(&now.id)
+            && match self.touched.get(&now.id) {
+                Some(rewrite) => *rewrite || state(then) == state(now),
+                None => state(then) == state(now) && then.ctime == now.ctime,
+            }
+    }
+}
+
+/// Writes a path as a string or, if it is not UTF-8, as an array of bytes.
+fn write_path<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+    match path.to_str() {
+        Some(text) => serializer.serialize_str(text),
+        None => serializer.serialize_bytes(path.as_os_str().as_bytes()),
+    }
+}
+
+fn read_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
+    // `CString` accepts both strings and arrays of bytes.
+    let bytes = std::ffi::CString::deserialize(deserializer)?.into_bytes();
+    let path = PathBuf::from(OsString::from_vec(bytes));
+    match path.is_absolute() && path.components().all(|part| part != Component::ParentDir) {
+        true => Ok(path),
+        false => Err(serde::de::Error::custom("the path is not canonical")),
+    }
+}

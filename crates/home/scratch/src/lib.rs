@@ -1,0 +1,76 @@
+//! The on-disk store behind `afield run --scratch` and `afield changes`.
+//!
+//! A [`Store`] holds a tree of ordinary files that is laid over home's root directory, and a [`journal`] of
+//! the files at home that jobs have replaced or removed. `docs/scratch.md` specifies the format.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `store` | directory layout, version and locking; copying files in |
+//! | [`journal`] | the state of home's files when a job first changed them |
+//! | `survey` | compares the store with home, and detects conflicts |
+//! | `diff` | formats a change as a unified diff |
+//! | `keep` | applies changes to home |
+//! | `prune` | drops what was applied, discarded or never modified |
+//! | [`files`] | file operations on `O_PATH` descriptors |
+//!
+//! A job controls the names and symbolic links in the tree, so no path is resolved through a symbolic link,
+//! either in the store or at home.
+
+mod diff;
+pub mod files;
+pub mod journal;
+mod keep;
+mod prune;
+mod store;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use diff::printable;
+pub use store::Store;
+pub use survey::{Change, Conflict, Kind};
+
+/// Why an operation on a scratch store failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{}: {}", printable(.0), .1)]
+    Io(PathBuf, io::Error),
+    #[error("{0} is neither empty nor a scratch layer; choose another directory with --scratch-dir")]
+    NotAStore(PathBuf),
+    #[error("the scratch layer in {0} has format {1}, which this release cannot read; upgrade afield")]
+    Version(PathBuf, String),
+    #[error(
+        "line {1} of {0} is damaged; copy what you need from the directory `tree` next to it, then run \
+         `afield changes --discard`"
+    )]
+    Damaged(PathBuf, usize),
+    #[error(
+        "the scratch layer in {0} is in use; wait for its jobs to end (see `afield ps`), or choose another \
+         layer with --scratch-dir"
+    )]
+    Busy(PathBuf),
+    #[error("the scratch layer has no change at or below {}; `afield changes` lists them", printable(.0))]
+    NoChange(PathBuf),
+    #[error("the job removed or replaced the directory {}; discard that as a whole", printable(.0))]
+    RemovedParent(PathBuf),
+    #[error("{} changed at home while the changes were being applied", printable(.0))]
+    Raced(PathBuf),
+    #[error("some files have also changed at home")]
+    Conflicts(Vec<(PathBuf, Conflict)>),
+    #[error("some files cannot be written")]
+    Unwritable(Vec<PathBuf>),
+}
+
+/// Attaches the path of the affected file to an I/O error.
+trait At<T> {
+    fn at(self, path: &Path) -> Result<T, Error>;
+}
+
+impl<T, E: Into<io::Error>> At<T> for Result<T, E> {
+    fn at(self, path: &Path) -> Result<T, Error> {
+        self.map_err(|error| Error::Io(path.to_owned(), error.into()))
+    }
+}

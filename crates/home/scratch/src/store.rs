@@ -1,0 +1,308 @@
+//! The directory that stores a scratch layer, and the operations with which jobs add to it.
+//!
+//! A copy is completed and recorded before it appears in the tree, and it appears there before the original
+//! is hidden. The store is therefore consistent wherever its process is killed.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::Write;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{OFlags, Statx};
+use rustix::io::{self, Errno};
+
+use crate::files::{self, Item, errno};
+use crate::journal::{Entry, FileCopy, Initial, Journal, Record, Snapshot, split};
+use crate::{At, Error};
+
+const FORMAT_PREFIX: &str = "afield scratch ";
+const VERSION: &str = "1";
+
+/// How long to wait for the lock. A job's session releases it shortly after the job has exited.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An open scratch layer.
+#[derive(Debug)]
+pub struct Store {
+    pub(crate) path: PathBuf,
+    /// The file `format`, locked exclusively; `None` if the store is open only for listing.
+    _lock: Option<File>,
+    /// The subdirectory that holds all changes, so that one rename discards them.
+    pub(crate) layer: Item,
+    pub(crate) copies: Item,
+    /// Home's root directory.
+    pub(crate) home: Item,
+    journal_file: File,
+    journal: RwLock<Journal>,
+    next_number: AtomicU64,
+}
+
+/// Returns where the file for an absolute path is stored, relative to the directory `layer`.
+pub(crate) fn in_tree(path: &Path) -> PathBuf {
+    Path::new("tree")
+        .components()
+        .chain(path.components().skip(1))
+        .collect()
+}
+
+/// Returns whether `path` holds a store, and fails if it holds anything else.
+fn exists(path: &Path) -> Result<bool, Error> {
+    let Some(directory) = files::optional(Item::directory(path)).at(path)? else {
+        return Ok(false);
+    };
+    let names = directory.names().at(path)?;
+    let text = files::optional(fs::read(path.join("format")).map_err(errno)).at(path)?;
+    let text = text.unwrap_or_default();
+    match String::from_utf8_lossy(&text)
+        .trim_end()
+        .strip_prefix(FORMAT_PREFIX)
+    {
+        Some(VERSION) => Ok(true),
+        Some(other) => Err(Error::Version(path.to_owned(), other.to_owned())),
+        None if text.is_empty() && names.iter().all(|name| name == "format") => Ok(false),
+        None => Err(Error::NotAStore(path.to_owned())),
+    }
+}
+
+/// Takes the exclusive lock on an existing store.
+fn lock(path: &Path) -> Result<File, Error> {
+    let file = File::options().write(true).open(path.join("format")).at(path)?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(error).at(path),
+            Err(_) if Instant::now() > deadline => return Err(Error::Busy(path.to_owned())),
+            Err(_) => std::thread::sleep(Duration::from_millis(10)),
+        }
+    }
+}
+
+/// Atomically drops all changes from a locked store, then deletes their files.
+pub(crate) fn clear(path: &Path) -> Result<(), Error> {
+    let store = Item::directory(path).at(path)?;
+    store.remove_tree("trash".as_ref()).at(path)?;
+    files::optional(rustix::fs::renameat(&store.fd, "layer", &store.fd, "trash")).at(path)?;
+    store.remove_tree("trash".as_ref()).at(path)
+}
+
+fn create_directory(path: &Path) -> Result<(), Error> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .at(path)
+}
+
+fn open_or_create(path: &Path) -> Result<File, Error> {
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
+        .at(path)
+}
+
+impl Store {
+    /// Creates an empty store in `path`, unless there is one.
+    pub fn create(path: &Path) -> Result<(), Error> {
+        if !exists(path)? {
+            create_directory(path)?;
+            let text = format!("{FORMAT_PREFIX}{VERSION}\n");
+            open_or_create(&path.join("format"))?
+                .write_all(text.as_bytes())
+                .at(path)?;
+        }
+        Ok(())
+    }
+
+    /// Opens and locks a store for jobs, creating it if necessary. Copies that earlier jobs did not modify
+    /// are dropped, so that they do not conceal later changes at home.
+    pub fn open_for_jobs(path: &Path) -> Result<Self, Error> {
+        Self::create(path)?;
+        let lock = lock(path)?;
+        create_directory(&path.join("layer/copies"))?;
+        open_or_create(&path.join("layer/journal"))?;
+        let store = Self::load(path, Some(lock.try_clone().at(path)?))?;
+        store.prune(&[])?;
+        Self::load(path, Some(lock))
+    }
+
+    /// Opens a store to list its changes or, with `exclusive`, to keep or discard them. Returns `None` if no
+    /// job has used the store since it was last emptied.
+    pub fn open(path: &Path, exclusive: bool) -> Result<Option<Self>, Error> {
+        if !exists(path)? {
+            return Ok(None);
+        }
+        let lock = exclusive.then(|| lock(path)).transpose()?;
+        let is_used = path.join("layer/journal").try_exists().at(path)?;
+        is_used.then(|| Self::load(path, lock)).transpose()
+    }
+
+    /// Drops all changes from the store in `path`, even if its journal is damaged.
+    pub fn discard_all(path: &Path) -> Result<(), Error> {
+        if exists(path)? {
+            let _lock = lock(path)?;
+            clear(path)?;
+        }
+        Ok(())
+    }
+
+    fn load(path: &Path, lock: Option<File>) -> Result<Self, Error> {
+        let layer = Item::directory(path)
+            .and_then(|store| store.get("layer".as_ref()))
+            .at(path)?;
+        let copies = layer.get("copies".as_ref()).at(path)?;
+        let name = path.join("layer/journal");
+        let access = if lock.is_some() {
+            OFlags::RDWR
+        } else {
+            OFlags::RDONLY
+        };
+        let file = layer
+            .get("journal".as_ref())
+            .and_then(|item| files::reopen(item.fd, access));
+        let journal_file = File::from(file.at(&name)?);
+        let text = fs::read(&name).at(&name)?;
+        let mut journal = Journal::parse(&text).map_err(|line| Error::Damaged(name, line))?;
+        let next_number = journal
+            .copies
+            .keys()
+            .max()
+            .map_or(1, |last| last.saturating_add(1));
+        for number in journal.copies.keys().copied().collect::<Vec<_>>() {
+            if let Some(copy) = copies.child(number.to_string().as_ref()).at(path)? {
+                journal.inodes.insert(copy.stat.stx_ino, number);
+            } else {
+                journal.copies.remove(&number);
+            }
+        }
+        Ok(Self {
+            path: path.to_owned(),
+            _lock: lock,
+            layer,
+            copies,
+            home: Item::directory("/".as_ref()).at("/".as_ref())?,
+            journal_file,
+            journal: RwLock::new(journal),
+            next_number: AtomicU64::new(next_number),
+        })
+    }
+
+    /// Locks the journal for reading. Drop the guard before calling another method of the store.
+    pub fn journal(&self) -> RwLockReadGuard<'_, Journal> {
+        self.journal.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Appends a record. It overwrites the incomplete line that a crash or a full disk may have left.
+    pub(crate) fn record(&self, record: Record) -> io::Result<()> {
+        let line = record.to_line();
+        let mut journal = self.journal.write().unwrap_or_else(PoisonError::into_inner);
+        self.journal_file
+            .write_all_at(line.as_bytes(), journal.bytes)
+            .map_err(errno)?;
+        journal.bytes += line.len() as u64;
+        journal.insert(record);
+        Ok(())
+    }
+
+    /// Returns an `O_PATH` descriptor of the copy of the root directory, if there is one yet.
+    pub fn tree(&self) -> io::Result<Option<OwnedFd>> {
+        Ok(self.layer.child("tree".as_ref())?.map(|tree| tree.fd))
+    }
+
+    /// Returns an `O_PATH` descriptor of a recorded copy.
+    pub fn open_copy(&self, copy: &FileCopy) -> io::Result<OwnedFd> {
+        Ok(self.copies.get(copy.number.to_string().as_ref())?.fd)
+    }
+
+    /// Records that jobs no longer see home's file at `path`, which has the attributes `original`.
+    pub fn hide(&self, path: &Path, original: &Statx) -> io::Result<()> {
+        // A change at home since the file was copied is a conflict too.
+        let now = Snapshot::of(original);
+        let original = self.journal().copy_of(&now.id).map_or(now, |copy| copy.original);
+        self.record(Record::Entry(Entry {
+            path: path.to_owned(),
+            original,
+            hidden: true,
+            initial: None,
+        }))
+    }
+
+    /// Copies a file into the directory `copies`, and returns its number there.
+    fn duplicate(&self, original: &Item, with_data: bool) -> io::Result<(u64, Item)> {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let name = OsString::from(number.to_string());
+        let copy = original.create_like(&self.copies, &name)?;
+        let complete = || {
+            if with_data {
+                original.copy_data(&copy)?;
+            }
+            copy.set_metadata(&original.metadata())?;
+            files::set_times(&copy.fd, &original.stat)?;
+            Ok((number, Item::of(&copy.fd)?))
+        };
+        complete().inspect_err(|_: &Errno| {
+            let _ = self.copies.remove(&name);
+        })
+    }
+
+    /// Copies home's file `original`, which is at `path` and is not a directory. Returns an `O_PATH`
+    /// descriptor of the copy, which has no name in the tree until [`link_copy`](Self::link_copy).
+    pub fn copy_file(&self, path: &Path, original: BorrowedFd<'_>, with_data: bool) -> io::Result<OwnedFd> {
+        let original = Item::of(original)?;
+        let (number, copy) = self.duplicate(&original, with_data)?;
+        self.record(Record::Copy(FileCopy {
+            number,
+            path: path.to_owned(),
+            original: Snapshot::of(&original.stat),
+            initial: Initial::of(&copy.metadata()),
+        }))?;
+        let mut journal = self.journal.write().unwrap_or_else(PoisonError::into_inner);
+        journal.inodes.insert(copy.stat.stx_ino, number);
+        Ok(copy.fd)
+    }
+
+    /// Puts a copy in the place of its original at `path`. `parent` is the copy of the containing directory.
+    pub fn link_copy(
+        &self,
+        path: &Path,
+        original: &Statx,
+        copy: BorrowedFd<'_>,
+        parent: BorrowedFd<'_>,
+    ) -> io::Result<()> {
+        files::unnoticed(parent, || files::link(copy, parent, split(path).1))?;
+        self.hide(path, original)
+    }
+
+    /// Copies home's directory at `path` into the tree, without its entries, and returns an `O_PATH`
+    /// descriptor. `parent` is the copy of the containing directory, or `None` for the root.
+    pub fn copy_directory(
+        &self,
+        path: &Path,
+        original: BorrowedFd<'_>,
+        parent: Option<BorrowedFd<'_>>,
+    ) -> io::Result<OwnedFd> {
+        let original = Item::of(original)?;
+        let (number, copy) = self.duplicate(&original, false)?;
+        self.record(Record::Entry(Entry {
+            path: path.to_owned(),
+            original: Snapshot::of(&original.stat),
+            hidden: false,
+            initial: Some(Initial::of(&copy.metadata())),
+        }))?;
+        let (parent, name) = match parent {
+            Some(parent) => (parent, split(path).1),
+            None => (self.layer.fd.as_fd(), OsStr::new("tree")),
+        };
+        // Moving a directory requires write permission on it, for its `..` entry.
+        let rename = || rustix::fs::renameat(&self.copies.fd, number.to_string(), parent, name);
+        files::unnoticed(parent, || files::as_owner(&copy.fd, rename))?;
+        Ok(copy.fd)
+    }
+}

@@ -1,0 +1,388 @@
+//! Finds the changes in a store by a three-way comparison of the layer's file, home's file, and the journal's
+//! snapshot of home's file.
+//!
+//! A path at which home already equals the layer is not a change. That makes `--keep` repeatable.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use rustix::fs::{FileType, Statx};
+use rustix::io;
+
+use crate::files::{Item, Metadata};
+use crate::journal::{Entry, FileCopy, Initial, Journal, Snapshot, split, time};
+use crate::store::in_tree;
+use crate::{At, Error, Store};
+
+/// What jobs did to a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Added,
+    /// The contents, type, mode, owner, extended attributes or, except for a directory, the mtime differ.
+    Changed,
+    Removed,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Added => "added",
+            Self::Changed => "changed",
+            Self::Removed => "removed",
+        })
+    }
+}
+
+/// What happened to a path at home after a job had changed it in the layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    #[error("created at home")]
+    Created,
+    #[error("changed at home")]
+    Changed,
+    #[error("removed at home")]
+    Removed,
+    #[error("has new entries at home")]
+    NewEntries,
+}
+
+/// One difference between a scratch layer and home.
+#[derive(Debug)]
+pub struct Change {
+    /// The absolute path at home.
+    pub path: PathBuf,
+    pub kind: Kind,
+    /// The type of the layer's file or, for a removal, of home's.
+    pub file_type: FileType,
+    /// Why applying the change would overwrite another one, if it would.
+    pub conflict: Option<Conflict>,
+    /// Home's file at the time of the comparison.
+    pub(crate) home: Option<Snapshot>,
+    pub(crate) source: Option<Source>,
+}
+
+/// The file in the store that is to replace home's.
+#[derive(Debug)]
+pub(crate) struct Source {
+    /// The path relative to the directory `layer`.
+    pub stored: PathBuf,
+    pub stat: Statx,
+    /// The mode, owner and extended attributes that the file should have at home.
+    pub metadata: Metadata,
+    pub copy: Option<FileCopy>,
+}
+
+impl Change {
+    /// Returns whether the change is at or below one of `paths`. An empty list selects everything.
+    pub fn is_within(&self, paths: &[PathBuf]) -> bool {
+        paths.is_empty() || paths.iter().any(|path| self.path.starts_with(path))
+    }
+
+    /// Returns the inode number in the store, which hard links to one file share.
+    pub(crate) fn inode(&self) -> Option<u64> {
+        self.source.as_ref().map(|source| source.stat.stx_ino)
+    }
+}
+
+/// The result of comparing a store with home.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The differences, sorted by path.
+    pub changes: Vec<Change>,
+    /// All paths in the tree with their inode numbers, parents first.
+    pub stored: Vec<(PathBuf, u64)>,
+    /// For inodes in the store, a path at which home has an equal file.
+    pub equal: HashMap<u64, PathBuf>,
+    /// Directories whose mtime only jobs have changed, with their attributes in the store.
+    pub directory_times: Vec<(PathBuf, Statx)>,
+    /// Updated journal entries for directories that now exist both in the tree and at home.
+    pub merged: Vec<Entry>,
+}
+
+/// One path in the store and at home.
+struct Pair {
+    path: PathBuf,
+    upper: Option<Item>,
+    home: Option<Item>,
+    /// The user and group for a new file at this path, if not those of the job that created it.
+    new_owner: Option<(u32, u32)>,
+}
+
+struct Surveyor<'a> {
+    journal: &'a Journal,
+    /// The store's owner, if root is examining another user's store.
+    other_user: Option<u32>,
+    survey: Survey,
+    /// Unmodified copies of directories that home no longer has. They matter only if they contain a change.
+    vanished: Vec<Change>,
+}
+
+impl Store {
+    /// Compares the layer with home, and returns the differences sorted by path.
+    pub fn changes(&self) -> Result<Vec<Change>, Error> {
+        Ok(self.survey()?.changes)
+    }
+
+    pub(crate) fn survey(&self) -> Result<Survey, Error> {
+        let journal = self.journal();
+        let is_root = rustix::process::geteuid().is_root();
+        let mut surveyor = Surveyor {
+            journal: &journal,
+            other_user: Some(self.layer.stat.stx_uid).filter(|&uid| is_root && uid != 0),
+            survey: Survey::default(),
+            vanished: Vec::new(),
+        };
+        for copy in journal.copies.values() {
+            surveyor.visit_unnamed(self, copy).at(&copy.path)?;
+        }
+        let mut pair = Rc::new(Pair {
+            path: PathBuf::from("/"),
+            upper: self.layer.child("tree".as_ref()).at(&self.path)?,
+            home: Some(Item::of(&self.home.fd).at(&self.path)?),
+            new_owner: None,
+        });
+        let mut pending = Vec::new();
+        loop {
+            surveyor.visit(&pair).at(&pair.path)?;
+            let mut names: BTreeSet<_> = journal.names_in(&pair.path).cloned().collect();
+            if let Some(upper) = &pair.upper {
+                names.extend(upper.names().at(&pair.path)?);
+            }
+            pending.extend(
+                names
+                    .into_iter()
+                    .map(|name| (Rc::clone(&pair), pair.path.join(name))),
+            );
+            let Some((parent, path)) = pending.pop() else {
+                return Ok(surveyor.finish());
+            };
+            pair = Rc::new(surveyor.descend(&parent, &path).at(&path)?);
+        }
+    }
+}
+
+impl Surveyor<'_> {
+    fn descend(&self, parent: &Pair, path: &Path) -> io::Result<Pair> {
+        let child = |item: &Option<Item>| item.as_ref().map_or(Ok(None), |item| item.child(split(path).1));
+        // What a user installed into a directory of root's belongs to root, as after `sudo make install`.
+        let new_owner = match (&parent.home, self.other_user) {
+            (Some(Item { stat, .. }), Some(user)) => {
+                (stat.stx_uid != user && stat.stx_mode & 0o002 == 0).then_some((stat.stx_uid, stat.stx_gid))
+            }
+            _ => parent.new_owner,
+        };
+        Ok(Pair {
+            path: path.to_owned(),
+            upper: child(&parent.upper)?,
+            home: child(&parent.home)?,
+            new_owner,
+        })
+    }
+
+    fn visit(&mut self, pair: &Pair) -> io::Result<()> {
+        let entry = self.journal.entry(&pair.path);
+        let Some(upper) = &pair.upper else {
+            if let Some(home) = pair.home.as_ref().filter(|_| self.journal.is_hidden(&pair.path)) {
+                let change = self.change(pair, home.file_type(), None)?;
+                self.survey.changes.push(change);
+            }
+            return Ok(());
+        };
+        self.survey.stored.push((pair.path.clone(), upper.stat.stx_ino));
+        let (source, is_pristine) = self.source(pair, upper, in_tree(&pair.path));
+        if upper.is_directory() {
+            return self.visit_directory(pair, upper, source, is_pristine);
+        }
+        let original = entry.map(|entry| &entry.original);
+        let is_own_copy = original.is_some_and(|then| {
+            source
+                .copy
+                .as_ref()
+                .is_some_and(|copy| copy.original.id == then.id)
+        });
+        let is_home_unchanged = original
+            .zip(pair.home.as_ref())
+            .is_some_and(|(then, home)| self.journal.is_unchanged(then, &Snapshot::of(&home.stat)));
+        // Replacing a file with an equal one is still a change, because it affects hard links.
+        if (is_own_copy || !is_home_unchanged)
+            && pair.home.as_ref().is_some_and(|home| source.equals(upper, home))
+        {
+            self.survey.equal.insert(upper.stat.stx_ino, pair.path.clone());
+        } else if is_home_unchanged || !(is_own_copy && is_pristine) {
+            let change = self.change(pair, upper.file_type(), Some(source))?;
+            self.survey.changes.push(change);
+        }
+        Ok(())
+    }
+
+    fn visit_directory(
+        &mut self,
+        pair: &Pair,
+        upper: &Item,
+        source: Source,
+        is_pristine: bool,
+    ) -> io::Result<()> {
+        let Some(home) = pair.home.as_ref().filter(|home| home.is_directory()) else {
+            let change = self.change(pair, FileType::Directory, Some(source))?;
+            match is_pristine {
+                true => self.vanished.push(change),
+                false => self.survey.changes.push(change),
+            }
+            return Ok(());
+        };
+        let now = Snapshot::of(&home.stat);
+        let then = self
+            .journal
+            .entry(&pair.path)
+            .map(|entry| entry.original)
+            .filter(Snapshot::is_directory);
+        if time(upper.stat.stx_mtime) != now.mtime && then.is_none_or(|then| then.mtime == now.mtime) {
+            self.survey.directory_times.push((pair.path.clone(), upper.stat));
+        }
+        if is_pristine {
+            return Ok(());
+        }
+        let merged = |original, initial| Entry {
+            path: pair.path.clone(),
+            original,
+            hidden: false,
+            initial,
+        };
+        if source.metadata == home.metadata() {
+            self.survey
+                .merged
+                .push(merged(now, Some(Initial::of(&upper.metadata()))));
+            return Ok(());
+        }
+        if self.journal.is_hidden(&pair.path) {
+            self.survey.merged.extend(then.map(|then| merged(then, None)));
+        }
+        let is_intact = self.journal.touched.contains_key(&now.id)
+            || then.is_some_and(|then| then.permissions() == now.permissions());
+        self.survey.changes.push(Change {
+            path: pair.path.clone(),
+            kind: Kind::Changed,
+            file_type: FileType::Directory,
+            conflict: (!is_intact).then_some(then.map_or(Conflict::Created, |_| Conflict::Changed)),
+            home: Some(now),
+            source: Some(source),
+        });
+        Ok(())
+    }
+
+    /// Reports a modified copy that has no name in the tree, if other hard links to its original remain.
+    fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
+        if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
+            return Ok(());
+        }
+        let stored = Path::new("copies").join(copy.number.to_string());
+        let upper = store.layer.get(&stored)?;
+        let pair = Pair {
+            path: copy.path.clone(),
+            upper: None,
+            home: store.home.find(&copy.path)?,
+            new_owner: None,
+        };
+        let (source, is_pristine) = self.source(&pair, &upper, stored);
+        if let Some(home) = &pair.home
+            && upper.stat.stx_nlink == 1
+            && !is_pristine
+            && copy.original.id.matches(&Snapshot::of(&home.stat).id)
+            && !source.equals(&upper, home)
+        {
+            let change = self.change(&pair, upper.file_type(), Some(source))?;
+            self.survey.changes.push(change);
+        }
+        Ok(())
+    }
+
+    /// Describes a file in the store. Also returns whether it is a copy whose attributes no job has changed.
+    fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
+        let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
+        let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());
+        let origin = match copy {
+            Some(copy) => Some((&copy.original, &copy.initial)),
+            None => entry.and_then(|entry| Some((&entry.original, entry.initial.as_ref()?))),
+        };
+        let (mut metadata, now) = (upper.metadata(), Snapshot::of(&upper.stat));
+        let mut is_pristine = false;
+        if let Some((original, initial)) = origin {
+            is_pristine = *initial == Initial::of(&metadata)
+                && (upper.is_directory() || (now.size, now.mtime) == (original.size, original.mtime));
+            (metadata.mode, metadata.uid, metadata.gid) = initial.translate(original, now.permissions());
+        } else if let Some(owner) = pair.new_owner {
+            (metadata.uid, metadata.gid) = owner;
+        }
+        let source = Source {
+            stored,
+            stat: upper.stat,
+            metadata,
+            copy: copy.cloned(),
+        };
+        (source, is_pristine)
+    }
+
+    /// Describes the replacement of home's file by `source`, or its removal.
+    fn change(&self, pair: &Pair, file_type: FileType, source: Option<Source>) -> io::Result<Change> {
+        let then = self.journal.entry(&pair.path).map(|entry| entry.original);
+        let conflict = match (&then, &pair.home) {
+            (None, None) => None,
+            (None, Some(_)) => Some(Conflict::Created),
+            // `--keep` itself removes a file before it puts a directory there, and the reverse.
+            (Some(then), None) => {
+                (then.is_directory() == (file_type == FileType::Directory)).then_some(Conflict::Removed)
+            }
+            (Some(then), Some(home)) if then.is_directory() && home.is_directory() => {
+                let is_known = |name| self.journal.is_hidden(&pair.path.join(name));
+                (!home.names()?.into_iter().all(is_known)).then_some(Conflict::NewEntries)
+            }
+            (Some(then), Some(home)) => {
+                (!self.journal.is_unchanged(then, &Snapshot::of(&home.stat))).then_some(Conflict::Changed)
+            }
+        };
+        Ok(Change {
+            path: pair.path.clone(),
+            kind: match (&source, then) {
+                (None, _) => Kind::Removed,
+                (Some(_), None) => Kind::Added,
+                (Some(_), Some(_)) => Kind::Changed,
+            },
+            file_type,
+            conflict,
+            home: pair.home.as_ref().map(|home| Snapshot::of(&home.stat)),
+            source,
+        })
+    }
+
+    fn finish(mut self) -> Survey {
+        let changes = &mut self.survey.changes;
+        self.vanished.retain(|directory| {
+            changes
+                .iter()
+                .any(|change| change.path.starts_with(&directory.path))
+        });
+        changes.append(&mut self.vanished);
+        changes.sort_by(|left, right| left.path.cmp(&right.path));
+        self.survey
+    }
+}
+
+impl Source {
+    /// Returns whether `home` has the metadata, mtime and data of this file, which is open as `upper`.
+    pub fn equals(&self, upper: &Item, home: &Item) -> bool {
+        time(self.stat.stx_mtime) == time(home.stat.stx_mtime)
+            && self.metadata == home.metadata()
+            && upper.has_same_data(home)
+    }
+}
+
+/// Fails unless there is a change at or below each of `paths`, which catches mistyped arguments.
+pub(crate) fn check_selection(changes: &[Change], paths: &[PathBuf]) -> Result<(), Error> {
+    let is_unused = |path: &&PathBuf| !changes.iter().any(|change| change.path.starts_with(path));
+    paths
+        .iter()
+        .find(is_unused)
+        .map_or(Ok(()), |path| Err(Error::NoChange(path.clone())))
+}

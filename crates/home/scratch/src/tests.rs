@@ -1,0 +1,179 @@
+//! Tests of the stored format. The sample is written out literally, and must stay readable as it is.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::files::Item;
+use crate::journal::Journal;
+use crate::store::in_tree;
+use crate::{Conflict, Error, Store, printable};
+
+/// A version 1 store over a directory in which a job edited `edited`, renamed `old` to `new`, removed a file
+/// whose name is not UTF-8, and added `added`.
+struct Sample {
+    root: PathBuf,
+    home: PathBuf,
+    store: PathBuf,
+}
+
+fn original(path: &Path) -> String {
+    let stat = Item::directory("/".as_ref()).unwrap().get(path).unwrap().stat;
+    let [birth, mtime, ctime] =
+        [stat.stx_btime, stat.stx_mtime, stat.stx_ctime].map(|time| [time.tv_sec, time.tv_nsec.into()]);
+    let (device, inode) = ([stat.stx_dev_major, stat.stx_dev_minor], stat.stx_ino);
+    let (mode, uid, gid, size) = (stat.stx_mode, stat.stx_uid, stat.stx_gid, stat.stx_size);
+    let id = format!(r#""id":{{"device":{device:?},"inode":{inode},"birth":{birth:?}}}"#);
+    let times = format!(r#""mtime":{mtime:?},"ctime":{ctime:?}"#);
+    format!(r#""original":{{{id},"mode":{mode},"uid":{uid},"gid":{gid},"links":1,"size":{size},{times}}}"#)
+}
+
+fn initial(path: &Path) -> String {
+    let stat = fs::metadata(path).unwrap();
+    let (mode, uid, gid) = (stat.mode(), stat.uid(), stat.gid());
+    format!(r#""initial":{{"mode":{mode},"uid":{uid},"gid":{gid},"xattrs":""}}"#)
+}
+
+impl Sample {
+    fn new(name: &str) -> Self {
+        let root = std::env::temp_dir().canonicalize().unwrap();
+        let root = root.join(format!("afield-scratch-{name}-{}", std::process::id()));
+        let (home, store) = (root.join("home"), root.join("store"));
+        let stored = |path: &Path| store.join("layer").join(in_tree(path));
+        for directory in [&home, &stored(&home), &store.join("layer/copies")] {
+            fs::create_dir_all(directory).unwrap();
+        }
+        fs::write(store.join("format"), "afield scratch 1\n").unwrap();
+        fs::write(stored(&home.join("added")), "added\n").unwrap();
+        let mut lines = Vec::new();
+        for (number, from, to, text) in [(1, "edited", "edited", "after\n"), (2, "old", "new", "before\n")] {
+            let (path, copy) = (home.join(from), store.join(format!("layer/copies/{number}")));
+            fs::write(&path, "before\n").unwrap();
+            fs::write(&copy, text).unwrap();
+            fs::hard_link(&copy, stored(&home.join(to))).unwrap();
+            let (original, initial) = (original(&path), initial(&copy));
+            lines.push(format!(
+                r#"{{"copy":{{"number":{number},"path":{path:?},{original},{initial}}}}}"#
+            ));
+            lines.push(format!(
+                r#"{{"entry":{{"path":{path:?},{original},"hidden":true,"initial":null}}}}"#
+            ));
+        }
+        let removed = home.join(OsStr::from_bytes(b"\xff"));
+        fs::write(&removed, "").unwrap();
+        let (bytes, snapshot) = (removed.as_os_str().as_bytes(), original(&removed));
+        lines.push(format!(
+            r#"{{"entry":{{"path":{bytes:?},{snapshot},"hidden":true,"initial":null}}}}"#
+        ));
+        for path in home.ancestors() {
+            let (original, initial) = (original(path), initial(&stored(path)));
+            lines.push(format!(
+                r#"{{"entry":{{"path":{path:?},{original},"hidden":false,{initial}}}}}"#
+            ));
+        }
+        lines.push(r#"{"touch":{"id":{"device":[0,0],"inode":1,"birth":[0,0]},"rewrite":true}}"#.to_owned());
+        lines.push(r#"{"entry":{"path":"/cut short by a cra"#.to_owned());
+        fs::write(store.join("layer/journal"), lines.join("\n")).unwrap();
+        Self { root, home, store }
+    }
+
+    fn open(&self) -> Store {
+        Store::open(&self.store, true).unwrap().unwrap()
+    }
+
+    fn listing(&self) -> Vec<String> {
+        let changes = self.open().changes().unwrap();
+        let name = |path: &Path| printable(path.strip_prefix(&self.home).unwrap());
+        changes
+            .iter()
+            .map(|change| format!("{} {}", change.kind, name(&change.path)))
+            .collect()
+    }
+}
+
+impl Drop for Sample {
+    fn drop(&mut self) {
+        fs::remove_dir_all(&self.root).unwrap();
+    }
+}
+
+#[test]
+fn version_1_is_listed_and_kept() {
+    let sample = Sample::new("version-1");
+    let all = [
+        "added added",
+        "changed edited",
+        "added new",
+        "removed old",
+        "removed \"\\xff\"",
+    ];
+    assert_eq!(sample.listing(), all);
+    drop(Store::open_for_jobs(&sample.store).unwrap());
+    assert_eq!(sample.listing(), all);
+    let store = sample.open();
+    assert!(
+        store
+            .diff(&store.changes().unwrap()[1])
+            .unwrap()
+            .ends_with("-before\n+after\n")
+    );
+    let inode = |name| fs::metadata(sample.home.join(name)).unwrap().ino();
+    let renamed = inode("old");
+    assert_eq!(store.keep(std::slice::from_ref(&sample.home), false).unwrap(), 5);
+    assert_eq!(fs::read(sample.home.join("edited")).unwrap(), b"after\n");
+    assert_eq!(inode("new"), renamed);
+    assert_eq!(fs::read_dir(&sample.home).unwrap().count(), 3);
+    assert!(Store::open(&sample.store, false).unwrap().is_none());
+}
+
+#[test]
+fn a_conflict_prevents_all_changes() {
+    let sample = Sample::new("conflict");
+    let edited = sample.home.join("edited");
+    fs::write(&edited, "at home\n").unwrap();
+    let result = sample.open().keep(std::slice::from_ref(&sample.home), false);
+    assert!(matches!(result, Err(Error::Conflicts(list)) if list == [(edited.clone(), Conflict::Changed)]));
+    assert_eq!(
+        sample.open().discard(&[edited, sample.home.join("old")]).unwrap(),
+        2
+    );
+    assert_eq!(
+        sample.listing(),
+        ["added added", "added new", "removed \"\\xff\""]
+    );
+}
+
+#[test]
+fn other_directories_and_versions_are_left_alone() {
+    let sample = Sample::new("foreign");
+    assert!(matches!(
+        Store::discard_all(&sample.home),
+        Err(Error::NotAStore(_))
+    ));
+    fs::write(sample.store.join("format"), "afield scratch 2\n").unwrap();
+    assert!(matches!(
+        Store::discard_all(&sample.store),
+        Err(Error::Version(..))
+    ));
+}
+
+#[test]
+fn a_damaged_journal_is_rejected_or_has_only_absolute_paths() {
+    let text = fs::read(Sample::new("damage").store.join("layer/journal")).unwrap();
+    let mut state = 1_u64;
+    for _ in 0..500 {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let position = (state >> 33) as usize % text.len();
+        assert!(Journal::parse(&text[..position]).is_ok(), "cut at {position}");
+        let mut damaged = text.clone();
+        damaged[position] = (state >> 24) as u8;
+        if let Ok(journal) = Journal::parse(&damaged) {
+            assert!(
+                journal.entries().all(|entry| entry.path.is_absolute()),
+                "state {state}"
+            );
+        }
+    }
+}
