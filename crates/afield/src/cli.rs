@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub mod checkpoint;
 mod coordination;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
@@ -39,6 +40,13 @@ pub enum Command {
     Ps(Ps),
     /// Move a running process to a node, or home
     Move(Move),
+    /// Save a running process to a file
+    Checkpoint(checkpoint::Checkpoint),
+    /// Continue a saved process
+    Restore(checkpoint::Restore),
+    /// Resume a job that has lost its node from its last checkpoint
+    #[command(hide = true, name = afield_proto::checkpoint::RESUME_SUBCOMMAND)]
+    ResumeJob(checkpoint::ResumeJob),
     /// Pause a process and its descendants, without its parent seeing a stop
     Freeze {
         /// The process, on a node or at home
@@ -164,6 +172,8 @@ pub struct Run {
     /// Hide CPU features that home lacks, so that the job can always come home
     #[arg(long)]
     pub portable: bool,
+    #[command(flatten)]
+    pub periodic: checkpoint::Periodic,
     /// Report system calls unsupported on a node, once each
     #[arg(short, long)]
     pub verbose: bool,

@@ -3,6 +3,7 @@
 mod agent;
 mod apparmor;
 mod bench;
+mod checkpoint;
 mod coordination;
 mod explain;
 mod freeze;
@@ -101,10 +102,17 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.spread = run.spread;
             options.portable = run.portable;
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
+            checkpoint::begin_periodic(&run.periodic, &run.command, &options)?;
             run::run(run.command, queue, run.stay, &options)
         }
         Command::Ps(ps) if ps.links => links::links(&Settings::load(&options)?, ps.json),
         Command::Ps(ps) => ps::ps(&Settings::load(&options)?, ps.json),
+        Command::Checkpoint(choice) => checkpoint::checkpoint(&choice, &options),
+        Command::Restore(choice) => {
+            options.on = Some(choice.on.clone());
+            checkpoint::restore(&choice, &options)
+        }
+        Command::ResumeJob(choice) => checkpoint::resume(&choice, options),
         Command::Move(choice) => {
             options.on = Some(choice.to.clone());
             migrate::to_node(&Settings::load(&options)?, &options, &choice)

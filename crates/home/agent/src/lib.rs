@@ -197,6 +197,7 @@ struct Agent {
     /// Processes that are currently migrating.
     movers: migration::in_progress::ActiveMigrations,
     faults: cpu::Faults,
+    schedules: migration::checkpoint::periodic::Schedules,
 }
 
 /// The agent's mutable record of its clients, starting jobs and supervisor processes, and of when it was last
@@ -290,6 +291,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         returned: returned::Returned::default(),
         movers: migration::in_progress::ActiveMigrations::default(),
         faults: cpu::Faults::default(),
+        schedules: Default::default(),
     });
     let _ = agent
         .jobs

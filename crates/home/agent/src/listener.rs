@@ -150,6 +150,9 @@ impl Agent {
             Request::Manage(request) => {
                 channel::send_control(socket.as_fd(), 0, &Answer::InUse(self.manage(request)), None)
             }
+            Request::Checkpoint(request) => {
+                crate::migration::checkpoint::serve(self, pid, *request, (&socket, incoming))
+            }
             Request::Links => {
                 let links = self.sessions().iter().map(|session| session.link()).collect();
                 channel::send_control(socket.as_fd(), 0, &Answer::Links(links), None)
@@ -354,6 +357,10 @@ impl Agent {
             return;
         }
         self.apply_view(pid, &mut request);
+        if self.schedules.covers(pid) {
+            // A job under a supervisor could not resume as a whole.
+            (request.may_start_at_home, request.may_have_parent) = (false, false);
+        }
         if let Some(lost) = self.begins_here(pid, &request) {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::StartAtHome { lost }, None);
             return;
@@ -395,15 +402,18 @@ impl Agent {
             Ok(session) => {
                 let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
                 let job = Job::new(pid, supervisor);
-                let sent = (!request.stay && request.view.is_plain()).then(|| MonitoredJob {
-                    job: Arc::clone(&job),
-                    place: place.clone(),
-                    name: request.place_name.clone(),
-                    program: job.supervisor.is_none().then(|| program_of(spawn)),
-                    environment: spawn.environment.clone(),
-                    returns: 0,
-                    return_supervisor: spread_supervisor,
-                });
+                let sent =
+                    (!request.stay && !self.schedules.covers(pid) && request.view.is_plain()).then(|| {
+                        MonitoredJob {
+                            job: Arc::clone(&job),
+                            place: place.clone(),
+                            name: request.place_name.clone(),
+                            program: job.supervisor.is_none().then(|| program_of(spawn)),
+                            environment: spawn.environment.clone(),
+                            returns: 0,
+                            return_supervisor: spread_supervisor,
+                        }
+                    });
                 crate::migration::cpu::make_portable(&mut request.spawn, &session.welcome.cpu);
                 match session.start_job(job, request, directory, channel, incoming) {
                     Ok(()) => drop(sent.map(|sent| self.follow(&session, sent))),

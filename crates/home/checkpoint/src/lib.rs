@@ -1,5 +1,26 @@
-//! Checkpoint files.
+//! Checkpoint files, and restoring processes from them.
+//!
+//! A migration leaves a process's open files with its deputy. A checkpoint must outlive the deputy and home's
+//! kernel, so it also describes those. The agent stops the processes and passes their descriptors to a
+//! [`Recorder`], which produces the [`State`]. A [`Writer`] stores that together with the memory.
+//! [`restore`] runs in the restoring command, and needs the agent only to reach a node.
 
 mod container;
+pub mod effects;
+mod error;
+mod locks;
+mod objects;
+mod reading;
+mod record;
+pub mod restore;
+mod sockets;
+mod state;
+mod sys;
+pub mod tree;
 
 pub use container::{FileError, Reader, Writer};
+pub use effects::Effects;
+pub use error::Error;
+pub use reading::Checkpoint;
+pub use record::{Digests, Recorder};
+pub use state::{MemoryRecords, Process, State};

@@ -5,6 +5,7 @@
 
 pub mod agents;
 pub mod channel;
+pub mod checkpoint;
 pub mod client;
 pub mod freeze;
 pub mod messages;

@@ -121,6 +121,8 @@ pub enum Request {
     Manage(Management),
     /// Freeze or thaw the process with this pid and its descendants. Answered by [`Answer::Frozen`].
     Freeze(u32, crate::freeze::Freeze),
+    /// Take, schedule or restore checkpoints. Answered by [`Reply`](crate::checkpoint::Reply).
+    Checkpoint(Box<crate::checkpoint::CheckpointRequest>),
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.

@@ -1,7 +1,8 @@
 //! Ensures that each process has at most one migration in progress.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use afield_home_sys::thread::lock;
@@ -14,7 +15,8 @@ const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 /// The pids of the processes that are migrating, used to allow only one migration per process at a time.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveMigrations {
-    pids: Mutex<HashSet<u32>>,
+    /// Each pid with the thread that has marked it.
+    pids: Mutex<HashMap<u32, ThreadId>>,
     /// Signalled when a migration finishes or fails.
     changed: Condvar,
 }
@@ -24,13 +26,13 @@ impl ActiveMigrations {
     /// `waits` is set and fails otherwise.
     pub(super) fn begin(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let mut pids = lock(&self.pids);
-        while !pids.insert(pid) {
+        while pids.contains_key(&pid) {
             if !waits {
                 return Err(Refusal::temporary("it is being moved already"));
             }
             pids = self.changed.wait(pids).unwrap_or_else(PoisonError::into_inner);
         }
-        Ok(MigrationGuard { movers: self, pid })
+        Ok(self.mark(&mut pids, pid))
     }
 
     /// Marks `pid` as migrating too, because it shares memory with the process being moved. If it is already
@@ -40,12 +42,28 @@ impl ActiveMigrations {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self
             .changed
-            .wait_timeout_while(lock(&self.pids), time, |pids| pids.contains(&pid));
+            .wait_timeout_while(lock(&self.pids), time, |pids| pids.contains_key(&pid));
         let (mut pids, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        match pids.insert(pid) {
-            true => Ok(MigrationGuard { movers: self, pid }),
-            false => Err(Refusal::temporary("it is being moved already")),
+        match pids.contains_key(&pid) {
+            false => Ok(self.mark(&mut pids, pid)),
+            true => Err(Refusal::temporary("it is being moved already")),
         }
+    }
+
+    fn mark(&self, pids: &mut HashMap<u32, ThreadId>, pid: u32) -> MigrationGuard<'_> {
+        let owner = thread::current().id();
+        pids.insert(pid, owner);
+        MigrationGuard {
+            movers: self,
+            pid,
+            owner,
+        }
+    }
+
+    /// Removes the marks that the thread `owner` has set, because their processes are lost and will be recreated.
+    pub(super) fn revoke(&self, owner: ThreadId) {
+        lock(&self.pids).retain(|_, other| *other != owner);
+        self.changed.notify_all();
     }
 }
 
@@ -53,12 +71,13 @@ impl ActiveMigrations {
 #[derive(Debug)]
 pub(super) struct MigrationGuard<'a> {
     movers: &'a ActiveMigrations,
+    owner: ThreadId,
     pid: u32,
 }
 
 impl Drop for MigrationGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.movers.pids).remove(&self.pid);
+        lock(&self.movers.pids).retain(|pid, owner| (*pid, *owner) != (self.pid, self.owner));
         self.movers.changed.notify_all();
     }
 }

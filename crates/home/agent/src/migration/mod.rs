@@ -6,7 +6,9 @@
 //! |---|---|---|
 //! | a node | `guest` | `node` |
 //! | home | `native` | `home` |
+//! | a file | `checkpoint::source` | `checkpoint::save`, which lets the source continue |
 
+pub(crate) mod checkpoint;
 pub mod cpu;
 mod debugging;
 mod driver;

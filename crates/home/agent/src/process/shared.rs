@@ -6,7 +6,9 @@
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use afield_home_sys::thread::lock;
 use afield_proto::messages::ToDeputy;
@@ -19,10 +21,18 @@ use crate::session::{Outstanding, Session, SessionError};
 /// other.
 const OBJECTS_MAX: usize = 16384;
 
+/// The bits that are set in the ids of [`SharedObjects::fetch`], so that they collide with no other request's.
+const FETCH_ID: u64 = 3 << 61;
+
+/// Maximum time to wait for a deputy to send a descriptor.
+const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
+
 /// The agent's duplicates of descriptors passed between guests, by handle.
 #[derive(Debug, Default)]
 pub struct SharedObjects {
     objects: Mutex<HashMap<u64, OwnedFd>>,
+    /// The threads that wait for a deputy's descriptor, by request id.
+    fetches: Mutex<HashMap<u64, Sender<Option<OwnedFd>>>>,
 }
 
 impl SharedObjects {
@@ -34,6 +44,18 @@ impl SharedObjects {
     /// Closes this daemon's duplicate of a descriptor passed between guests, once no guest holds it.
     pub fn remove(&self, handle: u64) {
         lock(&self.objects).remove(&handle);
+    }
+
+    /// Asks a deputy for a duplicate of its descriptor `handle`, and waits for it.
+    pub(crate) fn fetch(&self, session: &Session, deputy: &DeputyEntry, handle: u64) -> Option<OwnedFd> {
+        let (id, (sender, fetched)) = (FETCH_ID | session.new_handles(1), channel());
+        lock(&self.fetches).insert(id, sender);
+        let sent = session.send_message(deputy, id, &ToDeputy::Share { handle }, None);
+        let file = sent
+            .ok()
+            .and_then(|()| fetched.recv_timeout(FETCH_TIME_MAX).ok()?);
+        lock(&self.fetches).remove(&id);
+        file
     }
 
     fn copy(&self, handle: u64) -> Option<OwnedFd> {
@@ -70,6 +92,11 @@ impl Session {
         result: Result<(), i32>,
         descriptor: Option<OwnedFd>,
     ) -> Result<(), SessionError> {
+        if let Some(waiter) = lock(&self.shared.fetches).remove(&id) {
+            // The waiter may just have timed out.
+            let _ = waiter.send(descriptor);
+            return Ok(());
+        }
         let handle = self.pending.with(id, |what| match what {
             Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
             // The requested stream has been closed.

@@ -29,14 +29,15 @@ pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// Runs all steps of migrating a guest off this node. `precopy` is the dirty-page tracker, if most memory has
-/// already been sent; it is returned for a retry if the guest is temporarily unable to leave.
+/// already been sent; it is returned for a retry if the guest is temporarily unable to leave. A new one is
+/// returned after a periodic checkpoint, with the flag set.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,
     mut precopy: Option<Tracking>,
     steps: &Receiver<Step>,
     answer: Answer<Result<MovedGuest, Refusal>>,
-) -> Option<Tracking> {
+) -> Option<(Tracking, bool)> {
     // Guest memory is sent in large frames.
     afield_link::sys::keep_freed_memory();
     let (mut pages, image, given, guest) = match leave(moves, pid, &mut precopy) {
@@ -49,7 +50,7 @@ pub(super) fn depart(
             stay(moves, pid);
             let precopy = precopy.filter(|_| refusal.is_temporary);
             reply(answer, &Err(refusal));
-            return precopy;
+            return precopy.map(|tracking| (tracking, false));
         }
     };
     let mut piece = Vec::new();
@@ -69,6 +70,20 @@ pub(super) fn depart(
             Step::Swap(SwapStep::Save, answer) => {
                 super::swap::serve(moves, (&guest, &image), steps, answer);
                 break;
+            }
+            Step::Round(answer) => {
+                // A mapping can be registered with only one userfaultfd.
+                drop(pages);
+                let tracking = moves
+                    .supervisor
+                    .tracer
+                    .run(move |tracer| tracer.track(pid, &image));
+                let tracking = tracking
+                    .map_err(|why| why.to_string())
+                    .and_then(|tracking| tracking);
+                stay(moves, pid);
+                reply(answer, &tracking.as_ref().map(|_| ()).map_err(String::clone));
+                return tracking.ok().map(|tracking| (tracking, true));
             }
             Step::Departed => {
                 end(&moves.supervisor, pid);

@@ -36,6 +36,7 @@ pub use sharing::sharers;
 #[derive(Debug)]
 pub enum Step {
     /// Source: start the next pre-copy round.
+    /// For a stopped guest: resume it after a checkpoint, and track the pages that it writes from now on.
     Round(Answer<Result<(), String>>),
     /// Source: start a further pre-copy round if the number of dirty bytes is in this range.
     NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),

@@ -31,6 +31,8 @@ pub(super) fn send(
         Err(refusal) => return reply(answer, &Err(refusal)),
     };
     let (mut pages, mut piece) = (None, Vec::new());
+    // Whether the pages go to a checkpoint file, which also takes those of new mappings.
+    let mut is_periodic = false;
     for step in steps {
         match step {
             Step::Round(answer) => {
@@ -40,8 +42,12 @@ pub(super) fn send(
             }
             Step::NextRound(helpful, answer) => {
                 let helps = tracking.dirty_bytes().is_ok_and(|bytes| helpful.contains(&bytes));
+                let next = |image: Image| match is_periodic {
+                    true => tracking.extend(&image),
+                    false => tracking.next_round(),
+                };
                 // If the guest cannot be stopped now, the final stop retries or reports that.
-                let begun = match helps.then(|| while_stopped(moves, pid, |_| tracking.next_round())) {
+                let begun = match helps.then(|| while_stopped(moves, pid, next)) {
                     Some(Ok((Ok(round), pause_ns))) => {
                         pages = Some(round);
                         Ok(Some(pause_ns))
@@ -61,7 +67,7 @@ pub(super) fn send(
             Step::Depart(answer) => {
                 pages = None;
                 match departure::depart(moves, pid, Some(tracking), steps, answer) {
-                    Some(kept) => tracking = kept,
+                    Some((kept, is_new)) => (tracking, is_periodic) = (kept, is_periodic || is_new),
                     None => return,
                 }
             }

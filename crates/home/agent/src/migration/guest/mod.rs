@@ -1,5 +1,6 @@
 //! A node as the source of a move.
 
+mod checkpoint;
 pub(super) mod deputy;
 pub(super) mod locks;
 

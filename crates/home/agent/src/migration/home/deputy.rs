@@ -18,7 +18,7 @@ use afield_proto::channel::{ChannelError, Received};
 use afield_proto::messages::{FromDeputy, RestoreSpec, ToDeputy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::restore::{DryRun, OPTIONS, RestoreDescriptors, restore_image, run_until_exec};
+use super::restore::{DryRun, RestoreDescriptors, restore_image};
 use super::sharing::SharedFiles;
 use super::walks;
 use crate::Agent;
@@ -271,12 +271,13 @@ impl InboundMigration<'_> {
     ) -> Result<Vec<ThreadId>, String> {
         let pid = self.deputy.pid as i32;
         stopped::detach(&self.deputy);
-        ptrace::seize(pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+        ptrace::seize(pid, Restore::TRACE_OPTIONS)
+            .map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
         let sent = self
             .source
             .send_message(&self.deputy, 0, &ToDeputy::CommitRestore, None);
         sent.map_err(|error| error.to_string())?;
-        if !run_until_exec(pid)? {
+        if !ptrace::run_until_exec(pid).map_err(|error| error.to_string())? {
             return Err("its deputy has ended".to_owned());
         }
         // Signals that the deputy forwarded before it ended become pending now, ahead of those that have

@@ -11,39 +11,12 @@ use std::time::Duration;
 
 use afield_home_sys::process;
 use afield_image::sys::memory;
-use afield_image::sys::ptrace::{self, Resume};
+use afield_image::sys::ptrace;
 use afield_image::{Credentials, Image, Restore, ThreadId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Maximum time to wait until the deputy's child, in which a restore is tried out first, is ready.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// The ptrace options that [`Restore`] requires. A partly restored process is killed if the agent exits.
-pub(super) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
-    | libc::PTRACE_O_TRACEFORK
-    | libc::PTRACE_O_TRACEVFORK
-    | libc::PTRACE_O_TRACECLONE
-    | libc::PTRACE_O_TRACEEXEC
-    | libc::PTRACE_O_EXITKILL;
-
-/// Runs a tracee until its next `execve`. Returns `false` if it exits instead.
-pub(super) fn run_until_exec(pid: i32) -> Result<bool, String> {
-    let failed = |error: std::io::Error| error.to_string();
-    loop {
-        let status = ptrace::wait(pid).map_err(failed)?;
-        if !libc::WIFSTOPPED(status) {
-            return Ok(false);
-        }
-        if status >> 16 == libc::PTRACE_EVENT_EXEC {
-            return Ok(true);
-        }
-        let signal = match status >> 16 {
-            0 => libc::WSTOPSIG(status),
-            _ => 0,
-        };
-        ptrace::resume(pid, Resume::Run, signal).map_err(failed)?;
-    }
-}
 
 /// The file descriptor numbers needed to restore a guest.
 pub(super) struct RestoreDescriptors<'a> {
@@ -106,7 +79,8 @@ impl DryRun {
             return Err(failed(&"it did not start"));
         }
         self.pid = i32::from_ne_bytes(pid);
-        ptrace::seize(self.pid, OPTIONS).map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+        ptrace::seize(self.pid, Restore::TRACE_OPTIONS)
+            .map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
         let outcome = self.become_program(image, parts);
         self.end();
         outcome
@@ -123,7 +97,7 @@ impl DryRun {
 
     fn become_program(&self, image: &Image, parts: &RestoreDescriptors<'_>) -> Result<(), String> {
         rustix::io::write(&self.channel, &[0]).map_err(|errno| errno.to_string())?;
-        if !run_until_exec(self.pid)? {
+        if !ptrace::run_until_exec(self.pid).map_err(|error| error.to_string())? {
             let mut errno = [0; 4];
             let why = match rustix::io::read(&self.channel, &mut errno) {
                 Ok(4) => std::io::Error::from_raw_os_error(i32::from_ne_bytes(errno)).to_string(),

@@ -4,6 +4,7 @@
 //! with the same pid, parent, terminal, descriptors and children. Until then, a failure just resumes the
 //! process.
 
+pub(super) mod checkpoint;
 mod describe;
 mod open_files;
 pub(super) mod process;
@@ -122,7 +123,7 @@ impl<'a> Natives<'a> {
                 self.agent,
                 std::mem::take(&mut self.survey),
                 order.to_vec(),
-                &self.aliases,
+                |file| self.aliases.path_to(file),
             ),
         }
     }
@@ -167,30 +168,7 @@ impl Source for Natives<'_> {
     }
 
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal> {
-        let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
-        let (own, sessions) = (program(std::process::id()), self.agent.sessions());
-        let process = |pid: u32| {
-            let is_deputy = sessions.iter().any(|session| session.deputy(pid).is_some());
-            Some(afield_sharing::Process {
-                pid,
-                tid: pid as i32,
-                may_join: Some(program(pid)?) != own && !is_deputy,
-            })
-        };
-        let all: Vec<_> = all_pids()
-            .filter(|pid| *pid != std::process::id())
-            .filter_map(process)
-            .collect();
-        let joining = all
-            .iter()
-            .filter(|process| process.may_join && seeds.contains(&process.pid));
-        self.survey = Survey::take(&all, &joining.map(|process| process.pid).collect::<Vec<_>>());
-        if let Some(pid) = self.survey.outsider() {
-            return Err(format!(
-                "it shares a memfd with process {pid}, which runs on a node; move that process home first"
-            )
-            .into());
-        }
+        self.survey = survey(self.agent, seeds)?;
         let is_named = |object: &&Object| object.is_posix() && find_by_name(object).is_some();
         Ok((self.survey.members(), self.survey.objects().iter().any(is_named)))
     }
@@ -356,6 +334,35 @@ impl Source for Natives<'_> {
             .retain_arriving(|pid| !self.stopped.contains_key(&pid));
         *self = Self::new(self.agent, self.target, self.route);
     }
+}
+
+/// Finds the native processes that share memory with `seeds`.
+pub(super) fn survey(agent: &Agent, seeds: &[u32]) -> Result<Survey, Refusal> {
+    let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let (own, sessions) = (program(std::process::id()), agent.sessions());
+    let process = |pid: u32| {
+        let is_deputy = sessions.iter().any(|session| session.deputy(pid).is_some());
+        Some(afield_sharing::Process {
+            pid,
+            tid: pid as i32,
+            may_join: Some(program(pid)?) != own && !is_deputy,
+        })
+    };
+    let all: Vec<_> = all_pids()
+        .filter(|pid| *pid != std::process::id())
+        .filter_map(process)
+        .collect();
+    let joining = all
+        .iter()
+        .filter(|process| process.may_join && seeds.contains(&process.pid));
+    let survey = Survey::take(&all, &joining.map(|process| process.pid).collect::<Vec<_>>());
+    if let Some(pid) = survey.outsider() {
+        return Err(format!(
+            "it shares a memfd with process {pid}, which runs on a node; move that process home first"
+        )
+        .into());
+    }
+    Ok(survey)
 }
 
 fn read_error(error: std::io::Error) -> String {

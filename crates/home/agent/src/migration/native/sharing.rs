@@ -12,7 +12,7 @@ use afield_link::sharing::{ObjectId, SharedDescriptors};
 use afield_sharing::{Object, Survey};
 
 use crate::Agent;
-use crate::migration::removed::{Aliases, as_path, directory_above, open_path};
+use crate::migration::removed::{as_path, directory_above, open_path};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::session::Session;
 
@@ -42,7 +42,7 @@ impl SharedObjects {
         agent: &Agent,
         survey: Survey,
         order: Vec<u32>,
-        aliases: &Aliases,
+        path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, String>,
     ) -> Result<Self, String> {
         let mut paths = HashMap::new();
         for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
@@ -62,9 +62,7 @@ impl SharedObjects {
                 open.next()
                     .or_else(|| agent.sessions().iter().find_map(of_guests))
             };
-            let path = find_by_name(object)
-                .or_else(find_open)
-                .map(|file| aliases.path_to(file));
+            let path = find_by_name(object).or_else(find_open).map(&path_to);
             paths.insert(
                 object.id,
                 path.transpose().map_err(|why| format!("it has mapped {why}"))?,

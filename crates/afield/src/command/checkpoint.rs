@@ -1,0 +1,300 @@
+//! The `afield checkpoint` and `afield restore` commands, and `--checkpoint-every`.
+
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use afield_checkpoint::Checkpoint;
+use afield_checkpoint::effects::ResumeFile;
+use afield_checkpoint::restore::{self, Resumption};
+use afield_home_sys::{proc, process};
+use afield_link::wire::presentable;
+use afield_proto::checkpoint::{self as requests, SaveRequest, Schedule};
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::reports::Progress;
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::text::strip_os_error_codes;
+
+use super::links::{bytes, span};
+use super::{absolute, output, run};
+use crate::cli::ViewOptions;
+use crate::cli::checkpoint::{self as cli, Periodic};
+use crate::config::{Options, Settings};
+use crate::failure::Failure;
+
+/// Maximum time to wait for a process that `--exit` has killed.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Time that nodes get to answer when a job looks for one to resume on.
+const QUERY_TIME_MAX: Duration = Duration::from_secs(5);
+
+fn failure(error: impl std::fmt::Display) -> Failure {
+    Failure::internal(strip_os_error_codes(&error.to_string()))
+}
+
+/// Starts an agent if necessary, and returns its directory.
+fn start_agent(runtime: &RuntimeDir, options: &Options) -> Result<RuntimeDir, Failure> {
+    let connected = afield_proto::start::connect(runtime, Some(&run::agent_arguments(options)));
+    Ok(connected.map_err(failure)?.1)
+}
+
+/// Turns a command name into part of a file name.
+fn file_stem(name: &str) -> String {
+    let name = name.trim().rsplit('/').next().unwrap_or_default();
+    name.replace(|character: char| !character.is_alphanumeric(), "_")
+        .chars()
+        .take(32)
+        .collect()
+}
+
+/// Writes a checkpoint of a process.
+pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Failure> {
+    let (shown, directory) = (choice.pid, absolute(".".into()));
+    let (pid, runtime) = restore::enter(shown, &Settings::load(options)?.runtime()).map_err(failure)?;
+    let name =
+        proc::bytes(&format!("{pid}/comm")).map_err(|_| failure(format!("there is no process {shown}")))?;
+    let default = format!(
+        "{}-{shown}.checkpoint",
+        file_stem(&String::from_utf8_lossy(&name))
+    );
+    let file = match &choice.output {
+        Some(path) if path == Path::new("-") => {
+            return Err(failure(
+                "a checkpoint cannot be written to standard output; name a file",
+            ));
+        }
+        Some(path) if directory.join(path).is_dir() => path.join(default),
+        path => path.clone().unwrap_or_else(|| default.into()),
+    };
+    let request = SaveRequest {
+        pid,
+        file: directory.join(&file).into(),
+        tree: choice.tree,
+        exit: choice.exit,
+    };
+    let is_terminal = io::stderr().is_terminal();
+    // Progress and warnings are best-effort.
+    let show = |text: &str| _ = is_terminal.then(|| write!(io::stderr(), "\r\x1b[K{text}"));
+    let saved = requests::save(
+        &start_agent(&runtime, options)?,
+        request,
+        |progress| match progress {
+            Progress::Copying(count) => show(&format!("{shown}: {} of memory", bytes(count))),
+            Progress::Waiting(why) => show(&format!("{shown}: waiting: {why}")),
+            _ => {}
+        },
+    );
+    show("");
+    let saved = saved.map_err(|error| failure(format!("cannot checkpoint process {shown}: {error}")))?;
+    saved
+        .losses
+        .iter()
+        .for_each(|loss| _ = writeln!(io::stderr(), "afield: {loss}"));
+    let others = match saved.pids.len() {
+        0 | 1 => String::new(),
+        2 => " and 1 other process".to_owned(),
+        count => format!(" and {} other processes", count - 1),
+    };
+    let (memory, size, pause) = (
+        bytes(saved.memory_bytes),
+        bytes(saved.file_bytes),
+        span(saved.pause),
+    );
+    output(&format!(
+        "saved {shown}{others} to {}: {memory} copied, {size} on disk, paused for {pause}\n",
+        file.display()
+    ))?;
+    // A restore that follows must find their ports and locks free.
+    saved
+        .pids
+        .iter()
+        .filter(|_| choice.exit)
+        .for_each(|pid| process::await_end(*pid, EXIT_TIME_MAX));
+    Ok(0)
+}
+
+/// Returns the schedule for this process's job, whose command is `name`, if it has periodic checkpoints.
+fn schedule(
+    periodic: &Periodic,
+    name: &str,
+    settings: &Settings,
+    options: &Options,
+) -> Result<Option<Schedule>, Failure> {
+    let Some(interval) = periodic.checkpoint_every else {
+        return Ok(None);
+    };
+    let file = match &periodic.checkpoint_file {
+        Some(file) => file.clone(),
+        None => {
+            let directory = settings.state.join("checkpoints");
+            let created = std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&directory);
+            created.map_err(|error| {
+                failure(format!("{}: {error}; use --checkpoint-file", directory.display()))
+            })?;
+            // The time keeps a reused pid from replacing a checkpoint that has survived a reboot.
+            let (name, pid, time) = (
+                file_stem(name),
+                std::process::id(),
+                requests::now_us() / 1_000_000,
+            );
+            directory.join(format!("{name}-{pid}-{time}.checkpoint"))
+        }
+    };
+    Ok(Some(Schedule {
+        interval,
+        file: absolute(file).into(),
+        is_kept: periodic.checkpoint_file.is_some(),
+        is_resumed: false,
+        config: options.config.clone().map(Into::into),
+    }))
+}
+
+/// Has the agent take periodic checkpoints of the job that this process is about to become, if requested.
+pub fn begin_periodic(
+    periodic: &Periodic,
+    command: &[std::ffi::OsString],
+    options: &Options,
+) -> Result<(), Failure> {
+    if periodic.checkpoint_every.is_none() {
+        return Ok(());
+    }
+    let settings = Settings::load(options)?;
+    if settings.spread.value {
+        return Err(failure(
+            "--checkpoint-every cannot be combined with --spread, which runs lost programs again instead",
+        ));
+    }
+    let places = settings
+        .target()
+        .map(|target| target.places(""))
+        .unwrap_or_default();
+    if options.view != ViewOptions::default()
+        || !super::view::of_job(&options.view, &settings)?.is_plain()
+        || places.iter().any(|(place, _)| settings.grant(place).is_some())
+    {
+        return Err(failure(
+            "--checkpoint-every cannot be combined with layers or a restricted node, because a restored process would not be confined",
+        ));
+    }
+    let name = command
+        .first()
+        .map(|word| word.to_string_lossy())
+        .unwrap_or_default();
+    let schedule = schedule(periodic, &name, &settings, options)?;
+    let runtime = start_agent(&settings.runtime(), options)?;
+    requests::schedule(&runtime, std::process::id(), schedule)
+        .map(drop)
+        .map_err(failure)
+}
+
+fn root_name(checkpoint: &Checkpoint) -> String {
+    let root = checkpoint
+        .state
+        .processes
+        .iter()
+        .find(|process| process.pid == checkpoint.state.root);
+    presentable(&String::from_utf8_lossy(root.map_or(&[], |root| root.name())))
+}
+
+/// Turns this process into the one saved in a checkpoint. Returns only on failure.
+pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> {
+    super::apparmor::use_exempt_copy();
+    let settings = Settings::load(options)?;
+    let nodes = settings
+        .target()?
+        .places(&choice.on)
+        .into_iter()
+        .take(1)
+        .collect();
+    let checkpoint = Checkpoint::open(&choice.file).map_err(failure)?;
+    let how = restore::Options {
+        file: absolute(choice.file.clone()),
+        nodes,
+        force: choice.force,
+        keep_pids: choice.keep_pids,
+        keep_files: choice.keep_files,
+        runtime: settings.runtime(),
+        agent_arguments: run::agent_arguments(options),
+        schedule: schedule(&choice.periodic, &root_name(&checkpoint), &settings, options)?,
+        resumption: None,
+    };
+    let Err(error) = restore::restore(&checkpoint, how);
+    Err(failure(format!(
+        "cannot restore {}: {error}",
+        choice.file.display()
+    )))
+}
+
+/// Resumes the job whose first deputy this process was from its last checkpoint. Returns only on failure.
+pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failure> {
+    let why = choice
+        .reason
+        .rsplit_once("; ")
+        .filter(|(_, end)| end.ends_with("cannot continue"))
+        .map_or(&*choice.reason, |(why, _)| why);
+    let failed = |error: &dyn std::fmt::Display| failure(format!("{why}; cannot resume the job: {error}"));
+    let mut resumption = Resumption::begin(choice.stderr).map_err(|error| failed(&error))?;
+    let (pid, runtime) = (
+        std::process::id(),
+        RuntimeDir::at(options.runtime_dir.clone().unwrap_or_default()),
+    );
+    // The agent may have died.
+    let is_input_unread = requests::schedule(&runtime, pid, None).unwrap_or(false);
+    let record = ResumeFile::take(&requests::resume_file(&runtime, pid)).map_err(|error| failed(&error))?;
+    let file = PathBuf::from(&record.schedule.file);
+    let checkpoint = Checkpoint::open(&file).map_err(|error| failed(&error))?;
+    options.config = record.schedule.config.clone().map(Into::into);
+    // Home needs neither a valid configuration nor the agent.
+    let nodes = usable_nodes(&runtime, &options).unwrap_or_default();
+    let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
+    resumption.effects = record.effects(checkpoint.state.taken_us, !is_input_unread);
+    resumption.announcement = format!(
+        "{why}; resuming {} ({pid}) {} from its last checkpoint: up to {:.1} s of work is repeated",
+        root_name(&checkpoint),
+        nodes
+            .first()
+            .map_or_else(|| "at home".to_owned(), |(_, name)| format!("on {name}")),
+        repeated.as_secs_f64()
+    );
+    let how = restore::Options {
+        file: file.clone(),
+        nodes,
+        force: false,
+        keep_pids: true,
+        keep_files: false,
+        runtime,
+        agent_arguments: run::agent_arguments(&options),
+        schedule: Some(Schedule {
+            is_resumed: true,
+            ..record.schedule
+        }),
+        resumption: Some(resumption),
+    };
+    let Err(error) = restore::restore(&checkpoint, how);
+    Err(failed(&format!("{error}; its checkpoint is {}", file.display())))
+}
+
+/// Lists the known nodes that answer, most free CPUs first. If there are any, the embedded node follows as a
+/// last resort.
+fn usable_nodes(runtime: &RuntimeDir, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
+    let settings = Settings::load(options)?;
+    let mut known = settings.spread_nodes()?;
+    known.retain(|(place, _)| *place != Place::Embedded && settings.grant(place).is_none());
+    let states = client::nodes(&start_agent(runtime, options)?, known.clone(), QUERY_TIME_MAX)?;
+    let mut usable: Vec<_> = known
+        .into_iter()
+        .zip(states)
+        .filter_map(|(node, state)| {
+            let load = state.load.ok()?;
+            Some((f64::from(load.cpus) - load.busy, node))
+        })
+        .collect();
+    usable.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+    let fallback = (!usable.is_empty()).then(|| (Place::Embedded, "embedded".to_owned()));
+    Ok(usable.into_iter().map(|(_, node)| node).chain(fallback).collect())
+}

@@ -1,0 +1,225 @@
+//! Finds and stops the processes of a checkpoint, which may be at home and on several nodes.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_checkpoint::tree;
+use afield_home_sys::thread::lock;
+use afield_home_sys::{proc, process};
+use afield_link::migration::Refusal;
+use afield_proto::checkpoint::SaveRequest;
+use afield_supervisor::parent;
+
+use crate::Agent;
+use crate::migration::driver::{Sink, Source};
+use crate::migration::guest::Guests;
+use crate::migration::in_progress::MigrationGuard;
+use crate::migration::native::{self, checkpoint::Native};
+use crate::session::Session;
+
+/// Maximum number of processes in a checkpoint.
+const MEMBERS_MAX: usize = 4096;
+
+/// Maximum time for which processes stay stopped while another is forking or otherwise cannot stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Time to wait for a process that failed to stop, to see whether it was exiting.
+const EXIT_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// Where a process runs.
+pub(super) enum Location<'a> {
+    Home(Native),
+    Node(Box<Guests<'a>>, &'a Arc<Session>),
+}
+
+/// A process that is reserved for a checkpoint. It resumes when this is dropped.
+pub(super) struct Member<'a> {
+    pub location: Location<'a>,
+    /// The index of the first valid record of its memory, if any memory was copied before it stopped.
+    pub first_record: Option<u64>,
+    _reserved: MigrationGuard<'a>,
+}
+
+impl Member<'_> {
+    pub fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
+        match &mut self.location {
+            Location::Home(native) => native.read(sink),
+            Location::Node(guest, _) => guest.read(pid, sink),
+        }
+    }
+
+    pub fn resume(&mut self) {
+        match &mut self.location {
+            Location::Home(native) => native.resume(),
+            Location::Node(guest, _) => guest.resume(),
+        }
+    }
+}
+
+impl Drop for Member<'_> {
+    fn drop(&mut self) {
+        self.resume();
+    }
+}
+
+pub(super) struct Members<'a> {
+    pub agent: &'a Agent,
+    pub sessions: &'a [Arc<Session>],
+    pub request: &'a SaveRequest,
+    /// The pid of the requesting command, which may be a descendant itself.
+    pub client: u32,
+    pub reserved: HashMap<u32, Member<'a>>,
+}
+
+impl<'a> Members<'a> {
+    /// Returns the process `pid`, reserving it first if necessary.
+    pub fn get(&mut self, pid: u32) -> Result<&mut Member<'a>, Refusal> {
+        let vacant = match self.reserved.entry(pid) {
+            Entry::Occupied(known) => return Ok(known.into_mut()),
+            Entry::Vacant(vacant) => vacant,
+        };
+        let _reserved = self.agent.movers.begin(pid, false)?;
+        let location = match self
+            .sessions
+            .iter()
+            .find_map(|session| Some((session.deputy(pid)?, session)))
+        {
+            Some((deputy, session)) => {
+                Location::Node(Box::new(Guests::new(session, None, &deputy)?), check(session)?)
+            }
+            None => Location::Home(Native::new(self.agent, pid)?),
+        };
+        Ok(vacant.insert(Member {
+            location,
+            first_record: None,
+            _reserved,
+        }))
+    }
+
+    /// Returns whether `pid` is a deputy without a guest, which its parent's program does not know about.
+    pub fn is_spare(&self, pid: u32) -> bool {
+        match self.agent.find_guest(pid) {
+            Some((deputy, _)) => lock(&deputy.status).hidden,
+            None => {
+                proc::link(&format!("{pid}/exe")).ok() == proc::link("self/exe").ok()
+                    && parent(pid).is_some_and(|parent| self.agent.find_guest(parent).is_some())
+            }
+        }
+    }
+
+    /// Lists the requested process, `known`, and all that they need: those that share memory with them and, for
+    /// a tree, their descendants and the orphans of the job. They are sorted by generation, then by pid.
+    pub fn find(&self, known: &[u32]) -> Result<Vec<u32>, Refusal> {
+        let is_wanted = |pid: u32| {
+            self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_spare(pid)
+        };
+        let mut pids = [known, &[self.request.pid]].concat();
+        let deputies = self.sessions.iter().flat_map(|session| session.all_deputies());
+        pids.extend(
+            deputies
+                .filter(|deputy| deputy.job == self.request.pid && is_wanted(deputy.pid))
+                .map(|deputy| deputy.pid),
+        );
+        let mut pids = tree::descendants(&pids, is_wanted);
+        let mut natives = pids.clone();
+        for session in self.sessions {
+            let guests: Vec<u32> = natives
+                .extract_if(.., |pid| session.deputy(*pid).is_some())
+                .collect();
+            if !guests.is_empty() {
+                let sharers = check(session)?
+                    .node
+                    .sharers(guests)
+                    .map_err(|error| format!("node {}: {error}", session.name))?;
+                pids.extend(
+                    sharers
+                        .pids
+                        .into_iter()
+                        .filter(|pid| session.deputy(*pid).is_some()),
+                );
+            }
+        }
+        if !natives.is_empty() {
+            pids.extend(native::survey(self.agent, &natives)?.members());
+        }
+        let parents: HashMap<u32, u32> = pids.iter().map(|&pid| (pid, parent(pid).unwrap_or(0))).collect();
+        if parents.len() > MEMBERS_MAX {
+            return Err(format!("it comprises more than {MEMBERS_MAX} processes").into());
+        }
+        let generation = |pid| {
+            std::iter::successors(Some(pid), |pid| parents.get(pid).copied())
+                .take(MEMBERS_MAX)
+                .count()
+        };
+        pids.sort_by_cached_key(|&pid| (generation(pid), pid));
+        pids.dedup();
+        Ok(pids)
+    }
+
+    /// Stops all processes, starting from the recent list `found`, and returns them in the order of `find`.
+    /// Parents stop first, because a parent in `vfork` cannot stop while its child is stopped.
+    pub fn stop_all(&mut self, mut found: Vec<u32>) -> Result<Vec<u32>, Refusal> {
+        let (mut stopped, mut deadline) = (Vec::new(), None);
+        while found.len() > stopped.len() {
+            found.retain(|pid| !stopped.contains(pid));
+            for pid in found {
+                let result = self.get(pid).and_then(|member| match &mut member.location {
+                    Location::Home(native) => native.stop().map(Ok),
+                    Location::Node(guest, _) => {
+                        guest.stop(pid).map(|_| guest.settle(pid)).map_err(Refusal::from)
+                    }
+                });
+                let refusal = match result {
+                    Ok(settled) => {
+                        settled.map_err(|refusal| self.blame(pid, refusal))?;
+                        stopped.push(pid);
+                        continue;
+                    }
+                    Err(refusal) => refusal,
+                };
+                if refusal.is_temporary
+                    && Instant::now() < *deadline.get_or_insert(Instant::now() + STOP_TIME_MAX)
+                {
+                    std::thread::sleep(Duration::from_millis(5));
+                    break;
+                }
+                process::await_end(pid, EXIT_TIME_MAX);
+                if pid == self.request.pid || !tree::has_exited(pid) {
+                    return Err(self.blame(pid, refusal));
+                }
+            }
+            found = self.find(&stopped)?;
+        }
+        self.reserved.retain(|pid, _| stopped.contains(pid));
+        Ok(found)
+    }
+
+    /// Names the process that a refusal is about, unless it is the requested one.
+    pub fn blame(&self, pid: u32, mut refusal: Refusal) -> Refusal {
+        if pid != self.request.pid {
+            let name = proc::read(&format!("{pid}/comm")).unwrap_or_default();
+            refusal.why = format!(
+                "process {pid} ({}): {}",
+                afield_link::wire::presentable(name.trim_end()),
+                refusal.why
+            );
+        }
+        refusal
+    }
+}
+
+/// Fails if the guests of a session cannot be checkpointed.
+fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
+    if !session.confinement.view().is_plain() {
+        return Err("it runs with layers or has been on a restricted node, and a restored process would not be confined".into());
+    }
+    match session.is_connected() {
+        true => Ok(session),
+        false => Err(Refusal::temporary(format!(
+            "no contact with node {}",
+            session.name
+        ))),
+    }
+}

@@ -1,0 +1,266 @@
+//! Writes checkpoints.
+//!
+//! The steps resemble a migration's, but every process of a tree is pre-copied, and the processes resume before
+//! the slow part: the last pages are compressed and flushed to disk afterwards. Between periodic checkpoints the
+//! nodes keep tracking written pages, so that the next one only appends those to the file.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use afield_abi::state::process as rows;
+use afield_checkpoint::{Digests, MemoryRecords, Recorder, Writer, tree};
+use afield_home_sys::{proc, process};
+use afield_link::migration::Refusal;
+use afield_proto::checkpoint::{SaveRequest, Saved};
+use afield_proto::reports::Progress;
+use afield_sched::PrecopyRounds;
+
+use super::members::{Location, Member, Members};
+use super::periodic::Scheduled;
+use crate::Agent;
+use crate::migration::driver::{Snapshot, Source};
+use crate::migration::native::checkpoint::NativeGroup;
+use crate::migration::{RetryPolicy, Watcher};
+use crate::session::Session;
+
+/// A file is written afresh once its increments exceed the size of its first checkpoint by this amount.
+const GROWTH_BYTES_MIN: u64 = 16 << 20;
+
+/// Successive checkpoints of one process or tree in one file.
+pub(super) struct Series<'a> {
+    agent: &'a Agent,
+    request: SaveRequest,
+    client: u32,
+    scheduled: Option<&'a Scheduled>,
+    /// The file with the last checkpoint, and its size after its first.
+    file: Option<(Writer, u64)>,
+    /// The guests whose nodes track their writes, each with the index of its first record in the file.
+    tracked: HashMap<u32, (Weak<Session>, u64)>,
+    digests: Digests,
+}
+
+/// The file and the totals of the checkpoint that is being written.
+struct Output<'a, 'b> {
+    writer: Writer,
+    report: Saved,
+    watcher: &'a mut Watcher<'b>,
+}
+
+impl Output<'_, '_> {
+    /// Copies the pages that a process has ready. The outer error is the file's or the watcher's, the inner one
+    /// the process's.
+    fn copy(&mut self, pid: u32, member: &mut Member<'_>) -> Result<Result<u64, String>, String> {
+        let (before, mut stored) = (self.report.memory_bytes, Ok(()));
+        let read = member.read(pid, &mut |chunk| {
+            self.report.memory_bytes += chunk.len() as u64;
+            let appended = self.writer.append(pid.into(), chunk).map_err(String::from);
+            stored = appended.and_then(|()| (self.watcher)(Progress::Copying(self.report.memory_bytes)));
+            stored.clone()
+        });
+        stored.map(|()| read.map(|()| self.report.memory_bytes - before))
+    }
+
+    /// Copies memory while the process runs: all of it, or what it has written if `member` has records already.
+    /// Returns false if the process cannot be tracked.
+    fn precopy(&mut self, pid: u32, member: &mut Member<'_>) -> Result<bool, String> {
+        let (mut rounds, mut next) = (PrecopyRounds::default(), Some(0..=u64::MAX));
+        while let Some(dirty_bytes) = next {
+            let round = match (&mut member.location, member.first_record) {
+                (Location::Home(native), _) => native.round(dirty_bytes).map_err(String::from),
+                (Location::Node(guest, _), None) => guest
+                    .track(pid)
+                    .map(|(_, pause)| Some(pause))
+                    .map_err(String::from),
+                (Location::Node(guest, _), Some(_)) => guest.next_round(pid, dirty_bytes),
+            };
+            let Ok(Some(pause)) = round else {
+                return Ok(round
+                    .inspect_err(|why| tracing::debug!("process {pid} is not pre-copied: {why}"))
+                    .is_ok());
+            };
+            member.first_record.get_or_insert(self.writer.position());
+            self.report.pause += pause;
+            let begun = Instant::now();
+            let Ok(bytes) = self.copy(pid, member)? else {
+                return Ok(false);
+            };
+            next = rounds.record(bytes, begun.elapsed(), pause);
+        }
+        Ok(true)
+    }
+}
+
+impl<'a> Series<'a> {
+    /// `client` is the pid of the requesting command. `scheduled` is given for periodic checkpoints.
+    pub fn new(
+        agent: &'a Agent,
+        request: SaveRequest,
+        client: u32,
+        scheduled: Option<&'a Scheduled>,
+    ) -> Self {
+        Self {
+            agent,
+            request,
+            client,
+            scheduled,
+            file: None,
+            tracked: HashMap::new(),
+            digests: Digests::default(),
+        }
+    }
+
+    /// Takes the next checkpoint. After an error the processes continue, and the file has the previous one.
+    pub fn take(
+        &mut self,
+        mut retry_policy: RetryPolicy,
+        watcher: &mut Watcher<'_>,
+    ) -> Result<Saved, Refusal> {
+        loop {
+            match self.attempt(watcher) {
+                Ok(saved) => return Ok(saved),
+                Err(refusal) => retry_policy.wait(refusal, watcher)?,
+            }
+        }
+    }
+
+    fn attempt(&mut self, watcher: &mut Watcher<'_>) -> Result<Saved, Refusal> {
+        self.forget_exited();
+        let (sessions, request) = (self.agent.sessions(), self.request.clone());
+        let mut members = Members {
+            agent: self.agent,
+            sessions: &sessions,
+            request: &request,
+            client: self.client,
+            reserved: HashMap::new(),
+        };
+        members.get(request.pid)?;
+        let found = members.find(&[])?;
+        let is_extensible = |(writer, base): &(Writer, u64)| {
+            !self.tracked.is_empty() && writer.is_published() && writer.size() < 2 * base + GROWTH_BYTES_MIN
+        };
+        let (writer, base) = match self.file.take().filter(is_extensible) {
+            Some((writer, base)) => (writer, Some(base)),
+            None => (
+                Writer::create(Path::new(&request.file)).map_err(String::from)?,
+                None,
+            ),
+        };
+        let mut output = Output {
+            writer,
+            report: Saved::default(),
+            watcher,
+        };
+        let tracked = std::mem::take(&mut self.tracked);
+        for &pid in &found {
+            // The final stop reports why a process is unavailable.
+            let Ok(member) = members.get(pid) else { continue };
+            if let (Location::Node(guest, session), Some((tracker, first)), Some(_)) =
+                (&mut member.location, tracked.get(&pid), base)
+                && tracker.as_ptr() == Arc::as_ptr(*session)
+            {
+                guest.assume_tracked(pid);
+                member.first_record = Some(*first);
+                if output.precopy(pid, member)? {
+                    continue;
+                }
+                // A move or another checkpoint has ended the tracking.
+                member.resume();
+                member.first_record = None;
+            }
+            if !output.precopy(pid, member)? {
+                members.reserved.remove(&pid);
+            }
+        }
+        (output.watcher)(Progress::Stopping)?;
+        let begun = Instant::now();
+        output.report.pids = members.stop_all(found)?;
+        let mut recorder = self.record(&mut members, &mut output)?;
+        if !request.exit {
+            self.resume(&mut members);
+        }
+        output.report.pause += begun.elapsed();
+        members.reserved.retain(|_, _| request.exit);
+        let (input, state) = (recorder.input.take(), recorder.finish(&mut self.digests)?);
+        let Output {
+            mut writer,
+            mut report,
+            watcher,
+        } = output;
+        // The user can still cancel.
+        watcher(Progress::Copying(report.memory_bytes))?;
+        match self.scheduled {
+            Some(scheduled) => scheduled.commit(&mut writer, &state, input)?,
+            None => writer.commit(&state).map_err(String::from)?,
+        }
+        for (pid, member) in &mut members.reserved {
+            process::kill(*pid, libc::SIGKILL).ok();
+            if let Location::Node(guest, _) = &mut member.location {
+                guest.abandon();
+            }
+        }
+        (report.file_bytes, report.losses) = (writer.size(), state.losses);
+        self.file = Some((writer, base.unwrap_or(report.file_bytes)));
+        Ok(report)
+    }
+
+    /// Reads the state and the remaining memory of the stopped processes.
+    fn record(&self, members: &mut Members<'_>, output: &mut Output<'_, '_>) -> Result<Recorder, Refusal> {
+        let (mut recorder, order) = (Recorder::new(self.request.pid), output.report.pids.clone());
+        self.scheduled.inspect(|scheduled| scheduled.log.mark());
+        output.writer.defer();
+        let is_native = |pid: &u32| {
+            members
+                .reserved
+                .get(pid)
+                .is_some_and(|member| matches!(member.location, Location::Home(_)))
+        };
+        let natives: Vec<u32> = order.iter().copied().filter(is_native).collect();
+        let group = (!natives.is_empty())
+            .then(|| NativeGroup::new(self.agent, natives))
+            .transpose()?;
+        for &pid in &order {
+            let recorded = members.get(pid).and_then(|member| {
+                let stopped = output.writer.position();
+                let memory = MemoryRecords {
+                    first: member.first_record.unwrap_or(stopped),
+                    stopped,
+                };
+                let (Snapshot { guest, image }, resolve) = match &mut member.location {
+                    Location::Home(native) => native.describe(group.as_ref().ok_or("it is not stopped")?)?,
+                    Location::Node(guest, _) => guest.describe_with_files(pid, &order)?,
+                };
+                if proc::link(&format!("{pid}/root"))? != b"/" {
+                    return Err(rows::ROOT_DIRECTORY.refusal("").into());
+                }
+                afield_sharing::check_system_v(pid, &image)?;
+                recorder.add((guest, image), memory, resolve)?;
+                Ok(output.copy(pid, member)??)
+            });
+            recorded.map_err(|refusal| members.blame(pid, refusal))?;
+        }
+        recorder.capture(&mut output.writer, |pid| members.is_spare(pid))?;
+        Ok(recorder)
+    }
+
+    fn resume(&mut self, members: &mut Members<'_>) {
+        for (&pid, member) in &mut members.reserved {
+            if let (Location::Node(guest, session), Some(first), Some(_)) =
+                (&mut member.location, member.first_record, self.scheduled)
+                && guest.resume_tracked(pid)
+            {
+                self.tracked.insert(pid, (Arc::downgrade(*session), first));
+            }
+            member.resume();
+        }
+    }
+
+    /// Ends the threads with which nodes tracked guests that have exited since.
+    pub fn forget_exited(&mut self) {
+        for (pid, (session, _)) in self.tracked.extract_if(|pid, _| tree::has_exited(*pid)) {
+            // If the link is gone, so is the thread.
+            let _ = session.upgrade().map(|session| session.node.stay(pid));
+        }
+    }
+}

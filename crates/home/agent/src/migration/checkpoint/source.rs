@@ -1,0 +1,197 @@
+//! A checkpoint file as the source of a migration to a node. The restoring command has created processes that
+//! hold the right open files. Each becomes a deputy when it receives its first message.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_checkpoint::{Checkpoint, Process};
+use afield_deputy::run::descriptors::Inventory;
+use afield_deputy::run::stand_in::DeputyHandoff;
+use afield_dial::login::waiters::Client;
+use afield_home_sys::thread::lock;
+use afield_link::migration::Refusal;
+use afield_link::wire::{self, DESCRIPTORS_MAX, Inherited};
+use afield_proto::channel::Incoming;
+use afield_proto::checkpoint::{NewDeputy, RestoreRequest};
+use afield_view::View;
+
+use crate::Agent;
+use crate::migration::driver::{Driver, Failure, Sink, Snapshot, Source};
+use crate::migration::node::Node;
+use crate::migration::{RetryPolicy, Watcher};
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+use crate::session::requests::join_arguments;
+use crate::stats::explain::Job;
+
+/// Restores a checkpoint on a node. `channels` lead to the future deputies, and `client` to the command.
+pub(super) fn restore(
+    agent: &Arc<Agent>,
+    request: &RestoreRequest,
+    channels: &[OwnedFd],
+    client: &UnixStream,
+    watcher: &mut Watcher<'_>,
+) -> Result<(), Refusal> {
+    let (place, name) = &request.node;
+    if !agent
+        .view_on(place, &View::default(), &request.environment, || None)
+        .is_plain()
+    {
+        return Err(format!("node {name} is restricted; restore it at home or on another node").into());
+    }
+    let checkpoint = Checkpoint::open(request.file.as_ref())?;
+    let state = &checkpoint.state;
+    let members = state.processes.iter().zip(&request.deputies).zip(channels);
+    let members: HashMap<_, _> = members
+        .map(|((process, deputy), channel)| (deputy.pid, (process, deputy, channel)))
+        .collect();
+    let root = members
+        .iter()
+        .find(|(_, (process, ..))| process.pid == state.root && state.taken_us == request.taken_us);
+    let pid = *root.ok_or("the file has been replaced meanwhile")?.0;
+    let session = agent.session(
+        place,
+        0,
+        name,
+        &request.environment,
+        Client::of_move(client.as_fd()),
+    );
+    let target = session.map_err(|error| error.to_string())?;
+    let mut source = Stored {
+        checkpoint: &checkpoint,
+        request,
+        target: &target,
+        job: Job::new(pid, None),
+        members,
+        described: HashMap::new(),
+    };
+    let _reserved = agent.movers.begin_with(pid, true)?;
+    let mut driver = Driver {
+        pid,
+        force: request.force,
+        retry_policy: RetryPolicy::none(),
+        watcher,
+        movers: &agent.movers,
+    };
+    driver.run(&mut source, &mut Node::new(&target)).map(drop)
+}
+
+struct Stored<'a> {
+    checkpoint: &'a Checkpoint,
+    request: &'a RestoreRequest,
+    target: &'a Arc<Session>,
+    job: Arc<Job>,
+    /// Each saved process with its future deputy and the channel to that, by new pid.
+    members: HashMap<u32, (&'a Process, &'a NewDeputy, &'a OwnedFd)>,
+    described: HashMap<u32, (Arc<DeputyEntry>, DeputyHandoff)>,
+}
+
+const UNKNOWN: &str = "it is not in the checkpoint";
+
+impl Source for Stored<'_> {
+    fn name(&self) -> &str {
+        "a checkpoint"
+    }
+
+    fn sharers(&mut self, _: &[u32]) -> Result<(Vec<u32>, bool), Refusal> {
+        Ok((self.members.keys().copied().collect(), false))
+    }
+
+    fn track(&mut self, _: u32) -> Result<(Snapshot, Duration), Refusal> {
+        Err("it is not running".into())
+    }
+
+    fn stop(&mut self, _: u32) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
+    fn describe(&mut self, pid: u32, _: &[u32]) -> Result<(Arc<DeputyEntry>, Snapshot), Refusal> {
+        let (target, (process, new, channel)) = (self.target, *self.members.get(&pid).ok_or(UNKNOWN)?);
+        let inventory: Inventory = wire::decode(&new.inventory).map_err(|error| error.to_string())?;
+        let (handle_first, mut descriptors) = (
+            target.new_handles(DESCRIPTORS_MAX as u64),
+            inventory.descriptors().to_vec(),
+        );
+        for descriptor in &mut descriptors {
+            if let Inherited::Handle { handle, .. } = &mut descriptor.object {
+                *handle += handle_first;
+            }
+        }
+        if target.files.job_begins(pid) {
+            target.node.rights_differ().map_err(|error| error.to_string())?;
+        }
+        // The inode numbers that the node sees depend on its mounts.
+        target.announce_mounts().map_err(|error| error.to_string())?;
+        let (guest, image) =
+            self.checkpoint
+                .guest((process, pid), descriptors, &new.lock_owners, |index| {
+                    let path = self.request.paths.get(index).ok_or(UNKNOWN)?;
+                    let file = std::fs::symlink_metadata(path)
+                        .map_err(|error| format!("{}: {error}", path.display()))?;
+                    Ok((
+                        path.clone().into_vec(),
+                        target.files.inode_shown(file.dev(), file.ino()),
+                    ))
+                })?;
+        let deputy = Arc::new(DeputyEntry::new(
+            pid,
+            Arc::clone(&self.job),
+            None,
+            channel.try_clone()?,
+            Incoming::default(),
+        ));
+        deputy.hold();
+        lock(&deputy.status).command = join_arguments(&process.arguments);
+        let handoff = DeputyHandoff {
+            inventory,
+            handle_first,
+            name: process.name().to_vec(),
+            arguments: process.arguments.clone(),
+            runtime: target.runtime.path().as_os_str().to_owned().into_vec(),
+        };
+        self.described.insert(pid, (Arc::clone(&deputy), handoff));
+        Ok((deputy, Snapshot { guest, image }))
+    }
+
+    fn hand_over(&mut self, pid: u32) -> Result<(), String> {
+        self.target
+            .deputies
+            .add_arriving(&self.described.get(&pid).ok_or(UNKNOWN)?.0);
+        Ok(())
+    }
+
+    fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
+        self.checkpoint
+            .memory(self.members.get(&pid).ok_or(UNKNOWN)?.0, sink)
+    }
+
+    fn release(&mut self, pid: u32) -> Result<(), String> {
+        let (target, (deputy, handoff)) = (self.target, self.described.get(&pid).ok_or(UNKNOWN)?);
+        {
+            let mut status = lock(&deputy.status);
+            status.started = true;
+            status.directory = target.files.end_start(pid);
+        }
+        if let Some(why) = target.register(deputy).map_err(|error| error.to_string())? {
+            return Err(target.gone(&why));
+        }
+        target.deputies.remove_arriving(pid);
+        // If this fails, the deputy has died, and the session kills its guest.
+        let _ = deputy.send_first_message(handoff);
+        let _ = deputy
+            .has_pending()
+            .then(|| target.poller.watch_writable(deputy, true));
+        Ok(())
+    }
+
+    fn resume(&mut self) {
+        for (pid, _) in self.described.drain() {
+            self.target.deputies.remove_arriving(pid);
+        }
+    }
+}

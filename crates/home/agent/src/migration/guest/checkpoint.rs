@@ -1,0 +1,96 @@
+//! The steps by which taking a guest's checkpoint differs from moving it.
+
+use std::collections::HashMap;
+
+use afield_abi::syscalls::HOME_LIMITS;
+use afield_home_sys::process::limit_of;
+use afield_link::migration::Refusal;
+use afield_link::wire::Inherited;
+
+use super::Guests;
+use crate::migration::checkpoint::Resolver;
+use crate::migration::driver::{Snapshot, Source};
+
+/// How often to wait for a guest's buffered output to reach its reader.
+const DRAIN_ATTEMPTS: u32 = 4;
+
+impl Guests<'_> {
+    /// Declares that the node still tracks the pages that guest `pid` has written since its last checkpoint.
+    pub(in crate::migration) fn assume_tracked(&mut self, pid: u32) {
+        self.tracked = Some(pid);
+    }
+
+    /// Waits until home has caught up with a stopped guest. Readers of its pipes must still be running.
+    pub(in crate::migration) fn settle(&self, pid: u32) -> Result<(), Refusal> {
+        let member = self.member(pid)?;
+        self.source.exiting.settle();
+        (1..DRAIN_ATTEMPTS).fold(member.drain_streams(), |drained, _| {
+            drained.or_else(|_| member.drain_streams())
+        })
+    }
+
+    /// Describes a stopped guest, and fetches the open files of its deputy.
+    pub(in crate::migration) fn describe_with_files(
+        &mut self,
+        pid: u32,
+        order: &[u32],
+    ) -> Result<(Snapshot, Resolver<'_>), Refusal> {
+        let (deputy, mut snapshot) = self.describe(pid, order)?;
+        let (guest, session) = (&mut snapshot.guest, self.source);
+        for (resource, limit) in (0..).zip(&mut guest.spawn.limits) {
+            if HOME_LIMITS.contains(&resource) {
+                *limit = limit_of(pid, resource);
+            }
+        }
+        // No file has handle 0. The reply shows that the deputy has ended its spares.
+        let mut files = HashMap::from([(0, session.shared.fetch(session, &deputy, 0))]);
+        for object in guest
+            .spawn
+            .descriptors
+            .iter()
+            .map(|open| &open.object)
+            .chain(&guest.mapped)
+        {
+            if let Inherited::Handle { handle, .. } = *object {
+                let file = files
+                    .entry(handle)
+                    .or_insert_with(|| session.shared.fetch(session, &deputy, handle));
+                file.as_ref()
+                    .ok_or_else(|| Refusal::temporary("its deputy does not provide its open files"))?;
+            }
+        }
+        let resolve = move |object: &Inherited| match object {
+            Inherited::File {
+                node, path, inode, ..
+            } => session
+                .guests_file(*node, path, *inode)
+                .map_err(|why| format!("it uses {why}")),
+            Inherited::Handle { handle, .. } => {
+                crate::migration::checkpoint::duplicate(files.get(handle).and_then(Option::as_ref))
+            }
+            _ => Err("its image does not fit".to_owned()),
+        };
+        Ok((snapshot, Box::new(resolve)))
+    }
+
+    /// Resumes a stopped guest whose memory has been read, and keeps tracking the pages that it writes.
+    /// Returns false if that is impossible.
+    pub(in crate::migration) fn resume_tracked(&mut self, pid: u32) -> bool {
+        if self.tracked == Some(pid)
+            && let Some(member) = self.stopped.remove(&pid)
+        {
+            member.take_back(None);
+            if let Ok(Ok(())) = self.source.node.round(pid) {
+                self.tracked = None;
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Leaves the stopped guests to the node, which kills them when their deputies have died.
+    pub(in crate::migration) fn abandon(&mut self) {
+        self.tracked = None;
+        self.stopped.clear();
+    }
+}

@@ -1,0 +1,183 @@
+//! Native processes as the source of a checkpoint. Unlike a move, this needs neither a node nor deputies.
+
+use std::cell::RefCell;
+use std::ops::RangeInclusive;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use afield_deputy::run::descriptors::Inventory;
+use afield_image::{Image, Pages, Tracking};
+use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
+use afield_link::sharing::ALIAS_PREFIX;
+use afield_link::wire::Inherited;
+
+use super::describe::Captured;
+use super::open_files::Open;
+use super::process::{Process, refuse_foreign};
+use super::read_error;
+use super::sharing::SharedObjects;
+use crate::Agent;
+use crate::migration::checkpoint::{Resolver, duplicate};
+use crate::migration::driver::{Sink, Snapshot};
+use crate::migration::group::all_pids;
+use crate::migration::removed::{as_path, open_path};
+
+/// Open files that stand in a description under made-up names, because they may have no path.
+#[derive(Default)]
+struct Pinned(RefCell<Vec<(Vec<u8>, OwnedFd)>>);
+
+impl Pinned {
+    fn add(&self, file: OwnedFd) -> Vec<u8> {
+        let mut files = self.0.borrow_mut();
+        let name = format!("/{ALIAS_PREFIX}{}", files.len()).into_bytes();
+        files.push((name.clone(), file));
+        name
+    }
+
+    fn open(&self, path: &[u8]) -> Result<OwnedFd, String> {
+        match self.0.borrow().iter().find(|(name, _)| name == path) {
+            Some((_, file)) => duplicate(Some(file)),
+            None => open_path(as_path(path))
+                .ok_or_else(|| format!("{} cannot be opened", as_path(path).display())),
+        }
+    }
+}
+
+/// The memory and mapped files that the stopped native processes of a checkpoint share.
+pub(in crate::migration) struct NativeGroup(SharedObjects, Pinned);
+
+impl NativeGroup {
+    pub fn new(agent: &Agent, order: Vec<u32>) -> Result<Self, Refusal> {
+        let (survey, pinned) = (super::survey(agent, &order)?, Pinned::default());
+        let shared = SharedObjects::new(agent, survey, order, |file| Ok(pinned.add(file)))?;
+        Ok(Self(shared, pinned))
+    }
+}
+
+/// A native process whose checkpoint is being taken. It resumes when this is dropped.
+pub(in crate::migration) struct Native {
+    pid: u32,
+    stopped: Option<Process>,
+    tracking: Option<Tracking>,
+    pages: Option<Pages>,
+}
+
+fn capture(process: &Process) -> Result<Image, Refusal> {
+    process.held.image().map_err(|error| Refusal {
+        why: error.to_string(),
+        is_temporary: error.is_temporary(),
+    })
+}
+
+impl Native {
+    pub fn new(agent: &Agent, pid: u32) -> Result<Self, Refusal> {
+        refuse_foreign(pid, agent.supervisor_above(pid).is_some())?;
+        Ok(Self {
+            pid,
+            stopped: None,
+            tracking: None,
+            pages: None,
+        })
+    }
+
+    /// Makes the next `read` supply all pages the first time, and later those written since, if their size is
+    /// in `dirty_bytes`. Returns for how long that paused the process.
+    pub fn round(&mut self, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, Refusal> {
+        if let Some(tracking) = &self.tracking
+            && !dirty_bytes.contains(&tracking.dirty_bytes()?)
+        {
+            return Ok(None);
+        }
+        let (process, begun) = (Process::stop(self.pid)?, Instant::now());
+        let image = capture(&process)?;
+        self.pages = Some(match &mut self.tracking {
+            Some(tracking) => tracking.next_round()?,
+            None => {
+                let leader = *process.held.threads.first().ok_or("it has ended")?;
+                self.tracking
+                    .insert(Tracking::begin(leader, &image).map_err(|error| error.to_string())?)
+                    .round()?
+            }
+        });
+        Ok(Some(begun.elapsed()))
+    }
+
+    pub fn stop(&mut self) -> Result<(), Refusal> {
+        let process = Process::stop(self.pid)?;
+        process.held.threads.first().ok_or("it has ended")?;
+        afield_sharing::check_address_space(self.pid as i32, all_pids().map(|pid| (pid, pid as i32)))?;
+        self.stopped = Some(process);
+        Ok(())
+    }
+
+    /// Describes the stopped process, and duplicates its descriptors.
+    pub fn describe<'a>(
+        &mut self,
+        NativeGroup(shared, pinned): &'a NativeGroup,
+    ) -> Result<(Snapshot, Resolver<'a>), Refusal> {
+        let (pid, mut image) = (
+            self.pid,
+            capture(self.stopped.as_ref().ok_or("it is not stopped")?)?,
+        );
+        shared.locate(&mut image);
+        if let Some(file) = image
+            .files
+            .get_mut(image.executable as usize)
+            .filter(|file| file.deleted && !file.memory)
+        {
+            file.path = pinned.add(open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?);
+        }
+        image
+            .copy_removed_files(pid as i32)
+            .map_err(|error| error.to_string())?;
+        let carried = shared.descriptors(pid)?;
+        let open = Open::of(pid, &carried.descriptors, &mut image)?;
+        let inventory =
+            Inventory::of_copies(&open.copies).map_err(|error| format!("its descriptors: {error}"))?;
+        let pages = match self.tracking.take() {
+            Some(tracking) => tracking.finish(&mut image),
+            None => Pages::new(pid as i32, &image),
+        };
+        shared.assign_pages(pid, &image, self.pages.insert(pages.map_err(read_error)?));
+        let captured = Captured {
+            pid,
+            image,
+            open,
+            inventory,
+            carried,
+        };
+        let guest = captured.describe(0)?;
+        let Captured {
+            image,
+            open,
+            inventory,
+            ..
+        } = captured;
+        let resolve = move |object: &Inherited| match object {
+            Inherited::File { path, .. } => pinned.open(path),
+            _ => {
+                let mut copies = inventory.descriptors().iter().zip(&open.copies);
+                duplicate(
+                    copies
+                        .find(|(listed, _)| listed.object == *object)
+                        .map(|(_, (_, copy))| copy),
+                )
+            }
+        };
+        Ok((Snapshot { guest, image }, Box::new(resolve)))
+    }
+
+    /// Passes the pages selected by the last `round` or `describe` to `sink`.
+    pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), String> {
+        let (pages, mut chunk) = (self.pages.as_mut().ok_or("it is not stopped")?, Vec::new());
+        while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(read_error)? {
+            sink(&mut chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the process run again. Ending the tracking takes longer, and is left to the destructor.
+    pub fn resume(&mut self) {
+        self.stopped = None;
+    }
+}

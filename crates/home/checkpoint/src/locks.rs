@@ -1,0 +1,67 @@
+//! Saves file locks, and takes them again.
+
+use std::os::fd::BorrowedFd;
+
+use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
+
+use crate::sys;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LockKind {
+    Flock,
+    OpenFile,
+    Posix,
+}
+
+/// A lock on `length` bytes of a file from `start`. A length of 0 extends to the end of the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lock {
+    pub kind: LockKind,
+    pub is_exclusive: bool,
+    start: i64,
+    length: i64,
+}
+
+impl Lock {
+    /// Parses a line of `fdinfo` such as `lock: 1: POSIX ADVISORY WRITE 12 08:01:56 0 EOF`.
+    pub fn parse(line: &str) -> Option<Self> {
+        let words: Vec<&str> = line.strip_prefix("lock:")?.split_whitespace().collect();
+        let [_, kind, _, access, _, _, start, last] = words[..] else {
+            return None;
+        };
+        let start: i64 = start.parse().ok()?;
+        Some(Self {
+            kind: match kind {
+                "FLOCK" => LockKind::Flock,
+                "OFDLCK" => LockKind::OpenFile,
+                "POSIX" => LockKind::Posix,
+                _ => return None,
+            },
+            is_exclusive: access == "WRITE",
+            start,
+            length: match last {
+                "EOF" => 0,
+                last => last.parse::<i64>().ok()?.checked_sub(start)?.checked_add(1)?,
+            },
+        })
+    }
+
+    /// Takes the lock without waiting.
+    pub fn take(&self, file: BorrowedFd<'_>) -> std::io::Result<()> {
+        let (operation, access) = match self.is_exclusive {
+            true => (FlockOperation::NonBlockingLockExclusive, libc::F_WRLCK),
+            false => (FlockOperation::NonBlockingLockShared, libc::F_RDLCK),
+        };
+        let taken = match self.kind {
+            LockKind::Flock => rustix::fs::flock(file, operation).map_err(Into::into),
+            kind => sys::lock_range(file, kind == LockKind::Posix, access, (self.start, self.length)),
+        };
+        taken.map_err(|error| match error.kind() {
+            std::io::ErrorKind::WouldBlock => {
+                std::io::Error::other("another process has locked it; end that one first")
+            }
+            _ => error,
+        })
+    }
+}

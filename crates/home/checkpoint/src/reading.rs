@@ -1,0 +1,186 @@
+//! An opened checkpoint: its memory, and its processes in the form that a node restores.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use afield_image::Image;
+use afield_link::migration::MovedGuest;
+use afield_link::wire::{Descriptor, Inherited, Spawn};
+
+use crate::error::{Error, item};
+use crate::state::{Process, State, Target};
+use crate::{FileError, Reader};
+
+/// Limit on descriptor numbers: the default of `fs.nr_open`.
+const DESCRIPTORS_MAX: u32 = 1 << 20;
+
+/// A verified checkpoint file with its decoded state.
+#[derive(Debug)]
+pub struct Checkpoint {
+    pub(crate) reader: Reader,
+    pub state: State,
+}
+
+impl Checkpoint {
+    /// Opens a checkpoint file, and verifies its checksums and its process images.
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        let reader = Reader::open(path)?;
+        let state: State = reader.state()?;
+        let mut pids = HashSet::new();
+        for process in &state.processes {
+            process.image.check()?;
+            if !pids.insert(process.pid)
+                || process.mapped.len() != process.image.files.len()
+                || process
+                    .descriptors
+                    .iter()
+                    .any(|(number, _)| *number >= DESCRIPTORS_MAX)
+            {
+                return Err(Error::Inconsistent);
+            }
+        }
+        match state
+            .process(state.root)
+            .is_some_and(|root| !pids.contains(&root.parent))
+        {
+            true => Ok(Self { reader, state }),
+            false => Err(Error::Inconsistent),
+        }
+    }
+
+    /// Passes a process's memory to `sink`, in the chunks of [`afield_image::Pages`]. Later chunks overwrite
+    /// earlier ones.
+    pub fn memory<E: From<FileError>>(
+        &self,
+        process: &Process,
+        mut sink: impl FnMut(&mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (stream, records) = (process.pid.into(), process.memory);
+        let present = process.image.present.as_deref().unwrap_or_default();
+        self.reader.read(
+            stream,
+            records.first..records.stopped,
+            |chunk| match afield_image::chunks::clip(chunk, present) {
+                true => sink(chunk),
+                false => Ok(()),
+            },
+        )?;
+        self.reader.read(stream, records.stopped.., sink)
+    }
+
+    /// Describes `process` for a node that restores it as `pid`. `descriptors` are those that its new deputy
+    /// holds. `locate` returns the path and the inode number by which the node opens a file, given its index.
+    pub fn guest(
+        &self,
+        (process, pid): (&Process, u32),
+        mut descriptors: Vec<Descriptor>,
+        lock_owners: &[(u64, u32)],
+        locate: impl Fn(usize) -> Result<(Vec<u8>, u64), String>,
+    ) -> Result<(MovedGuest, Image), Error> {
+        let open = |file, flags, offset| {
+            let (path, inode) = locate(file).map_err(Error::Refused)?;
+            Ok::<_, Error>(Inherited::File {
+                node: 0,
+                path,
+                inode,
+                flags,
+                offset,
+            })
+        };
+        let mut described = HashSet::new();
+        for (number, target) in &process.descriptors {
+            let object = match *target {
+                Target::Description(_) => continue,
+                Target::File { file, flags, offset } => open(file, flags, offset)?,
+                Target::Private { object, end } => Inherited::NodeLocal {
+                    object: object as u64,
+                    end,
+                    spec: match described.insert(object) {
+                        true => item(&self.state.objects, object)?.to_wire()?,
+                        false => Vec::new(),
+                    },
+                },
+                Target::Portable(Inherited::Path {
+                    ref path,
+                    flags,
+                    offset,
+                }) => Inherited::Path {
+                    path: process.renumber(path, pid),
+                    flags,
+                    offset,
+                },
+                Target::Portable(ref object) => object.clone(),
+            };
+            descriptors.push(Descriptor {
+                number: *number,
+                object,
+            });
+        }
+        descriptors.sort_by_key(|descriptor| descriptor.number);
+        let mut image = process.image.clone();
+        (image.present, image.lock_owners) = (None, lock_owners.iter().copied().collect());
+        let mapped = process.mapped.iter().zip(&image.files);
+        let mapped = mapped.filter_map(|(index, file)| Some(open((*index)?, mapping_flags(file), 0)));
+        let sigchld = image
+            .dispositions
+            .iter()
+            .find(|action| i32::from(action.signal) == libc::SIGCHLD);
+        let guest = MovedGuest {
+            // The agent adds what it reads from the deputy, and the rest is part of the image.
+            spawn: Spawn {
+                pid,
+                program: Vec::new(),
+                arguments: Vec::new(),
+                environment: Vec::new(),
+                directory: Vec::new(),
+                umask: process.umask,
+                limits: process.limits.clone(),
+                ignored: 0,
+                blocked: 0,
+                ids: [0; 6],
+                ipc_owner: false,
+                childless: false,
+                clocks_ns: [0; 2],
+                cpus: Vec::new(),
+                is_spread: false,
+                devices: Some(Vec::new()),
+                descriptors,
+            },
+            closed_on_execve: process.closed_on_exec.clone(),
+            mapped: mapped.collect::<Result<_, _>>()?,
+            sharers: Vec::new(),
+            locked: Vec::new(),
+            sigchld_disposition: sigchld.map_or((false, 0), |action| {
+                (action.handler == libc::SIG_IGN as u64, action.flags as u32)
+            }),
+            death_signal: false,
+            mailboxes: Vec::new(),
+            image: image.encode()?,
+        };
+        Ok((guest, image))
+    }
+}
+
+/// Returns the flags with which to open a file in order to map it.
+pub(crate) fn mapping_flags(file: &afield_image::MappedFile) -> u32 {
+    (if file.writable {
+        libc::O_RDWR
+    } else {
+        libc::O_RDONLY
+    }) as u32
+}
+
+impl Process {
+    /// Returns the command name (`comm`).
+    pub fn name(&self) -> &[u8] {
+        self.image.threads.first().map_or(&[], |thread| &thread.name)
+    }
+
+    /// Rewrites a path in the process's own `/proc` directory for its new pid.
+    pub(crate) fn renumber(&self, path: &[u8], pid: u32) -> Vec<u8> {
+        match path.strip_prefix(format!("/proc/{}/", self.pid).as_bytes()) {
+            Some(rest) => [format!("/proc/{pid}/").as_bytes(), rest].concat(),
+            None => path.to_vec(),
+        }
+    }
+}

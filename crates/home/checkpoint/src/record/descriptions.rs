@@ -1,0 +1,343 @@
+//! Decides how each open file description at home will be recreated, and names those that cannot be.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+
+use afield_home_sys::{proc, process};
+use afield_link::promotion::{PairEnd, SHUT_READING, Timer};
+use afield_link::recreate;
+use afield_link::sys::options;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FileType;
+use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType, sockopt};
+use rustix::termios::{self, LocalModes, SpecialCodeIndex};
+use zerocopy::IntoBytes;
+
+use super::Recorder;
+use super::files::proc_path;
+use crate::effects::ReadWatch;
+use crate::error::{Context, Error};
+use crate::locks::{Lock, LockKind};
+use crate::objects::{Contents, Object};
+use crate::sockets::{Address, Socket};
+use crate::state::{Description, Kind, TerminalModes, reads, shown, writes};
+
+/// A duplicate of a stopped process's descriptor.
+pub(super) struct OpenFile {
+    pub file: OwnedFd,
+    /// Device and inode number.
+    pub identity: (u64, u64),
+    pub flags: u32,
+    pub offset: i64,
+    /// The pid and descriptor number of the first user, for messages.
+    holder: (u32, u32),
+    file_type: FileType,
+    /// The target of the link in `/proc/PID/fd`.
+    link: Vec<u8>,
+    /// The text in `/proc/PID/fdinfo`.
+    info: String,
+}
+
+impl OpenFile {
+    /// Examines `file`. `seen_flags` are the flags as the process sees them, since a node tracks some itself.
+    pub fn new(file: OwnedFd, holder: (u32, u32), seen_flags: u32) -> Result<Self, Error> {
+        let what = format!("descriptor {}", holder.1);
+        let status = rustix::fs::fstat(&file).context(&what)?;
+        let tracked = (libc::O_NONBLOCK | libc::O_APPEND) as u32;
+        Ok(Self {
+            identity: (status.st_dev, status.st_ino),
+            flags: rustix::fs::fcntl_getfl(&file).context(&what)?.bits() & !tracked | seen_flags & tracked,
+            offset: rustix::fs::tell(&file).unwrap_or(0) as i64,
+            holder,
+            file_type: FileType::from_raw_mode(status.st_mode),
+            link: std::fs::read_link(proc_path(&file))
+                .context(&what)?
+                .into_os_string()
+                .into_vec(),
+            info: proc::read(&format!("thread-self/fdinfo/{}", file.as_raw_fd())).context(&what)?,
+            file,
+        })
+    }
+
+    fn field(&self, name: &str, radix: u32) -> Option<u64> {
+        u64::from_str_radix(
+            self.info.lines().find_map(|line| line.strip_prefix(name))?.trim(),
+            radix,
+        )
+        .ok()
+    }
+
+    fn has_event(&self, events: PollFlags) -> bool {
+        let mut polls = [PollFd::new(&self.file, events)];
+        poll(&mut polls, Some(&Timespec::default())).is_ok() && polls[0].revents().intersects(events)
+    }
+
+    /// Saves an eventfd or timerfd.
+    fn counter(&self) -> Option<Object> {
+        let mut flags = self.flags & libc::O_NONBLOCK as u32;
+        let contents = match self.field("eventfd-count:", 16) {
+            Some(count) => {
+                flags |=
+                    self.field("eventfd-semaphore:", 10).unwrap_or(0) as u32 * libc::EFD_SEMAPHORE as u32;
+                Contents::Eventfd { count }
+            }
+            None => {
+                let setting = rustix::time::timerfd_gettime(&self.file).ok()?;
+                let nanoseconds = |time: Timespec| {
+                    (time.tv_sec as u64)
+                        .saturating_mul(1_000_000_000)
+                        .saturating_add(time.tv_nsec as u64)
+                };
+                Contents::Timerfd(Timer {
+                    clock: self.field("clockid:", 10)? as i32,
+                    // The timer may have expired since `fdinfo` was read.
+                    expired: self
+                        .field("ticks:", 10)?
+                        .max(self.has_event(PollFlags::IN).into()),
+                    next_ns: nanoseconds(setting.it_value),
+                    interval_ns: nanoseconds(setting.it_interval),
+                    cancel_on_set: self.field("settime flags:", 8)? & libc::TFD_TIMER_CANCEL_ON_SET as u64
+                        != 0,
+                })
+            }
+        };
+        Some(Object {
+            ends: [Some(flags), None],
+            contents,
+        })
+    }
+
+    /// Saves a pipe if each of its ends is either among `all` or closed.
+    fn pipe(&self, all: &[Self]) -> Option<Object> {
+        let end = |has_access: fn(u32) -> bool| {
+            all.iter()
+                .find(|other| other.identity == self.identity && has_access(other.flags))
+        };
+        let [reader, writer] = [end(reads), end(writes)];
+        let is_duplex = |end: &Self| reads(end.flags) && writes(end.flags);
+        if reader.into_iter().chain(writer).chain([self]).any(is_duplex)
+            || reader.and(writer).is_none() && !self.has_event(PollFlags::HUP | PollFlags::ERR)
+        {
+            return None;
+        }
+        let has_packets = writer.is_some_and(|end| end.flags & libc::O_DIRECT as u32 != 0);
+        let unread = reader.map(|end| recreate::peek_pipe(end.file.as_fd(), has_packets));
+        Some(Object {
+            ends: [reader, writer].map(|end| Some(end?.flags)),
+            contents: Contents::Pipe {
+                capacity: rustix::pipe::fcntl_getpipe_size(&self.file).ok()? as u64,
+                unread: unread.transpose().ok()?.unwrap_or_default().pieces,
+            },
+        })
+    }
+
+    /// Saves a connected UNIX socket whose peer is among `all` or closed. Also returns the peer's identity.
+    fn socket_pair(&self, all: &[Self]) -> Option<(Object, (u64, u64))> {
+        let identity = (self.identity.0, unix_peer(self.identity.1)?);
+        let peer = all.iter().find(|other| other.identity == identity);
+        if peer.is_none() && !self.has_event(PollFlags::HUP) {
+            return None;
+        }
+        let object = Object {
+            ends: [Some(self.flags), peer.map(|peer| peer.flags)],
+            contents: Contents::SocketPair {
+                socket_type: sockopt::socket_type(&self.file).ok()?.as_raw().into(),
+                ends: [
+                    self.pair_end()?,
+                    peer.map_or_else(|| Some(PairEnd::default()), Self::pair_end)?,
+                ],
+            },
+        };
+        Some((object, identity))
+    }
+
+    fn pair_end(&self) -> Option<PairEnd> {
+        if self.field("scm_fds:", 10) > Some(0) {
+            return None;
+        }
+        let socket = self.file.as_fd();
+        let is_shut = self.has_event(PollFlags::RDHUP);
+        // With a peek offset, successive peeks walk through the queue.
+        let former = options::get(socket, libc::SO_PEEK_OFF).ok()?;
+        options::set(socket, libc::SO_PEEK_OFF, &0i32.to_ne_bytes()).ok()?;
+        let (mut unread, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
+        while let Ok((count @ 1.., _)) =
+            net::recv(socket, &mut buffer[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)
+        {
+            unread.push(buffer[..count].to_vec());
+        }
+        options::set(socket, libc::SO_PEEK_OFF, &former).ok()?;
+        let names = [
+            libc::SO_SNDBUF,
+            libc::SO_PASSCRED,
+            libc::SO_RCVTIMEO,
+            libc::SO_SNDTIMEO,
+        ];
+        Some(PairEnd {
+            unread,
+            shut: if is_shut { SHUT_READING } else { 0 },
+            broken: false,
+            options: names
+                .into_iter()
+                .filter_map(|name| Some((name, options::get(socket, name).ok()?)))
+                .collect(),
+        })
+    }
+
+    /// Names the file for a message.
+    fn name(&self) -> String {
+        match net::getpeername(&self.file).ok().flatten().and_then(Address::new) {
+            Some(peer) => format!("a connection to {peer}"),
+            None => shown(&self.link),
+        }
+    }
+}
+
+/// Returns the inode number of a UNIX socket's peer; see sock_diag(7).
+fn unix_peer(inode: u64) -> Option<u64> {
+    const REQUEST_BY_FAMILY: u32 = 20 | (libc::NLM_F_REQUEST as u32) << 16;
+    const SHOW_PEER: u32 = 4;
+    /// `struct nlattr` with length 8 and type `UNIX_DIAG_PEER`.
+    const PEER_ATTRIBUTE: u32 = 8 | 2 << 16;
+    let protocol = Some(net::netlink::SOCK_DIAG);
+    let socket = net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        protocol,
+    )
+    .ok()?;
+    let header = [40, REQUEST_BY_FAMILY, 0, 0];
+    let request = [
+        libc::AF_UNIX as u32,
+        u32::MAX,
+        inode.try_into().ok()?,
+        SHOW_PEER,
+        u32::MAX,
+        u32::MAX,
+    ];
+    rustix::io::write(&socket, &[header.as_bytes(), request.as_bytes()].concat()).ok()?;
+    let mut reply = [0u32; 10];
+    net::recv(&socket, reply.as_mut_bytes(), RecvFlags::DONTWAIT).ok()?;
+    let [.., attribute, peer] = reply;
+    (attribute == PEER_ATTRIBUTE).then_some(peer.into())
+}
+
+/// Maps the identity of a pipe, or of the second socket of a pair, to its index in `State::objects`.
+type SavedObjects = HashMap<(u64, u64), usize>;
+
+impl Recorder {
+    /// Returns the index of an open file description, adding it unless another descriptor shares it.
+    pub(super) fn add_description(&mut self, open: OpenFile) -> usize {
+        let is_same = |other: &OpenFile| {
+            other.identity == open.identity
+                && process::same_open_file(other.file.as_raw_fd(), open.file.as_raw_fd())
+        };
+        self.open.iter().position(is_same).unwrap_or_else(|| {
+            self.open.push(open);
+            self.open.len() - 1
+        })
+    }
+
+    pub(super) fn describe_open_files(&mut self) -> Result<(), Error> {
+        let (all, mut saved) = (std::mem::take(&mut self.open), SavedObjects::new());
+        for (index, open) in all.iter().enumerate() {
+            let ((pid, number), stream) = (open.holder, self.state.standard_stream(index, 0));
+            let kind = self.classify(open, &all, &mut saved)?;
+            let loss = match (&kind, stream) {
+                (Kind::External, None) => Some("cannot be restored, and will act like a reset connection"),
+                (Kind::External, Some(0)) => {
+                    Some("will be replaced by the standard input of `afield restore`")
+                }
+                (Kind::Inotify, _) => Some("will lose its watches"),
+                (Kind::File { .. }, _) if open.file_type != FileType::RegularFile => {
+                    Some("will be reopened without its state or unread data")
+                }
+                _ if open.flags & libc::O_ASYNC as u32 != 0 => Some("will no longer raise SIGIO"),
+                _ => None,
+            };
+            if let (Kind::External, Some(0), FileType::Fifo, None) =
+                (&kind, stream, open.file_type, &self.input)
+            {
+                self.input = ReadWatch::new(&open.file);
+            }
+            if let Some(loss) = loss {
+                self.lose(pid, &format!("descriptor {number} ({}) {loss}", open.name()));
+            }
+            let locks = open.info.lines().filter_map(Lock::parse);
+            self.state.descriptions.push(Description {
+                identity: open.identity,
+                flags: open.flags,
+                locks: locks.filter(|lock| lock.kind != LockKind::Posix).collect(),
+                kind,
+            });
+        }
+        Ok(())
+    }
+
+    fn classify(
+        &mut self,
+        open: &OpenFile,
+        all: &[OpenFile],
+        saved: &mut SavedObjects,
+    ) -> Result<Kind, Error> {
+        let (object, is_pipe) = (self.state.objects.len(), open.file_type == FileType::Fifo);
+        let has_path = open.link.starts_with(b"/") && !open.link.ends_with(b" (deleted)");
+        if let Some(&object) = saved.get(&open.identity) {
+            return Ok(Kind::End {
+                object,
+                end: writes(open.flags).into(),
+            });
+        }
+        let contents = match open.file_type {
+            _ if open.link == b"anon_inode:inotify" => return Ok(Kind::Inotify),
+            _ if open.link.starts_with(b"anon_inode:") => open.counter(),
+            _ if open.link.ends_with(b"/ptmx") => None,
+            FileType::CharacterDevice if termios::isatty(&open.file) => {
+                self.state.terminal = self.state.terminal.take().or_else(|| terminal_modes(open));
+                return Ok(Kind::Terminal);
+            }
+            file_type if has_path || file_type == FileType::RegularFile && open.link.starts_with(b"/") => {
+                let file = self.files.add_open(&open.file, open.flags, open.offset)?;
+                return Ok(Kind::File {
+                    file,
+                    offset: open.offset,
+                });
+            }
+            FileType::Fifo => open
+                .pipe(all)
+                .inspect(|_| saved.extend([(open.identity, object)])),
+            FileType::Socket => match Socket::of(&open.file, open.holder.0) {
+                Some(socket) => return Ok(Kind::Socket(socket)),
+                None => open.socket_pair(all).map(|(pair, peer)| {
+                    saved.insert(peer, object);
+                    pair
+                }),
+            },
+            _ => None,
+        };
+        Ok(contents.map_or(Kind::External, |contents| {
+            self.state.objects.push(contents);
+            Kind::End {
+                object,
+                end: (is_pipe && writes(open.flags)).into(),
+            }
+        }))
+    }
+}
+
+/// Returns a terminal's settings if it is in non-canonical mode and its holder is in the foreground. For a
+/// background process, the settings are the shell's.
+fn terminal_modes(open: &OpenFile) -> Option<TerminalModes> {
+    let (modes, (pid, _)) = (termios::tcgetattr(&open.file).ok()?, open.holder);
+    (!crate::tree::is_in_background(pid) && !modes.local_modes.contains(LocalModes::ICANON)).then(|| {
+        TerminalModes {
+            input: modes.input_modes.bits(),
+            output: modes.output_modes.bits(),
+            local: modes.local_modes.bits(),
+            vmin: modes.special_codes[SpecialCodeIndex::VMIN],
+            vtime: modes.special_codes[SpecialCodeIndex::VTIME],
+        }
+    })
+}

@@ -1,0 +1,136 @@
+//! The table of the files that checkpointed processes have open or mapped.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+
+use crate::Writer;
+use crate::error::{Context, Error};
+use crate::state::{SavedFile, shown, writes};
+
+/// Files that are mapped for writing are copied up to this size. Such files, like the JVM's performance
+/// counters, are often removed at exit or at boot.
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The first stream number for copies of files. Lower numbers are pids.
+const COPY_STREAMS: u64 = 1 << 32;
+
+/// Hashes of files by path, size and modification time, so that periodic checkpoints read each library once.
+#[derive(Debug, Default)]
+pub struct Digests(HashMap<FileVersion, String>);
+
+type FileVersion = (Vec<u8>, u64, (i64, i64));
+
+/// Returns the BLAKE3 hash of a file, in hexadecimal.
+pub(crate) fn digest(path: &Path) -> io::Result<String> {
+    Ok(blake3::Hasher::new()
+        .update_reader(File::open(path)?)?
+        .finalize()
+        .to_string())
+}
+
+pub(super) fn proc_path(file: &OwnedFd) -> PathBuf {
+    format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
+}
+
+#[derive(Default)]
+pub(super) struct Files {
+    /// Each file with an `O_PATH` descriptor of it.
+    entries: Vec<(SavedFile, OwnedFd)>,
+    by_inode: HashMap<(u64, u64), usize>,
+}
+
+impl Files {
+    fn add(&mut self, file: &OwnedFd) -> io::Result<usize> {
+        let link = proc_path(file);
+        let status = fs::metadata(&link)?;
+        let identity = (status.dev(), status.ino());
+        if let Some(index) = self.by_inode.get(&identity) {
+            return Ok(*index);
+        }
+        let path = fs::read_link(&link)?;
+        let is_unlinked =
+            !fs::symlink_metadata(&path).is_ok_and(|found| (found.dev(), found.ino()) == identity);
+        let saved = SavedFile {
+            path: path.into_os_string().into_vec(),
+            mode: status.mode(),
+            size: status.len(),
+            modified: (status.mtime(), status.mtime_nsec()),
+            is_unlinked,
+            ..SavedFile::default()
+        };
+        let pinned = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        self.by_inode.insert(identity, self.entries.len());
+        self.entries.push((saved, pinned));
+        Ok(self.entries.len() - 1)
+    }
+
+    /// Returns the index of a file that a process has open with `flags` at `offset`.
+    pub fn add_open(&mut self, file: &OwnedFd, flags: u32, offset: i64) -> Result<usize, Error> {
+        let index = self.add(file).context("an open file")?;
+        let (saved, _) = &mut self.entries[index];
+        saved.is_written |= writes(flags);
+        saved.is_appended |=
+            writes(flags) && (flags & libc::O_APPEND as u32 != 0 || offset as u64 >= saved.size);
+        Ok(index)
+    }
+
+    /// Returns the index of a mapped file.
+    pub fn add_mapped(&mut self, file: &OwnedFd, is_writable: bool) -> Result<usize, Error> {
+        let index = self.add(file).context("a mapped file")?;
+        let (saved, _) = &mut self.entries[index];
+        saved.is_mapped = true;
+        saved.is_written |= is_writable;
+        Ok(index)
+    }
+
+    /// Copies the files that may not outlive the processes into the checkpoint.
+    pub fn copy_volatile(&mut self, writer: &mut Writer) -> Result<(), Error> {
+        for (saved, file) in self.entries.iter_mut().filter(|(saved, _)| saved.is_regular()) {
+            let is_small = saved.is_mapped && saved.is_written && saved.size <= SMALL_FILE_BYTES_MAX;
+            if !(saved.is_unlinked || saved.is_shared_memory() || is_small) {
+                continue;
+            }
+            let (stream, name) = (COPY_STREAMS + writer.position(), shown(&saved.path));
+            let mut contents = File::open(proc_path(file)).context(&name)?.take(saved.size);
+            let mut buffer = vec![0; 256 << 10];
+            loop {
+                // The final, empty record keeps the stream numbers of empty files distinct.
+                let count = contents.read(&mut buffer).context(&name)?;
+                writer.append(stream, &buffer[..count])?;
+                if count == 0 {
+                    break;
+                }
+            }
+            saved.copy = Some(stream);
+        }
+        Ok(())
+    }
+
+    pub fn finish(mut self, digests: &mut Digests) -> Result<Vec<SavedFile>, Error> {
+        let mut known = std::mem::take(&mut digests.0);
+        for (saved, file) in &mut self.entries {
+            if !saved.is_regular() || saved.is_unlinked {
+                continue;
+            }
+            if saved.is_written {
+                // After a power failure the file must be as long as the checkpoint says. Special and
+                // unreadable files cannot be flushed.
+                let _ = File::open(proc_path(file)).and_then(|file| file.sync_data());
+            } else if saved.is_mapped {
+                let key = (saved.path.clone(), saved.size, saved.modified);
+                let hash = known.remove(&key).map_or_else(|| digest(&proc_path(file)), Ok);
+                let hash = hash.context(shown(&saved.path))?;
+                saved.digest = Some(hash.clone());
+                digests.0.insert(key, hash);
+            }
+        }
+        Ok(self.entries.into_iter().map(|(saved, _)| saved).collect())
+    }
+}

@@ -1,0 +1,202 @@
+//! Builds a checkpoint's state from stopped processes.
+
+mod descriptions;
+mod files;
+
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+
+use afield_home_sys::proc;
+use afield_image::Image;
+use afield_link::migration::MovedGuest;
+use afield_link::wire::{Descriptor, Inherited};
+
+use self::descriptions::OpenFile;
+pub use self::files::Digests;
+use self::files::Files;
+pub(crate) use self::files::digest;
+use crate::effects::ReadWatch;
+use crate::error::{Context, Error};
+use crate::locks::{Lock, LockKind};
+use crate::objects::Object;
+use crate::state::{MemoryRecords, Process, State, Target, Zombie, reads, writes};
+use crate::{Writer, tree};
+
+/// Collects the state for one checkpoint. Call [`add`](Self::add) for each process and then
+/// [`capture`](Self::capture) while all are stopped, and [`finish`](Self::finish) once they run again.
+pub struct Recorder {
+    state: State,
+    files: Files,
+    /// The sources of `State::descriptions`, in the same order.
+    open: Vec<OpenFile>,
+    /// Detects reads from the pipe that is the processes' standard input, from the capture on.
+    pub input: Option<ReadWatch>,
+}
+
+impl Recorder {
+    /// Begins the checkpoint that was requested for process `pid`.
+    pub fn new(pid: u32) -> Self {
+        Self {
+            state: State {
+                root: pid,
+                taken_us: afield_proto::checkpoint::now_us(),
+                ..State::default()
+            },
+            files: Files::default(),
+            open: Vec::new(),
+            input: None,
+        }
+    }
+
+    /// Adds a process, as described for a migration. `resolve` returns a duplicate of the descriptor behind an
+    /// [`Inherited::Handle`], or any descriptor of the file behind an [`Inherited::File`].
+    pub fn add(
+        &mut self,
+        (guest, image): (MovedGuest, Image),
+        memory: MemoryRecords,
+        resolve: impl Fn(&Inherited) -> Result<OwnedFd, String>,
+    ) -> Result<(), Error> {
+        let pid = guest.spawn.pid;
+        let resolve = |object: &Inherited| resolve(object).map_err(Error::Refused);
+        let (mut descriptors, mut private) = (Vec::new(), HashMap::new());
+        let (mut unassigned, mut locks) = (record_locks(pid), Vec::new());
+        for Descriptor { number, object } in guest.spawn.descriptors {
+            let target = match object {
+                Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
+                    let mut open = OpenFile::new(resolve(&object)?, (pid, number), flags)?;
+                    let fits = |(identity, lock): &mut ((u64, u64), Lock)| {
+                        *identity == open.identity
+                            && if lock.is_exclusive {
+                                writes(flags)
+                            } else {
+                                reads(flags)
+                            }
+                    };
+                    let count = locks.len();
+                    locks.extend(unassigned.extract_if(.., fits).map(|(_, lock)| (number, lock)));
+                    match object {
+                        Inherited::Handle { .. } => Target::Description(self.add_description(open)),
+                        // Only a descriptor at home can take the lock again.
+                        _ if locks.len() > count => {
+                            (open.flags, open.offset) = (flags, offset);
+                            self.open.push(open);
+                            Target::Description(self.open.len() - 1)
+                        }
+                        _ => Target::File {
+                            file: self.files.add_open(&open.file, flags, offset)?,
+                            flags,
+                            offset,
+                        },
+                    }
+                }
+                Inherited::NodeLocal { object, end, spec } => {
+                    if !spec.is_empty() {
+                        private.insert(object, self.state.objects.len());
+                        self.state
+                            .objects
+                            .push(Object::from_wire(&spec).ok_or(Error::Inconsistent)?);
+                    }
+                    let object = *private.get(&object).ok_or(Error::Inconsistent)?;
+                    Target::Private { object, end }
+                }
+                object => Target::Portable(object),
+            };
+            descriptors.push((number, target));
+        }
+        let (mut objects, mut mapped) = (guest.mapped.iter(), Vec::new());
+        for file in &image.files {
+            mapped.push(match file.memory {
+                true => None,
+                false => {
+                    let opened = resolve(objects.next().ok_or(Error::Inconsistent)?)?;
+                    Some(self.files.add_mapped(&opened, file.writable)?)
+                }
+            });
+        }
+        let ended = || Error::Refused(format!("process {pid} has ended"));
+        let stat = |field| tree::stat_number(pid, field).ok_or_else(ended);
+        let mut directory = proc::link(&format!("{pid}/cwd")).context("its working directory")?;
+        if std::fs::metadata(format!("/proc/{pid}/cwd")).is_ok_and(|found| found.nlink() == 0) {
+            self.lose(pid, "its working directory has been removed, and will be /");
+            directory = b"/".to_vec();
+        }
+        self.state.processes.push(Process {
+            pid,
+            arguments: proc::bytes(&format!("{pid}/cmdline")).unwrap_or_default(),
+            start_time: proc::start_time(pid).ok_or_else(ended)?,
+            parent: stat(4)?,
+            group: stat(5)?,
+            session: stat(6)?,
+            user: *tree::status_numbers(pid, "Uid:").get(1).ok_or_else(ended)?,
+            directory,
+            umask: guest.spawn.umask,
+            limits: guest.spawn.limits,
+            descriptors,
+            closed_on_exec: guest.closed_on_execve,
+            locks,
+            mapped,
+            memory,
+            image,
+        });
+        Ok(())
+    }
+
+    fn lose(&mut self, pid: u32, what: &str) {
+        self.state.losses.push(format!("process {pid}: {what}"));
+    }
+
+    /// Saves the state that the processes share: open files, the contents of pipes and unlinked files, and
+    /// exited children. `is_own` recognizes afield's helper processes.
+    pub fn capture(&mut self, writer: &mut Writer, is_own: impl Fn(u32) -> bool) -> Result<(), Error> {
+        let pids: Vec<u32> = self.state.processes.iter().map(|process| process.pid).collect();
+        for &parent in &pids {
+            for pid in tree::children(parent)
+                .into_iter()
+                .filter(|pid| !pids.contains(pid) && !is_own(*pid))
+            {
+                if !tree::has_exited(pid) {
+                    self.lose(
+                        parent,
+                        &format!("its child {pid} is not saved; use --tree to include it"),
+                    );
+                } else if let Some(status) = tree::stat_number(pid, 52) {
+                    let status = status as i32;
+                    self.state.zombies.push(Zombie { pid, parent, status });
+                }
+            }
+        }
+        // An ancestor that shares memory with the requested process is saved too.
+        while let Some(parent) = self.state.process(self.state.root).map(|process| process.parent)
+            && pids.contains(&parent)
+        {
+            self.state.root = parent;
+        }
+        self.describe_open_files()?;
+        self.files.copy_volatile(writer)
+    }
+
+    /// Does the slow work that needs no pause: hashing the mapped files, and flushing the written ones to disk.
+    pub fn finish(mut self, digests: &mut Digests) -> Result<State, Error> {
+        self.state.files = self.files.finish(digests)?;
+        Ok(self.state)
+    }
+}
+
+/// Returns the POSIX locks of a process or deputy, each with its file's device and inode number.
+fn record_locks(pid: u32) -> Vec<((u64, u64), Lock)> {
+    let mut locks = Vec::new();
+    for number in afield_link::open_files::numbers_in(&format!("/proc/{pid}/fd")).unwrap_or_default() {
+        let info = proc::read(&format!("{pid}/fdinfo/{number}")).unwrap_or_default();
+        for lock in info
+            .lines()
+            .filter_map(Lock::parse)
+            .filter(|lock| lock.kind == LockKind::Posix)
+        {
+            if let Ok(file) = std::fs::metadata(format!("/proc/{pid}/fd/{number}")) {
+                locks.push(((file.dev(), file.ino()), lock));
+            }
+        }
+    }
+    locks
+}

@@ -1,0 +1,227 @@
+//! Opens the descriptors that restored processes may share, before the processes are forked.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
+
+use afield_home_sys::process;
+use afield_link::recreate::set_flags;
+use afield_link::wire::Inherited;
+use afield_sharing::MemoryFiles;
+use rustix::fs::{CWD, OFlags, SeekFrom, inotify};
+use rustix::termios::{self, InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex};
+
+use super::Resumption;
+use super::files::{self, Files};
+use crate::error::{Context, Error, item};
+use crate::sockets::reset_connection;
+use crate::state::{Description, Kind, Process, State, Target, TerminalModes, reads, shown};
+
+/// Open files for one process, each with the descriptor number that it shall have.
+pub(super) type Table = Vec<(u32, OwnedFd)>;
+
+/// Returns the descriptor number at which a process gets its image's first file, above all of its own.
+pub(super) fn first_mapped(process: &Process) -> u32 {
+    process
+        .descriptors
+        .iter()
+        .map(|(number, _)| number + 1)
+        .fold(3, u32::max)
+}
+
+/// Duplicates `file` to a number above all that the restored processes need.
+pub(super) fn set_aside(state: &State, file: impl AsFd) -> Result<OwnedFd, Error> {
+    let end = |process: &Process| first_mapped(process) as i32 + process.mapped.len() as i32;
+    let base = state.processes.iter().map(end).fold(3, i32::max);
+    rustix::io::fcntl_dupfd_cloexec(file, base).context("its descriptors exceed `ulimit -Hn`")
+}
+
+/// Returns a table for each process. For a restore on a node, it has only the deputy's descriptors.
+pub(super) fn open_all(
+    state: &State,
+    files: &Files<'_>,
+    is_home: bool,
+    resumption: Option<&mut Resumption>,
+) -> Result<Vec<Table>, Error> {
+    let mut opener = Opener {
+        state,
+        files,
+        objects: HashMap::new(),
+        is_resumed: resumption.is_some(),
+    };
+    let survivors = resumption.map(|resumption| find_survivors(state, resumption));
+    let mut survivors = survivors.unwrap_or_default();
+    let descriptions =
+        (0..state.descriptions.len()).map(|index| opener.description(index, survivors.remove(&index)));
+    let descriptions = descriptions.collect::<Result<Vec<_>, _>>()?;
+    let (mut tables, mut memory): (Vec<Table>, _) = (Vec::new(), MemoryFiles::default());
+    for process in &state.processes {
+        let mapped = (0..process.mapped.len()).filter_map(|index| {
+            let object = afield_sharing::mapped_memory(&process.image, index)?;
+            Some((first_mapped(process) + index as u32, Target::Portable(object)))
+        });
+        let (mut table, mapped) = (Table::new(), mapped.collect::<Vec<_>>());
+        for (number, target) in process.descriptors.iter().chain(&mapped) {
+            let file = match *target {
+                Target::Description(index) => match item(&descriptions, index)? {
+                    Some(file) => set_aside(state, file)?,
+                    None => set_aside(
+                        state,
+                        process::borrow(state.standard_stream(index, *number).unwrap_or(2) as i32),
+                    )?,
+                },
+                Target::File { file, flags, offset } if !is_home => {
+                    // The node opens it again, but would not check it.
+                    files.open(file, flags, offset)?;
+                    continue;
+                }
+                _ if !is_home => continue,
+                Target::File { file, flags, offset } => set_aside(state, files.open(file, flags, offset)?)?,
+                Target::Private { object, end } => set_aside(state, opener.end(object, end)?)?,
+                Target::Portable(Inherited::Memory(ref file)) => set_aside(
+                    state,
+                    memory.open(file, (CWD, "/proc")).context("its shared memory")?,
+                )?,
+                Target::Portable(Inherited::Borrowed { pid, number }) => {
+                    let earlier = state
+                        .processes
+                        .iter()
+                        .zip(&tables)
+                        .filter(|(other, _)| other.pid == pid);
+                    let found = earlier
+                        .flat_map(|(_, table)| table)
+                        .find(|(other, _)| *other == number);
+                    set_aside(state, &found.ok_or(Error::Inconsistent)?.1)?
+                }
+                Target::Portable(_) => continue,
+            };
+            table.push((*number, file));
+        }
+        tables.push(table);
+    }
+    // The command may have no terminal.
+    let _ = state.terminal.as_ref().map(set_terminal_modes);
+    Ok(tables)
+}
+
+/// Finds the open file descriptions that a deputy still has, by their index. Its other files are closed, which
+/// releases their locks and addresses.
+fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, OwnedFd> {
+    let (mut inherited, mut survivors) = (std::mem::take(&mut resumption.inherited), HashMap::new());
+    for (index, description) in state.descriptions.iter().enumerate() {
+        let is_usable = match description.kind {
+            Kind::File { file, .. } => state.files.get(file).is_some_and(|file| !file.is_unlinked),
+            Kind::Terminal | Kind::Socket(_) => true,
+            // Input that the lost process has read is gone, and a peer would receive requests twice.
+            Kind::External => match state.standard_stream(index, 0) {
+                Some(0) => !resumption.effects.has_read_input,
+                stream => stream.is_some() || !reads(description.flags),
+            },
+            Kind::End { .. } | Kind::Inotify => false,
+        };
+        let mode = (OFlags::ACCMODE | OFlags::APPEND | OFlags::PATH).bits();
+        let is_it = |file: &OwnedFd| {
+            rustix::fs::fstat(file).is_ok_and(|status| (status.st_dev, status.st_ino) == description.identity)
+                && rustix::fs::fcntl_getfl(file)
+                    .is_ok_and(|flags| (flags.bits() ^ description.flags) & mode == 0)
+        };
+        if is_usable && let Some(position) = inherited.iter().position(is_it) {
+            let file = inherited.remove(position);
+            inherited.retain(|other| !process::same_open_file(other.as_raw_fd(), file.as_raw_fd()));
+            survivors.insert(index, file);
+        }
+    }
+    survivors
+}
+
+struct Opener<'a> {
+    state: &'a State,
+    files: &'a Files<'a>,
+    /// The ends of the objects created so far, by index.
+    objects: HashMap<usize, [Option<OwnedFd>; 2]>,
+    /// Whether the caller is a deputy that has lost its node, whose descriptors 0 and 1 have no meaning.
+    is_resumed: bool,
+}
+
+impl Opener<'_> {
+    fn end(&mut self, object: usize, end: u8) -> Result<OwnedFd, Error> {
+        let ends = match self.objects.entry(object) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(item(&self.state.objects, object)?.create()?),
+        };
+        item(&ends[..], end.into())?
+            .as_ref()
+            .ok_or(Error::Inconsistent)?
+            .try_clone()
+            .context("dup")
+    }
+
+    /// Opens a description. Returns `None` if one of the command's standard streams takes its place.
+    fn description(&mut self, index: usize, survivor: Option<OwnedFd>) -> Result<Option<OwnedFd>, Error> {
+        let Description {
+            flags,
+            ref locks,
+            ref kind,
+            ..
+        } = *item(&self.state.descriptions, index)?;
+        let stream = self.state.standard_stream(index, 0).filter(|_| !self.is_resumed);
+        let file = match (kind, survivor) {
+            (&Kind::File { file, offset }, survivor) => {
+                let (path, saved) = (item(&self.files.paths, file)?, item(&self.state.files, file)?);
+                let opened = match survivor {
+                    Some(survivor) if saved.is_regular() => {
+                        self.files.check_length(file, &survivor, flags)?;
+                        // The shell that redirected to this file shares the offset.
+                        rustix::fs::seek(&survivor, SeekFrom::Start(offset as u64))
+                            .context(path.display())?;
+                        survivor
+                    }
+                    Some(survivor) => survivor,
+                    None if stream.is_some() && !saved.is_regular() => return Ok(None),
+                    None if stream > Some(0) && (saved.is_unlinked || !path.exists()) => {
+                        super::notify(&format!(
+                            "{} no longer exists, so further output appears here",
+                            shown(&saved.path)
+                        ));
+                        return Ok(None);
+                    }
+                    None => self.files.open(file, flags, offset)?,
+                };
+                locks
+                    .iter()
+                    .try_for_each(|lock| lock.take(opened.as_fd()))
+                    .context(path.display())?;
+                return Ok(Some(opened));
+            }
+            (_, Some(survivor)) => survivor,
+            (&Kind::End { object, end }, _) => return self.end(object, end).map(Some),
+            (Kind::Socket(socket), _) => socket.create()?,
+            (Kind::Inotify, _) => inotify::init(inotify::CreateFlags::CLOEXEC).context("inotify")?,
+            (Kind::Terminal | Kind::External, _) if stream.is_some() => {
+                if let Some(stream) = stream.filter(|_| flags & libc::O_NONBLOCK as u32 != 0) {
+                    rustix::io::ioctl_fionbio(process::borrow(stream as i32), true).context("O_NONBLOCK")?;
+                }
+                return Ok(None);
+            }
+            (Kind::Terminal, _) => return Ok(files::open(Path::new("/dev/tty"), flags, 0).ok()),
+            (Kind::External, _) => reset_connection().context("socketpair")?,
+        };
+        set_flags(&file, flags & libc::O_NONBLOCK as u32).context("O_NONBLOCK")?;
+        Ok(Some(file))
+    }
+}
+
+fn set_terminal_modes(saved: &TerminalModes) -> std::io::Result<()> {
+    let terminal = std::fs::File::open("/dev/tty")?;
+    if crate::tree::is_in_background(std::process::id()) {
+        return Ok(());
+    }
+    let mut modes = termios::tcgetattr(&terminal)?;
+    modes.input_modes = InputModes::from_bits_retain(saved.input);
+    modes.output_modes = OutputModes::from_bits_retain(saved.output);
+    modes.local_modes = LocalModes::from_bits_retain(saved.local);
+    modes.special_codes[SpecialCodeIndex::VMIN] = saved.vmin;
+    modes.special_codes[SpecialCodeIndex::VTIME] = saved.vtime;
+    Ok(termios::tcsetattr(&terminal, OptionalActions::Drain, &modes)?)
+}

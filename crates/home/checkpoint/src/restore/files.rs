@@ -1,0 +1,229 @@
+//! Checks that a checkpoint's files are usable, recreates the copied ones, and cuts back the appended ones.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use afield_home_sys::proc;
+use rustix::fs::{Mode, OFlags, SeekFrom};
+
+use super::notify;
+use crate::container::temporary_name;
+use crate::error::{Context, Error, item};
+use crate::record::digest;
+use crate::state::{SavedFile, as_path, shown, writes};
+use crate::{Checkpoint, Effects, tree};
+
+/// The files of a checkpoint that is being restored. Dropping this unlinks those that had no name.
+pub(super) struct Files<'a> {
+    saved: &'a [SavedFile],
+    /// The path by which to open each file.
+    pub paths: Vec<PathBuf>,
+    keeps_lengths: bool,
+}
+
+impl<'a> Files<'a> {
+    pub fn locate(checkpoint: &'a Checkpoint, keeps_lengths: bool) -> Result<Self, Error> {
+        let mut files = Self {
+            saved: &checkpoint.state.files,
+            paths: Vec::new(),
+            keeps_lengths,
+        };
+        for saved in files.saved {
+            let path = as_path(&saved.path);
+            let directory = path.parent().unwrap_or(path);
+            if saved.is_unlinked && saved.copy.is_some() {
+                let is_usable = directory.parent().is_some()
+                    && rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).is_ok();
+                let directory = if is_usable {
+                    directory.to_owned()
+                } else {
+                    std::env::temp_dir()
+                };
+                let path = directory.join(temporary_name());
+                files.paths.push(path.clone());
+                write_copy(
+                    checkpoint,
+                    saved,
+                    File::options().create_new(true).mode(saved.mode & 0o100 | 0o600),
+                    &path,
+                )?;
+                continue;
+            }
+            match fs::metadata(path) {
+                Ok(found) if saved.is_regular() && !saved.is_written => check_unchanged(saved, &found)?,
+                Err(_) if saved.copy.is_some() => {
+                    fs::DirBuilder::new()
+                        .recursive(true)
+                        .mode(0o700)
+                        .create(directory)
+                        .context(directory.display())?;
+                    write_copy(
+                        checkpoint,
+                        saved,
+                        File::options().create_new(true).mode(saved.mode & 0o777),
+                        path,
+                    )?;
+                }
+                Err(error) if saved.is_mapped => return Err(error).context(shown(&saved.path)),
+                _ => {}
+            }
+            files.paths.push(path.to_owned());
+        }
+        Ok(files)
+    }
+
+    /// Opens file number `index` as a process had it open.
+    pub fn open(&self, index: usize, flags: u32, offset: i64) -> Result<OwnedFd, Error> {
+        let (saved, path) = (item(self.saved, index)?, item(&self.paths, index)?);
+        // Opening a FIFO for writing fails unless it has a reader.
+        let _reader = (saved.mode & libc::S_IFMT == libc::S_IFIFO).then(|| open(path, 0, 0));
+        let file = open(path, flags, offset)?;
+        self.check_length(index, &file, flags)?;
+        Ok(file)
+    }
+
+    /// Fails if a process would continue its output after a gap.
+    pub fn check_length(&self, index: usize, file: &OwnedFd, flags: u32) -> Result<(), Error> {
+        let saved = item(self.saved, index)?;
+        let (name, size) = (shown(&saved.path), saved.size);
+        let found = rustix::fs::fstat(file).context(&name)?.st_size as u64;
+        if writes(flags) && saved.is_regular() && found < size && !self.keeps_lengths {
+            let text = format!("{name} had {size} bytes at the checkpoint, but has only {found}");
+            // A log may have been rotated.
+            if flags & libc::O_APPEND as u32 == 0 {
+                return Err(Error::Refused(format!(
+                    "{text}; put it back, or restore with --keep-files"
+                )));
+            }
+            notify(&text);
+        }
+        Ok(())
+    }
+
+    /// Removes what was appended to files since the checkpoint, and resets POSIX shared memory.
+    pub fn rewind(&self, checkpoint: &Checkpoint, effects: Option<&Effects>) -> Result<(), Error> {
+        if self.keeps_lengths {
+            return Ok(());
+        }
+        let original = checkpoint.state.processes.iter().find(|process| {
+            effects.is_none()
+                && proc::start_time(process.pid) == Some(process.start_time)
+                && !tree::has_exited(process.pid)
+        });
+        let check_unused = |path: &[u8]| match original {
+            None => Ok(()),
+            Some(process) => Err(Error::Refused(format!(
+                "the original process {} is still running and writes to {}; end it, or restore with --keep-files",
+                process.pid,
+                shown(path)
+            ))),
+        };
+        let named = self
+            .saved
+            .iter()
+            .filter(|saved| saved.is_regular() && !saved.is_unlinked);
+        let appended = named
+            .clone()
+            .filter(|saved| saved.is_appended)
+            .map(|saved| (&saved.path, saved.size));
+        let later = effects
+            .iter()
+            .flat_map(|effects| &effects.appended)
+            .map(|(path, size)| (path, *size));
+        let mut notices = Vec::new();
+        for (path, size) in appended.chain(later) {
+            if let Ok(found) = fs::symlink_metadata(as_path(path))
+                && found.is_file()
+                && found.len() > size
+            {
+                check_unused(path)?;
+                let file = File::options().write(true).open(as_path(path));
+                file.and_then(|file| file.set_len(size)).context(shown(path))?;
+                notices.push(format!(
+                    "{}: removed the {} bytes written since the checkpoint",
+                    shown(path),
+                    found.len() - size
+                ));
+            }
+        }
+        for saved in named.filter(|saved| saved.is_shared_memory()) {
+            check_unused(&saved.path)?;
+            write_copy(
+                checkpoint,
+                saved,
+                File::options().custom_flags(libc::O_NOFOLLOW),
+                as_path(&saved.path),
+            )?;
+        }
+        notices
+            .iter()
+            .filter(|_| effects.is_none())
+            .for_each(|text| notify(text));
+        Ok(())
+    }
+}
+
+impl Drop for Files<'_> {
+    fn drop(&mut self) {
+        for (saved, path) in self.saved.iter().zip(&self.paths) {
+            if path != as_path(&saved.path) {
+                let _ = fs::remove_file(path);
+            }
+        }
+    }
+}
+
+/// Opens an existing file without blocking, with the access mode and status flags in `flags`.
+pub(super) fn open(path: &Path, flags: u32, offset: i64) -> Result<OwnedFd, Error> {
+    let mut flags = OFlags::from_bits_retain(flags);
+    if flags.contains(OFlags::TMPFILE) {
+        flags -= OFlags::TMPFILE;
+    }
+    let kept =
+        OFlags::ACCMODE | OFlags::APPEND | OFlags::SYNC | OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW;
+    let open = || {
+        let how = flags & kept | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
+        let file = rustix::fs::open(path, how, Mode::empty())?;
+        if !flags.contains(OFlags::PATH) {
+            rustix::fs::fcntl_setfl(&file, flags & (OFlags::APPEND | OFlags::NONBLOCK))?;
+            afield_link::recreate::set_hints(&file, flags.bits());
+        }
+        if offset > 0 {
+            rustix::fs::seek(&file, SeekFrom::Start(offset as u64))?;
+        }
+        rustix::io::Result::Ok(file)
+    };
+    open().context(shown(path.as_os_str().as_encoded_bytes()))
+}
+
+/// Fails if a mapped file has other contents, and warns if another input has been modified.
+fn check_unchanged(saved: &SavedFile, found: &fs::Metadata) -> Result<(), Error> {
+    let (path, name) = (as_path(&saved.path), shown(&saved.path));
+    let is_touched = (found.len(), (found.mtime(), found.mtime_nsec())) != (saved.size, saved.modified);
+    match &saved.digest {
+        Some(expected) if digest(path).context(&name)? != *expected => Err(Error::Refused(format!(
+            "{name}, which it has mapped, has changed since the checkpoint; put the former version back"
+        ))),
+        None if is_touched && !path.starts_with("/proc") && !path.starts_with("/sys") => {
+            notify(&format!("{name} has been modified since the checkpoint"));
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn write_copy(
+    checkpoint: &Checkpoint,
+    saved: &SavedFile,
+    how: &mut fs::OpenOptions,
+    path: &Path,
+) -> Result<(), Error> {
+    let mut file = how.write(true).open(path).context(path.display())?;
+    let stream = saved.copy.ok_or(Error::Inconsistent)?;
+    checkpoint
+        .reader
+        .read(stream, .., |data| file.write_all(data).context(path.display()))
+}

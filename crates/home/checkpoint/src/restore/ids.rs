@@ -1,0 +1,98 @@
+//! Decides whether restored processes need their former ids, and how they get them.
+//!
+//! A single process normally takes over the restoring command's pid, and the C library's copies of its thread
+//! ids are patched. Processes that know each other's pids, and runtimes such as Go's that store thread ids
+//! elsewhere, need the old ones. Choosing ids requires privilege, or else new namespaces.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use afield_image::{Clocks, chunks};
+use rustix::thread::CapabilitySet;
+
+use super::Options;
+use crate::{Checkpoint, Error, Process, State};
+
+/// The copies of a process's thread ids in its memory.
+pub(super) struct ThreadIds {
+    /// Whether each thread has its id at its `clear_child_tid` address, as with glibc.
+    are_patchable: bool,
+    /// Addresses and values of the words that may be a lock's owner field.
+    pub lock_owners: BTreeMap<u64, u32>,
+}
+
+impl ThreadIds {
+    pub fn find(checkpoint: &Checkpoint, process: &Process) -> Result<Self, Error> {
+        let threads = &process.image.threads;
+        let ids: Vec<u32> = threads.iter().map(|thread| thread.id).collect();
+        let (mut cached, mut lock_owners) = (vec![0; ids.len()], BTreeMap::new());
+        checkpoint.memory(process, |chunk| {
+            chunks::read_words(
+                chunk,
+                threads.iter().map(|thread| thread.clear_tid).zip(&mut cached),
+            );
+            lock_owners.extend(afield_image::find_ids(ids.clone(), [&*chunk]));
+            Ok::<(), Error>(())
+        })?;
+        Ok(Self {
+            are_patchable: cached == ids,
+            lock_owners,
+        })
+    }
+}
+
+/// The relation between the restoring command and the checkpoint's first process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// The command becomes that process.
+    InPlace,
+    /// The process is the command's child.
+    Child,
+    /// The command's child is the init of new namespaces, and the process's parent. The text says what they
+    /// are needed for.
+    Namespaces(&'static str),
+}
+
+impl Layout {
+    pub fn choose(state: &State, ids: &[ThreadIds], options: &Options) -> Self {
+        let (own, is_home) = (std::process::id(), options.nodes.is_empty());
+        let is_behind =
+            |process: &Process| Clocks::now().lag_behind(process.image.clocks) > Clocks::TOLERANCE;
+        if is_home && state.processes.iter().any(is_behind) && !is_privileged() {
+            return Self::Namespaces("keep its monotonic clock from going backwards");
+        }
+        let mut needed: Vec<u32> = state.zombies.iter().map(|zombie| zombie.pid).collect();
+        needed.extend(state.processes.iter().map(|process| process.pid));
+        if needed.len() == 1 && ids.iter().all(|ids| ids.are_patchable) && !options.keep_pids {
+            return Self::InPlace;
+        }
+        for (process, ids) in state.processes.iter().zip(ids) {
+            if is_home && !ids.are_patchable {
+                needed.extend(process.image.threads.iter().map(|thread| thread.id));
+            }
+        }
+        needed.retain(|id| (*id, state.root) != (own, own));
+        let read = |name: &str| afield_home_sys::proc::read(name).ok()?.trim().parse::<u32>().ok();
+        let (limit, last) = (
+            read("sys/kernel/pid_max"),
+            read("sys/kernel/ns_last_pid").unwrap_or(own),
+        );
+        // The kernel is about to hand out the ids that follow the last one.
+        let is_free = |id: &u32| {
+            Some(*id) < limit
+                && !(last + 1..last + 256).contains(id)
+                && !Path::new(&format!("/proc/{id}")).exists()
+        };
+        match needed.is_empty() || is_privileged() && needed.iter().all(is_free) {
+            true if state.root == own => Self::InPlace,
+            true => Self::Child,
+            false => Self::Namespaces("give its processes and threads their former ids"),
+        }
+    }
+}
+
+/// Returns whether the calling process may choose pids and set up a time namespace.
+pub(crate) fn is_privileged() -> bool {
+    let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::SYS_TIME;
+    rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
+}

@@ -1,0 +1,92 @@
+//! Prepares a deputy that has lost its node for restoring its job from the last checkpoint.
+
+use std::os::fd::{OwnedFd, RawFd};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::{process, signals};
+use rustix::fs::{Mode, OFlags};
+
+use crate::error::{Context, Error};
+use crate::state::{Kind, State};
+use crate::{Effects, tree};
+
+/// Maximum time to wait until the pids of the lost job's other processes are free.
+const REAP_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// What a job's first deputy contributes to a restore after it has lost its node.
+#[derive(Debug)]
+pub struct Resumption {
+    /// The files that the deputy had open.
+    pub(super) inherited: Vec<OwnedFd>,
+    pub effects: Effects,
+    /// A message to print once standard error has been cut back.
+    pub announcement: String,
+}
+
+impl Resumption {
+    /// Takes over all open descriptors of the calling process, and makes number `stderr` its standard error.
+    /// Kills the job's other processes.
+    pub fn begin(stderr: RawFd) -> Result<Self, Error> {
+        let mut numbers = afield_link::open_files::numbers_in("/proc/self/fd").context("/proc")?;
+        numbers.retain(|number| process::is_open(*number as RawFd));
+        let raise = |file: OwnedFd| rustix::io::fcntl_dupfd_cloexec(file, 3).context("dup");
+        let inherited = numbers
+            .iter()
+            .map(|number| raise(process::adopt(*number as RawFd)))
+            .collect::<Result<Vec<_>, _>>()?;
+        let null = raise(rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty()).context("/dev/null")?)?;
+        let error = numbers
+            .iter()
+            .position(|number| *number as RawFd == stderr)
+            .map_or(&null, |index| &inherited[index]);
+        (0..)
+            .zip([&null, &null, error])
+            .for_each(|(number, file)| process::dup_to(file, number));
+        end_descendants();
+        Ok(Self {
+            inherited,
+            effects: Effects::default(),
+            announcement: String::new(),
+        })
+    }
+
+    /// Tells the user about the restore, and about the standard streams that cannot be rewound.
+    pub(super) fn announce(&self, state: &State) {
+        let is_external = |stream| {
+            let mut descriptions = state.descriptions.iter().enumerate();
+            descriptions.any(|(index, open)| {
+                matches!(open.kind, Kind::External) && state.standard_stream(index, stream) == Some(stream)
+            })
+        };
+        let output = if is_external(1) {
+            ", and so is any output to its pipe"
+        } else {
+            ""
+        };
+        let input = match is_external(0) && self.effects.has_read_input {
+            true => "; its standard input cannot be rewound, so reading it will fail",
+            false => "",
+        };
+        super::notify(&format!("{}{output}{input}", self.announcement));
+    }
+}
+
+fn end_descendants() {
+    let own = std::process::id();
+    let (children, mut others) = (
+        tree::children(own),
+        tree::descendants(&[own], |_| true).split_off(1),
+    );
+    for &pid in &others {
+        // A deputy may have exited already.
+        let _ = process::kill(pid, libc::SIGKILL);
+    }
+    children.into_iter().for_each(|child| _ = process::reap(child));
+    signals::take_pending(signals::only(libc::SIGCHLD));
+    let deadline = Instant::now() + REAP_TIME_MAX;
+    while !others.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(5));
+        others.retain(|pid| Path::new(&format!("/proc/{pid}")).exists());
+    }
+}

@@ -1,0 +1,262 @@
+//! Creates the processes into which a checkpoint is restored.
+//!
+//! Each has a socket to the loader. It reads the loader's pid there, sets itself up and sends a [`Report`].
+//! When more data arrives, it executes the saved program at home, or afield as a deputy. It exits if the socket
+//! closes first. All signals stay blocked.
+
+use std::ffi::CString;
+use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use afield_deputy::run::descriptors::Inventory;
+use afield_deputy::run::stand_in;
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Forked};
+use afield_home_sys::signals::{self, Disposition};
+use afield_link::open_files;
+use afield_link::wire::Inherited;
+use afield_proto::channel;
+use rustix::event::epoll;
+use rustix::net::RecvFlags;
+use rustix::thread::CapabilitySet;
+
+use super::descriptors::{Table, first_mapped, set_aside};
+use super::files::{self, Files};
+use super::namespaces;
+use crate::error::{Context, Error, item};
+use crate::reading::mapping_flags;
+use crate::state::{Process, State, Target, as_path, shown};
+use crate::sys;
+
+/// A skeleton's pid and the descriptors that it would hold as a deputy, or the reason why its setup failed.
+pub(super) type Report = Result<(u32, Inventory), String>;
+
+/// What the processes of a restore inherit from the restoring command.
+pub(super) struct Skeletons<'a> {
+    state: &'a State,
+    files: &'a Files<'a>,
+    /// Each process with its open files and its socket to the loader.
+    members: Vec<(&'a Process, Table, OwnedFd)>,
+    is_home: bool,
+    has_user_namespace: bool,
+}
+
+impl<'a> Skeletons<'a> {
+    /// Also returns the loader's socket to each process.
+    pub fn new(
+        state: &'a State,
+        files: &'a Files<'a>,
+        tables: Vec<Table>,
+        is_home: bool,
+        has_user_namespace: bool,
+    ) -> Result<(Self, Vec<OwnedFd>), Error> {
+        let (mut members, mut channels) = (Vec::new(), Vec::new());
+        for (process, table) in state.processes.iter().zip(tables) {
+            let (loaders, own) = UnixStream::pair().context("socketpair")?;
+            members.push((process, table, set_aside(state, own)?));
+            channels.push(loaders.into());
+        }
+        Ok((
+            Self {
+                state,
+                files,
+                members,
+                is_home,
+                has_user_namespace,
+            },
+            channels,
+        ))
+    }
+
+    /// Forks the processes whose parents are not in the checkpoint, and closes the caller's copies of all files.
+    pub fn fork_eldest(self, includes_root: bool) -> Result<(), Error> {
+        self.fork_each(|process| {
+            self.state.process(process.parent).is_none() && (includes_root || process.pid != self.state.root)
+        })
+    }
+
+    fn fork_each(&self, is_wanted: impl Fn(&&Process) -> bool) -> Result<(), Error> {
+        for &Process {
+            pid, group, session, ..
+        } in self.state.processes.iter().filter(is_wanted)
+        {
+            // The first process and its group join the restoring command's job.
+            let is_separate = group != self.state.root && self.state.process(group).is_some();
+            let forked = sys::fork_as(pid).context(format_args!("creating process {pid}"))?;
+            match forked {
+                Forked::Child if is_separate && session == pid => process::new_session(),
+                // Both sides do this, as in a shell, because either may next fork a member of the group.
+                _ if is_separate && session != pid => process::join_group(pid, group),
+                _ => {}
+            }
+            if forked == Forked::Child {
+                self.become_process(pid);
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns the calling process into the skeleton for the saved process `pid`.
+    pub fn become_process(&self, pid: u32) -> ! {
+        if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
+        {
+            let forked = self.fork_children(pid);
+            let mut kept: Vec<_> = table
+                .iter()
+                .map(|(_, file)| file)
+                .chain([channel])
+                .map(AsRawFd::as_raw_fd)
+                .collect();
+            kept.sort_unstable();
+            process::close_all_but(&kept);
+            let mut loader = [0; 4];
+            if rustix::io::read(channel, &mut loader) == Ok(4) {
+                signals::allow_tracer(u32::from_ne_bytes(loader));
+                let set_up = forked.and_then(|()| self.set_up(process, table, channel));
+                let report: Report = set_up
+                    .map(|inventory| (std::process::id(), inventory))
+                    .map_err(|error| error.to_string());
+                if channel::send_control(channel.as_fd(), 0, &report, None).is_ok()
+                    && matches!(rustix::net::recv(channel, &mut [0], RecvFlags::PEEK), Ok((1, _)))
+                {
+                    self.execute(process, channel);
+                }
+            }
+        }
+        process::exit(EXIT_OWN_FAILURE.into())
+    }
+
+    fn fork_children(&self, parent: u32) -> Result<(), Error> {
+        for zombie in self.state.zombies.iter().filter(|zombie| zombie.parent == parent) {
+            if sys::fork_as(zombie.pid).context(format_args!("creating process {}", zombie.pid))?
+                == Forked::Child
+            {
+                super::parent::die(zombie.status);
+            }
+        }
+        self.fork_each(|process| process.parent == parent)
+    }
+
+    fn set_up(&self, process: &Process, table: &Table, channel: &OwnedFd) -> Result<Inventory, Error> {
+        if self.has_user_namespace {
+            // The loader drops this one too, once the threads have their ids.
+            let kept = if self.is_home {
+                CapabilitySet::CHECKPOINT_RESTORE
+            } else {
+                CapabilitySet::empty()
+            };
+            namespaces::limit_capabilities(kept).context("dropping capabilities")?;
+        }
+        table
+            .iter()
+            .for_each(|(number, file)| process::dup_to(file, *number as i32));
+        // Closing the originals later would release the record locks.
+        let mut kept: Vec<_> = table
+            .iter()
+            .map(|(number, _)| *number as i32)
+            .chain([channel.as_raw_fd()])
+            .collect();
+        kept.sort_unstable();
+        process::close_all_but(&kept);
+        let inventory = match self.is_home {
+            true => self.open_own(process).map(|()| Inventory::default())?,
+            false => Inventory::take().context("its descriptors")?,
+        };
+        for (number, lock) in &process.locks {
+            let path = afield_home_sys::proc::link(&format!("self/fd/{number}")).context("a locked file")?;
+            lock.take(process::borrow(*number as i32)).context(shown(&path))?;
+        }
+        std::env::set_current_dir(as_path(&process.directory)).context(shown(&process.directory))?;
+        process::set_umask(process.umask);
+        Ok(inventory)
+    }
+
+    /// Opens the descriptors that a process at home shares with no other, and its mapped files.
+    fn open_own(&self, process: &Process) -> Result<(), Error> {
+        let place = |file: OwnedFd, number: u32| match file.as_raw_fd() == number as i32 {
+            true => {
+                process::clear_cloexec(&file);
+                let _ = file.into_raw_fd();
+            }
+            false => process::dup_to(&file, number as i32),
+        };
+        let borrow = |number: u32| process::borrow(number.min(i32::MAX as u32) as i32);
+        let open = |path: &[u8], flags, offset| files::open(as_path(path), flags, offset);
+        let mut epolls = Vec::new();
+        for (number, target) in &process.descriptors {
+            let Target::Portable(object) = target else {
+                continue;
+            };
+            let file = match object {
+                Inherited::Path { path, flags, offset } => {
+                    open(&process.renumber(path, std::process::id()), *flags, *offset)?
+                }
+                Inherited::Device { name, flags } => open(format!("/dev/{name}").as_bytes(), *flags, 0)?,
+                Inherited::Proc => open(b"/proc", libc::O_PATH as u32, 0)?,
+                Inherited::Duplicate { number } => rustix::io::dup(borrow(*number)).context("dup")?,
+                Inherited::Epoll { flags, watched } => {
+                    epolls.push((*number, watched));
+                    let instance = epoll::create(epoll::CreateFlags::CLOEXEC).context("epoll")?;
+                    afield_link::recreate::set_flags(&instance, *flags).context("epoll")?;
+                    instance
+                }
+                _ => continue,
+            };
+            place(file, *number);
+        }
+        for (number, watched) in epolls {
+            let registered = open_files::register(borrow(number), watched, borrow);
+            registered.context(
+                "restoring its epoll instance (a standard stream that it polls must be a pipe or terminal)",
+            )?;
+        }
+        for (number, (index, file)) in
+            (first_mapped(process)..).zip(process.mapped.iter().zip(&process.image.files))
+        {
+            if let Some(index) = index {
+                place(
+                    files::open(item(&self.files.paths, *index)?, mapping_flags(file), 0)?,
+                    number,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns only if `execve` fails.
+    fn execute(&self, process: &Process, channel: &OwnedFd) {
+        let string = |text: String| CString::new(text).unwrap_or_default();
+        let (program, arguments, environment) = if self.is_home {
+            let program = format!(
+                "/proc/self/fd/{}",
+                first_mapped(process) + process.image.executable
+            );
+            (program, vec![string(shown(process.name()))], Vec::new())
+        } else {
+            // Home's kernel consults the deputy's dispositions for `SIGCHLD` and for terminal access.
+            for action in process
+                .image
+                .dispositions
+                .iter()
+                .filter(|action| action.handler == libc::SIG_IGN as u64)
+            {
+                let _ = signals::set_disposition(action.signal.into(), Disposition::Ignore, 0);
+            }
+            process::clear_cloexec(channel);
+            let words = [
+                "afield".to_owned(),
+                stand_in::SUBCOMMAND.to_owned(),
+                channel.as_raw_fd().to_string(),
+            ];
+            (
+                "/proc/self/exe".to_owned(),
+                words.map(string).to_vec(),
+                process::environment(),
+            )
+        };
+        let program = string(program);
+        (0..)
+            .zip(&process.limits)
+            .for_each(|(resource, limit)| process::lower_limit(resource, *limit));
+        process::execute(&program, &arguments, &environment);
+    }
+}

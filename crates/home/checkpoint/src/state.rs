@@ -1,0 +1,205 @@
+//! Everything in a checkpoint except the contents of memory and files.
+//!
+//! These types, and those of other crates that they contain, are stored as JSON that all later releases must
+//! read. Give a new field `#[serde(default)]`, and a renamed field or variant `#[serde(alias)]`. The test of
+//! the stored sample fails otherwise.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use afield_image::Image;
+use afield_link::wire::Inherited;
+use serde::{Deserialize, Serialize};
+
+use crate::locks::Lock;
+use crate::objects::Object;
+use crate::sockets::Socket;
+
+/// The saved state of one or more processes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct State {
+    /// When the processes were stopped, in microseconds since the Unix epoch.
+    pub taken_us: u64,
+    /// The pid of the process whose exit status is that of the restoring command.
+    pub root: u32,
+    /// Parents precede their children.
+    pub processes: Vec<Process>,
+    /// Explanations for the user of what a restore will not bring back.
+    pub losses: Vec<String>,
+    pub(crate) zombies: Vec<Zombie>,
+    pub(crate) files: Vec<SavedFile>,
+    pub(crate) descriptions: Vec<Description>,
+    pub(crate) objects: Vec<Object>,
+    /// The terminal's settings, if a process had turned off canonical mode.
+    pub(crate) terminal: Option<TerminalModes>,
+}
+
+/// The saved state of one process.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Process {
+    pub pid: u32,
+    /// The command line, with a NUL after each argument.
+    pub arguments: Vec<u8>,
+    /// The start time in clock ticks since boot, which tells whether the original still runs.
+    pub(crate) start_time: u64,
+    pub(crate) parent: u32,
+    pub(crate) group: u32,
+    pub(crate) session: u32,
+    /// The effective user id.
+    pub(crate) user: u32,
+    /// The working directory.
+    pub(crate) directory: Vec<u8>,
+    pub(crate) umask: u32,
+    /// Soft and hard limits, indexed by `RLIMIT_*`.
+    pub(crate) limits: Vec<(u64, u64)>,
+    /// The descriptor table, in ascending order.
+    pub(crate) descriptors: Vec<(u32, Target)>,
+    pub(crate) closed_on_exec: Vec<u32>,
+    /// POSIX record locks, each with the descriptor through which to take it.
+    pub(crate) locks: Vec<(u32, Lock)>,
+    /// For each of the image's files, its index in `State::files`; `None` for shared memory.
+    pub(crate) mapped: Vec<Option<usize>>,
+    pub(crate) memory: MemoryRecords,
+    pub(crate) image: Image,
+}
+
+/// Locates a process's memory among the records of the stream that has its pid as number.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct MemoryRecords {
+    /// Records before this index are obsolete.
+    pub first: u64,
+    /// Records before this index precede the final stop, and may contain pages that were freed since.
+    pub stopped: u64,
+}
+
+/// A child that had exited and was not yet waited for.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Zombie {
+    pub pid: u32,
+    pub parent: u32,
+    pub status: i32,
+}
+
+/// What a descriptor refers to. Indices refer to the tables in [`State`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    /// An open file description at home, which several processes may share.
+    Description(usize),
+    /// A file that is reopened on the machine that runs the process.
+    File { file: usize, flags: u32, offset: i64 },
+    /// An end of a pipe or similar object that only this process has.
+    Private { object: usize, end: u8 },
+    /// A descriptor whose description for a migration depends on no machine, such as an epoll instance.
+    Portable(Inherited),
+}
+
+/// An open file description in home's kernel.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Description {
+    /// Device and inode number, by which a deputy that has survived its node recognizes the file.
+    pub identity: (u64, u64),
+    pub flags: u32,
+    /// `flock` and open file description locks.
+    pub locks: Vec<Lock>,
+    pub kind: Kind,
+}
+
+/// How to recreate an open file description.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    File {
+        file: usize,
+        offset: i64,
+    },
+    /// An end of an object that is saved with its contents.
+    End {
+        object: usize,
+        end: u8,
+    },
+    Socket(Socket),
+    Terminal,
+    /// An inotify instance, which is restored without watches.
+    Inotify,
+    /// A pipe or connection to a process outside the checkpoint, or anything else that cannot be recreated.
+    External,
+}
+
+/// A file that a process has open or mapped.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SavedFile {
+    pub path: Vec<u8>,
+    /// File type and permissions (`st_mode`).
+    pub mode: u32,
+    pub size: u64,
+    /// Modification time, in seconds and nanoseconds.
+    pub modified: (i64, i64),
+    pub is_unlinked: bool,
+    pub is_mapped: bool,
+    pub is_written: bool,
+    /// Whether a process's next write would have extended the file.
+    pub is_appended: bool,
+    /// The BLAKE3 hash of a mapped file that must not change, in hexadecimal.
+    pub digest: Option<String>,
+    /// The stream that holds a copy of the file.
+    pub copy: Option<u64>,
+}
+
+/// The fields of `struct termios` that interactive programs change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TerminalModes {
+    pub input: u32,
+    pub output: u32,
+    pub local: u32,
+    pub vmin: u8,
+    pub vtime: u8,
+}
+
+impl SavedFile {
+    pub fn is_regular(&self) -> bool {
+        self.mode & libc::S_IFMT == libc::S_IFREG
+    }
+
+    /// Returns whether this is a POSIX semaphore or shared memory object.
+    pub fn is_shared_memory(&self) -> bool {
+        self.is_mapped && self.is_written && self.path.starts_with(b"/dev/shm/")
+    }
+}
+
+impl State {
+    /// Returns which of standard input, output and error the open file `description` was to the eldest
+    /// process that used it so. If it was several, as a terminal is, `preferred` decides.
+    pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
+        self.processes.iter().find_map(|process| {
+            let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);
+            standard
+                .filter(|(_, target)| matches!(target, Target::Description(index) if *index == description))
+                .map(|(number, _)| *number)
+                .min_by_key(|number| *number != preferred)
+        })
+    }
+
+    pub(crate) fn process(&self, pid: u32) -> Option<&Process> {
+        self.processes.iter().find(|process| process.pid == pid)
+    }
+}
+
+pub(crate) fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Formats a path for a message.
+pub(crate) fn shown(path: &[u8]) -> String {
+    afield_link::wire::presentable(&String::from_utf8_lossy(path))
+}
+
+/// Returns whether the open flags allow writing.
+pub(crate) fn writes(flags: u32) -> bool {
+    flags as i32 & libc::O_ACCMODE != libc::O_RDONLY
+}
+
+/// Returns whether the open flags allow reading.
+pub(crate) fn reads(flags: u32) -> bool {
+    flags as i32 & libc::O_ACCMODE != libc::O_WRONLY
+}

@@ -1,0 +1,118 @@
+//! System calls for which `rustix` has no safe wrapper.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use afield_home_sys::process::Forked;
+
+fn check(result: i32) -> io::Result<()> {
+    match result {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
+/// Forks a child with the given pid, which needs `CAP_CHECKPOINT_RESTORE`. The caller must be single-threaded.
+/// The C library in the child still has the parent's thread id, so the child must execute a program before it
+/// starts threads.
+pub fn fork_as(pid: u32) -> io::Result<Forked> {
+    // `struct clone_args`, with `exit_signal`, `set_tid` and `set_tid_size`.
+    let arguments: [u64; 10] = [
+        0,
+        0,
+        0,
+        0,
+        libc::SIGCHLD as u64,
+        0,
+        0,
+        0,
+        (&raw const pid) as u64,
+        1,
+    ];
+    // SAFETY: both pointers are valid during the call, and the child shares no memory with its parent.
+    match unsafe { libc::syscall(libc::SYS_clone3, arguments.as_ptr(), size_of_val(&arguments)) } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => Ok(Forked::Child),
+        pid => Ok(Forked::Parent(pid as u32)),
+    }
+}
+
+/// Creates the namespaces in `flags` (`CLONE_NEW*`).
+pub fn unshare(flags: i32) -> io::Result<()> {
+    // SAFETY: without `CLONE_FILES`, every descriptor stays valid in every thread.
+    check(unsafe { libc::unshare(flags & !libc::CLONE_FILES) })
+}
+
+/// Takes a POSIX or open file description lock without waiting. `access` is `F_RDLCK` or `F_WRLCK`.
+pub fn lock_range(
+    file: BorrowedFd<'_>,
+    is_posix: bool,
+    access: i32,
+    (start, length): (i64, i64),
+) -> io::Result<()> {
+    let record = libc::flock {
+        l_type: access as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start: start,
+        l_len: length,
+        l_pid: 0,
+    };
+    let command = if is_posix {
+        libc::F_SETLK
+    } else {
+        libc::F_OFD_SETLK
+    };
+    // SAFETY: both commands only read a `struct flock`.
+    check(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw const record) })
+}
+
+/// The socket options that a checkpoint saves, as level and name. None has a pointer in its value.
+pub const SOCKET_OPTIONS: [(i32, i32); 18] = [
+    (libc::SOL_SOCKET, libc::SO_REUSEADDR),
+    (libc::SOL_SOCKET, libc::SO_REUSEPORT),
+    (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
+    (libc::SOL_SOCKET, libc::SO_BROADCAST),
+    (libc::SOL_SOCKET, libc::SO_PASSCRED),
+    (libc::SOL_SOCKET, libc::SO_LINGER),
+    (libc::SOL_SOCKET, libc::SO_RCVTIMEO),
+    (libc::SOL_SOCKET, libc::SO_SNDTIMEO),
+    (libc::SOL_SOCKET, libc::SO_BINDTODEVICE),
+    (libc::IPPROTO_IP, libc::IP_FREEBIND),
+    (libc::IPPROTO_IP, libc::IP_PKTINFO),
+    (libc::IPPROTO_IPV6, libc::IPV6_V6ONLY),
+    (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
+    (libc::IPPROTO_TCP, libc::TCP_NODELAY),
+    (libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPCNT),
+];
+
+/// Returns the value of one of [`SOCKET_OPTIONS`], if it applies to the socket.
+pub fn socket_option(socket: BorrowedFd<'_>, option: (i32, i32)) -> Option<Vec<u8>> {
+    let (level, name) = SOCKET_OPTIONS.into_iter().find(|known| *known == option)?;
+    let mut value = vec![0u8; 16];
+    let mut length = value.len() as libc::socklen_t;
+    // SAFETY: for these options the kernel writes at most `length` bytes.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            value.as_mut_ptr().cast(),
+            &raw mut length,
+        )
+    };
+    value.truncate(length as usize);
+    (result == 0).then_some(value)
+}
+
+/// Sets one of [`SOCKET_OPTIONS`].
+pub fn set_socket_option(socket: BorrowedFd<'_>, (level, name): (i32, i32), value: &[u8]) -> io::Result<()> {
+    if !SOCKET_OPTIONS.contains(&(level, name)) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let length = value.len() as libc::socklen_t;
+    // SAFETY: for these options the kernel only reads `length` bytes.
+    check(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value.as_ptr().cast(), length) })
+}

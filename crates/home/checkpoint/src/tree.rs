@@ -1,0 +1,69 @@
+//! Reads the process tree at home.
+
+use afield_home_sys::proc;
+
+/// Parses a field of `/proc/PID/stat`, numbered as in proc(5).
+pub(crate) fn stat_number(pid: u32, field: usize) -> Option<u32> {
+    proc::stat_field(pid, field)?.parse().ok()
+}
+
+/// Parses the numbers in the line of `/proc/PID/status` that starts with `name`.
+pub(crate) fn status_numbers(pid: u32, name: &str) -> Vec<u32> {
+    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .unwrap_or_default();
+    line.split_whitespace()
+        .map_while(|word| word.parse().ok())
+        .collect()
+}
+
+pub(crate) fn parent(pid: u32) -> Option<u32> {
+    stat_number(pid, 4)
+}
+
+pub(crate) fn all_pids() -> Vec<u32> {
+    afield_link::open_files::numbers_in("/proc").unwrap_or_default()
+}
+
+/// Returns whether all threads of a process have exited.
+pub fn has_exited(pid: u32) -> bool {
+    proc::stat_field(pid, 3)
+        .is_none_or(|state| state == "X" || state == "Z" && stat_number(pid, 20) <= Some(1))
+}
+
+/// Returns the children of a process, including zombies. The list is exact only if the process is stopped.
+pub fn children(pid: u32) -> Vec<u32> {
+    if !std::path::Path::new("/proc/thread-self/children").exists() {
+        return all_pids()
+            .into_iter()
+            .filter(|other| parent(*other) == Some(pid))
+            .collect();
+    }
+    let threads = afield_link::open_files::numbers_in(&format!("/proc/{pid}/task")).unwrap_or_default();
+    let list: String = threads
+        .iter()
+        .flat_map(|tid| proc::read(&format!("{pid}/task/{tid}/children")))
+        .collect();
+    list.split_whitespace().flat_map(str::parse).collect()
+}
+
+/// Returns `roots` and their descendants, parents first, omitting the subtrees that `is_wanted` rejects.
+pub fn descendants(roots: &[u32], is_wanted: impl Fn(u32) -> bool) -> Vec<u32> {
+    let (mut found, mut next) = (roots.to_vec(), 0);
+    while let Some(&pid) = found.get(next) {
+        for child in children(pid) {
+            if !found.contains(&child) && is_wanted(child) {
+                found.push(child);
+            }
+        }
+        next += 1;
+    }
+    found
+}
+
+/// Returns whether a process is outside its terminal's foreground process group.
+pub(crate) fn is_in_background(pid: u32) -> bool {
+    proc::stat_field(pid, 5) != proc::stat_field(pid, 8)
+}

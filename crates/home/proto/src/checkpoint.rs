@@ -1,0 +1,182 @@
+//! Requests to the agent about checkpoints.
+
+use std::ffi::OsString;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use crate::channel;
+use crate::client::{AgentConnection, ClientError};
+use crate::messages::Request;
+use crate::place::Place;
+use crate::reports::Progress;
+use crate::runtime::RuntimeDir;
+
+/// The hidden subcommand that a deputy executes to resume its job from the last checkpoint.
+pub const RESUME_SUBCOMMAND: &str = "resume-job";
+
+/// A request about checkpoints, which the agent answers with [`Reply`] messages.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum CheckpointRequest {
+    /// Take one checkpoint. Disconnecting cancels it.
+    Save(SaveRequest),
+    /// Restore a checkpoint on a node. One empty frame per deputy follows, which carries its channel.
+    Restore(RestoreRequest),
+    /// Replace or cancel the periodic checkpoints of a process and its descendants.
+    Schedule(u32, Option<Schedule>),
+}
+
+/// The arguments of `afield checkpoint`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SaveRequest {
+    pub pid: u32,
+    /// The absolute path of the checkpoint file.
+    pub file: OsString,
+    /// Include the process's descendants.
+    pub tree: bool,
+    /// Kill the processes once the checkpoint is on disk.
+    pub exit: bool,
+}
+
+/// A checkpoint to restore on a node, for which the client has created the future deputies.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RestoreRequest {
+    /// The absolute path of the checkpoint file.
+    pub file: OsString,
+    /// The time of the checkpoint that the client has read, in case the file has changed since.
+    pub taken_us: u64,
+    /// The node, and its name as given by the user.
+    pub node: (Place, String),
+    /// The client's environment, passed to ssh.
+    pub environment: Vec<Vec<u8>>,
+    /// Restore even if the node's CPU lacks features that the programs may use.
+    pub force: bool,
+    /// The current path of each of the checkpoint's files.
+    pub paths: Vec<OsString>,
+    /// One entry for each of the checkpoint's processes.
+    pub deputies: Vec<NewDeputy>,
+}
+
+/// A process that waits to become the deputy of a restored guest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NewDeputy {
+    pub pid: u32,
+    /// The process's descriptors, as an encoded `Inventory` of `afield-deputy`.
+    pub inventory: Vec<u8>,
+    /// Addresses and values of the words in the guest's memory that may hold a lock owner's thread id.
+    pub lock_owners: Vec<(u64, u32)>,
+}
+
+/// The settings of `--checkpoint-every`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Schedule {
+    pub interval: Duration,
+    /// The absolute path of the checkpoint file.
+    pub file: OsString,
+    /// Whether the file stays when the job ends.
+    pub is_kept: bool,
+    /// Whether the job was resumed from the file, which is therefore valid before the first new checkpoint.
+    pub is_resumed: bool,
+    /// The job's `--config` option, for finding another node.
+    pub config: Option<OsString>,
+}
+
+/// A report on a checkpoint that has been written.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Saved {
+    pub pids: Vec<u32>,
+    /// The amount of memory that was copied.
+    pub memory_bytes: u64,
+    pub file_bytes: u64,
+    /// The total time for which processes were stopped.
+    pub pause: Duration,
+    /// Explanations of what a restore will not bring back.
+    pub losses: Vec<String>,
+}
+
+/// The agent's answer to a [`CheckpointRequest`]. All but `Progress` are final.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Reply {
+    Progress(Progress),
+    Failed(String),
+    Saved(Saved),
+    Restored,
+    /// The schedule has been replaced. Tells whether the job's input pipe is known not to have been read since
+    /// the last checkpoint.
+    Scheduled {
+        is_input_unread: bool,
+    },
+}
+
+/// Returns the current time in microseconds since the Unix epoch.
+pub fn now_us() -> u64 {
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |time| time.as_micros() as u64)
+}
+
+/// Returns the path of the file that exists while the job of process `pid` can resume from a checkpoint.
+pub fn resume_file(runtime: &RuntimeDir, pid: u32) -> PathBuf {
+    let start = afield_home_sys::proc::start_time(pid).unwrap_or_default();
+    runtime.path().join(format!("resume.{pid}.{start}"))
+}
+
+/// Takes a checkpoint, reporting progress to `watcher`. Requires a running agent.
+pub fn save(
+    runtime: &RuntimeDir,
+    request: SaveRequest,
+    watcher: impl FnMut(Progress),
+) -> Result<Saved, ClientError> {
+    match ask(runtime, CheckpointRequest::Save(request), &[], watcher)? {
+        Reply::Saved(saved) => Ok(saved),
+        _ => Err(ClientError::InvalidReply {
+            path: runtime.socket(),
+        }),
+    }
+}
+
+/// Restores a checkpoint on a node. `channels` lead to the future deputies. Requires a running agent.
+pub fn restore(
+    runtime: &RuntimeDir,
+    request: RestoreRequest,
+    channels: &[OwnedFd],
+) -> Result<(), ClientError> {
+    ask(runtime, CheckpointRequest::Restore(request), channels, drop).map(drop)
+}
+
+/// Replaces or cancels the periodic checkpoints of `pid`. No earlier schedule changes its file afterwards.
+/// Returns whether the job's input pipe is known not to have been read since the last checkpoint.
+pub fn schedule(runtime: &RuntimeDir, pid: u32, schedule: Option<Schedule>) -> Result<bool, ClientError> {
+    let reply = ask(runtime, CheckpointRequest::Schedule(pid, schedule), &[], drop)?;
+    Ok(matches!(
+        reply,
+        Reply::Scheduled {
+            is_input_unread: true
+        }
+    ))
+}
+
+fn ask(
+    runtime: &RuntimeDir,
+    request: CheckpointRequest,
+    descriptors: &[OwnedFd],
+    mut watcher: impl FnMut(Progress),
+) -> Result<Reply, ClientError> {
+    let ended = || ClientError::Refused("the agent has ended".to_owned());
+    let mut agent = AgentConnection::begin(runtime)?.ok_or_else(ended)?;
+    // The duration depends on the amount of memory.
+    agent.socket.set_read_timeout(None).map_err(|_| ended())?;
+    agent.request(&Request::Checkpoint(Box::new(request)))?;
+    for descriptor in descriptors {
+        channel::send_control(agent.socket.as_fd(), 0, &(), Some(descriptor.as_fd())).map_err(|_| ended())?;
+    }
+    loop {
+        match agent.receive().map_err(|_| ended())? {
+            Reply::Progress(progress) => watcher(progress),
+            Reply::Failed(why) => return Err(ClientError::Refused(why)),
+            reply => return Ok(reply),
+        }
+    }
+}
