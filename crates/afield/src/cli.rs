@@ -169,6 +169,9 @@ pub struct Run {
     /// Never move home automatically; system calls that require a move fail
     #[arg(long, conflicts_with = "spread")]
     pub stay: bool,
+    /// If the node is lost, run the job again elsewhere, at most N times
+    #[arg(long, value_name = "N")]
+    pub retry: Option<u32>,
     /// Hide CPU features that home lacks, so that the job can always come home
     #[arg(long)]
     pub portable: bool,

@@ -20,6 +20,7 @@ mod programs;
 mod ps;
 mod queue;
 mod registries;
+mod retry;
 mod run;
 mod setup;
 mod syscalls;
@@ -101,6 +102,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.verbose = run.verbose;
             options.spread = run.spread;
             options.portable = run.portable;
+            options.retry = run.retry.unwrap_or(0);
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
             checkpoint::begin_periodic(&run.periodic, &run.command, &options)?;
             run::run(run.command, queue, run.stay, &options)

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 
+use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
 use afield_proto::place::Place;
 use afield_sched::Program;
@@ -32,7 +33,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
             // Capacity on any machine is enough, since the command itself runs at home.
             super::queue::await_turn(&command, priority, options)?;
         }
-        return spread(&command, &settings, agent_arguments);
+        return spread(&command, &settings, options.retry, agent_arguments);
     }
     let (target, place_name) = match queue {
         Some(priority) => super::queue::await_turn(&command, priority, options)?,
@@ -64,12 +65,21 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
+        rerun: (options.retry > 0).then_some(Policy {
+            automatic: false,
+            retries: options.retry,
+        }),
         runtime: settings.runtime(),
         agent_arguments: Some(agent_arguments.clone()),
     };
+    let candidates = super::retry::candidates(options)?;
     loop {
         // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_deputy::run::run(&job) {
+            AlternativeStart::Again(why) => {
+                super::retry::run_again(&job, &candidates, why);
+                return Err(natively(&job.command));
+            }
             AlternativeStart::AtHome(lost) => {
                 let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();
                 let begun_here = HomeStart {
@@ -79,6 +89,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
                 let nodes = vec![(job.place.clone(), job.place_name.clone())];
                 let supervised = Spread {
                     home_start: Some(begun_here),
+                    retries: options.retry,
                     agent_arguments: agent_arguments.clone(),
                     ..supervised(nodes, &settings)
                 };
@@ -94,12 +105,15 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
                     ..supervised(nodes, &settings)
                 };
                 let _ = afield_supervisor::supervise(supervised, |parent| {
-                    let parent = Some(parent);
-                    afield_deputy::run::run(&Job {
-                        parent,
+                    let job = Job {
+                        parent: Some(parent),
                         ..job.clone()
-                    });
-                    EXIT_INTERNAL
+                    };
+                    let AlternativeStart::Again(why) = afield_deputy::run::run(&job) else {
+                        return EXIT_INTERNAL;
+                    };
+                    super::retry::run_again(&job, &candidates, why);
+                    execute(&job.command)
                 });
             }
         }
@@ -107,9 +121,15 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
 }
 
 /// Runs `command` at home and places the programs that it executes on machines with free capacity.
-fn spread(command: &[OsString], settings: &Settings, agent_arguments: Vec<OsString>) -> Result<u8, Failure> {
+fn spread(
+    command: &[OsString],
+    settings: &Settings,
+    retries: u32,
+    agent_arguments: Vec<OsString>,
+) -> Result<u8, Failure> {
     let supervised = Spread {
         agent_arguments,
+        retries,
         ..supervised(settings.spread_nodes()?, settings)
     };
     view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
@@ -126,6 +146,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
         home_start: None,
+        retries: 0,
         verbose: settings.verbose.value,
         runtime: settings.runtime(),
         pins: settings.pins(),

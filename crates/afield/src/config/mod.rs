@@ -146,6 +146,7 @@ pub struct Options {
     pub on: Option<String>,
     pub spread: bool,
     pub portable: bool,
+    pub retry: u32,
     pub view: crate::cli::ViewOptions,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,

@@ -59,4 +59,12 @@ impl afield_hub::Session for Session {
     fn is_over(&self) -> bool {
         self.is_over()
     }
+
+    fn fence(&self, pid: u32) {
+        crate::recovery::lock_lost(self, pid);
+    }
+
+    fn unfence(&self, pid: u32) {
+        self.recovery.fence.renew(pid);
+    }
 }

@@ -29,6 +29,7 @@ mod management;
 pub mod migration;
 mod placement;
 mod process;
+mod recovery;
 mod session;
 mod stats;
 #[cfg(test)]

@@ -102,8 +102,15 @@ impl Agent {
             }
             return Ok(());
         }
-        let request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        let mut request: Request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        let mut journal = None;
+        if let Request::Journal = request {
+            journal = Some(afield_rerun::Journal::open(incoming.take_descriptor()?)?);
+            request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        }
         match request {
+            // A job has only one.
+            Request::Journal => Ok(()),
             Request::Run(request) => {
                 let directory = match request.directory {
                     true => Some(incoming.take_descriptor()?),
@@ -120,6 +127,7 @@ impl Agent {
                 self.start_job(
                     pid,
                     (*request, directory, spread_supervisor),
+                    journal,
                     socket.into(),
                     incoming,
                 );
@@ -328,6 +336,7 @@ impl Agent {
         self: &Arc<Self>,
         pid: u32,
         (mut request, directory, spread_supervisor): (RunRequest, Option<OwnedFd>, Option<ReturnSupervisor>),
+        journal: Option<afield_rerun::Journal>,
         channel: OwnedFd,
         incoming: Incoming,
     ) {
@@ -337,7 +346,7 @@ impl Agent {
         // A nested `afield run`: the caller is already a guest.
         let of_guest = |session: &Arc<Session>| {
             let deputy = session.deputy(pid);
-            deputy.is_some_and(|deputy| lock(&deputy.status).started)
+            !session.is_over() && deputy.is_some_and(|deputy| lock(&deputy.status).started)
         };
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             let layers = |view: &View| View {
@@ -360,6 +369,15 @@ impl Agent {
         if self.schedules.covers(pid) {
             // A job under a supervisor could not resume as a whole.
             (request.may_start_at_home, request.may_have_parent) = (false, false);
+        }
+        // Connecting again could take many seconds. The supervisor has other machines.
+        let is_silent = |session: &Arc<Session>| {
+            session.name == request.place_name && !session.is_over() && !session.is_connected()
+        };
+        if request.supervisor.is_some()
+            && let Some(session) = self.sessions().into_iter().find(is_silent)
+        {
+            return refuse(session.gone("no contact"));
         }
         if let Some(lost) = self.begins_here(pid, &request) {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::StartAtHome { lost }, None);
@@ -402,6 +420,7 @@ impl Agent {
             Ok(session) => {
                 let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
                 let job = Job::new(pid, supervisor);
+                job.recovery.record_in(journal);
                 let sent =
                     (!request.stay && !self.schedules.covers(pid) && request.view.is_plain()).then(|| {
                         MonitoredJob {

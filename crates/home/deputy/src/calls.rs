@@ -95,6 +95,9 @@ impl Deputy {
     pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
+            if crate::rerun::effects::needs_deputy(object.file.as_fd()) {
+                continue;
+            }
             if object.is_streamable() {
                 self.send_message(0, &FromDeputy::Inherited { handle });
             } else {

@@ -20,7 +20,7 @@
 //! | `user` | messages to the job's user |
 //! | `confinement` | enforcing the job's view |
 //! | `locks` | record locks |
-//! | `loss` | surviving the loss of the node or the agent |
+//! | `loss`, [`rerun`] | surviving the loss of the node or the agent, and running the program again |
 //! | `mirror` | making the guest's open files visible at home |
 //! | `forks`, `spares` | child deputies, including pre-forked ones |
 //! | [`restore`] | turning into the program when the guest migrates home |
@@ -50,6 +50,7 @@ mod mirror;
 mod operations;
 mod promotion;
 mod readiness;
+pub mod rerun;
 pub mod restore;
 pub mod run;
 mod signals;
@@ -134,6 +135,7 @@ pub struct Deputy {
     /// job's first process.
     root: Option<RootJob>,
     closed_stderr: ClosedStderr,
+    retained: rerun::initial::RetainedFiles,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
     /// A directory in which the deputy's own core dump cannot overwrite the guest's.
@@ -186,6 +188,7 @@ impl Deputy {
             raw_forked: raw,
             root: parts.root,
             closed_stderr: ClosedStderr::default(),
+            retained: rerun::initial::RetainedFiles::default(),
             terminal: parts.terminal,
             dump_directory: parts.dump_directory,
         });
@@ -279,6 +282,9 @@ impl Deputy {
     }
 
     fn send_signal(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
+        if let (Some(journal), Some(_)) = (rerun::journal(), &self.root) {
+            journal.record_signal(info[0].into());
+        }
         let message = FromDeputy::Signal(info.to_vec());
         channel::send_control(self.channel.as_fd(), 0, &message, None)
     }
@@ -289,6 +295,9 @@ impl Deputy {
 
     /// Sends the reply to a forwarded system call.
     fn answer_call(&self, id: u64, result: i64, call: &Prepared) {
+        if let Some(journal) = rerun::journal() {
+            journal.record_call(call.number(), call.registers(), result);
+        }
         let head = CallReply {
             result: result.into(),
         };

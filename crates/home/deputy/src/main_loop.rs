@@ -19,6 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::mirror::Mirror;
+use crate::rerun::{self, effects};
 use crate::restore::Restore;
 use crate::{Deputy, Loss, terminal};
 
@@ -189,6 +190,7 @@ impl MainLoop {
             }
             ToDeputy::Exit { status } => {
                 deputy.end_spares();
+                deputy.fail_if_diverged(status);
                 deputy.die(status)
             }
             ToDeputy::Stop { signal, agent } => {
@@ -232,6 +234,7 @@ impl MainLoop {
                     true => Some(self.incoming.take_descriptor()?),
                     false => None,
                 };
+                effects::irreversible("it has used record locks");
                 deputy.record_lock(id, request, file);
             }
             ToDeputy::Share { handle } => {
@@ -287,7 +290,12 @@ impl MainLoop {
                 self.mirror.handle_path_reply(deputy, way);
             }
             ToDeputy::RestoreFile => self.restore.files.push(self.incoming.take_descriptor()?),
+            ToDeputy::PrepareRestore(_) if rerun::is_replaying() => {
+                let why = "it is repeating the input or output of a lost run".to_owned();
+                deputy.send_message(0, &FromDeputy::Prepared(Err(why)));
+            }
             ToDeputy::PrepareRestore(restore_spec) => {
+                deputy.retained.release();
                 let (answer, channel) = match self.restore.prepare(deputy, *restore_spec) {
                     Ok((credentials, channel)) => (Ok(Box::new(credentials)), Some(channel)),
                     Err(why) => (Err(why), None),
@@ -296,9 +304,12 @@ impl MainLoop {
             }
             ToDeputy::AbortRestore => std::mem::take(&mut self.restore).end_trial(),
             ToDeputy::CommitRestore => {
+                effects::irreversible("one of its processes has moved home");
                 std::mem::take(&mut self.restore).exec();
                 process::exit(EXIT_OWN_FAILURE.into());
             }
+            ToDeputy::Outage(text) => deputy.print_outage(&text),
+            ToDeputy::CloseRetained => deputy.retained.release(),
             ToDeputy::Notice(text) => deputy.print_to_user(&text),
             ToDeputy::TerminalNotice(text) => terminal::print(&text),
             ToDeputy::SessionEnded(text) => return Ok(Next::Lost(text)),

@@ -23,6 +23,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::Deputy;
 use crate::handles::{FileKind, Handle, is_socket};
 use crate::readiness::ReadinessSample;
+use crate::rerun::effects;
 use crate::workers::{Work, Worker};
 
 /// Maximum size of one read: the data must fit in a frame together with the reply header.
@@ -31,8 +32,11 @@ const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 /// A decoded request for an operation on an open handle.
 pub(crate) struct Operation {
     id: u64,
+    pub(crate) op: HandleOp,
     number: u64,
-    handle: Handle,
+    pub(crate) handle: Handle,
+    /// Number of bytes at the start of a write that a lost run of the program has already written.
+    pub(crate) delivered: usize,
     /// The file offset, or -1 to use the shared file position.
     offset: i64,
     pub(crate) argument: u64,
@@ -45,7 +49,7 @@ pub(crate) struct Operation {
     payload: Vec<u8>,
     /// The mapping, offset and length of the operation's data, if it is in memory shared with the node rather
     /// than in the frame.
-    shared: Option<(Arc<Area>, usize, usize)>,
+    pub(crate) shared: Option<(Arc<Area>, usize, usize)>,
 }
 
 /// The result of an operation on a handle.
@@ -176,6 +180,7 @@ impl Deputy {
             let closed = lock(&self.handles).remove(number);
             if let Some(handle) = closed {
                 self.readiness.forget(number, handle.file.as_fd());
+                self.retained.retain(number, &handle.file);
                 self.keep_if_stderr(number, handle.file);
             }
             return Ok(());
@@ -204,8 +209,10 @@ impl Deputy {
                 return Ok(());
             }
         };
-        let operation = Operation {
+        let mut operation = Operation {
             id,
+            op,
+            delivered: 0,
             number,
             shared,
             handle,
@@ -216,6 +223,10 @@ impl Deputy {
             tty_signals: deliverable_tty_signals(header.flags.get()),
             payload,
         };
+        if let Some(replayed) = effects::before(&mut operation) {
+            self.answer_operation(id, replayed.result, &replayed.data);
+            return Ok(());
+        }
         match op {
             _ if !crate::confinement::is_within_mode(op, &operation) => {
                 self.answer_operation(id, Err(libc::EACCES), &[])
@@ -375,6 +386,7 @@ impl Deputy {
 
     /// Replies to an operation, including the file's current readiness.
     pub(crate) fn reply_with_readiness(&self, operation: &Operation, outcome: Outcome) {
+        effects::after(operation, &outcome);
         let known = self
             .readiness
             .sample_for_reply(operation.number, operation.file());
@@ -560,8 +572,9 @@ impl Deputy {
             // Write inline, so that the data is in the file before any later message takes effect.
             return self.reply_with_readiness(&operation, write_back_mapped(&operation));
         }
-        if operation.handle.kind == FileKind::Terminal {
-            return self.write_in_worker(operation, 0);
+        let delivered = operation.delivered;
+        if operation.handle.kind == FileKind::Terminal || delivered > 0 {
+            return self.write_in_worker(operation, delivered);
         }
         let data = operation.contents(operation.data());
         let length = data.length();

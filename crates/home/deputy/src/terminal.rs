@@ -144,8 +144,13 @@ impl Deputy {
     /// Prepares to exit after a fatal error: restores the terminal and, in the job's first process, prints
     /// the reason.
     pub(crate) fn report_fatal(&self, why: &str) {
+        self.release_terminal();
+        self.print_to_user(why);
+    }
+
+    /// Waits for the lost job's other deputies, and restores the terminal's initial modes.
+    pub(crate) fn release_terminal(&self) {
         self.await_children();
         self.restore_terminal();
-        self.print_to_user(why);
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::thread::lock;
 
 use crate::Deputy;
+use crate::handles::FileKind;
 
 /// How long standard error stays open after the guest closes it. The close may result from the guest's death,
 /// whose cause the agent may report next.
@@ -47,6 +48,17 @@ impl Deputy {
         if let Some(file) = open.or_else(closed) {
             let line = format!("afield: {text}\n");
             let _ = rustix::io::write(&*file, line.as_bytes());
+        }
+    }
+
+    /// Prints a message that must reach the user while the job waits. On a terminal it gets its own line,
+    /// whatever modes the program has set.
+    pub(crate) fn print_outage(&self, text: &str) {
+        match self.stderr().and_then(|stderr| lock(&self.handles).get(stderr)) {
+            Some(stderr) if stderr.kind != FileKind::Terminal || self.terminal.is_none() => {
+                self.print_to_user(text)
+            }
+            _ => crate::terminal::print(text),
         }
     }
 

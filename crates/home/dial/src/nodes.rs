@@ -41,6 +41,10 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connect timeout for a reconnect. It is shorter because further attempts follow.
 const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// Time for which a node must refuse all reconnects to count as gone. A tunnel or proxy in front of a running
+/// node refuses them too while it restarts.
+const REFUSED_TIME_MAX: Duration = Duration::from_secs(20);
+
 /// Timeout for mutual authentication.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -240,9 +244,15 @@ impl Dialer {
         Ok((stream, peer))
     }
 
-    /// Reconnects an existing session.
-    fn reconnect(&self, session: SessionId, deadline: Instant) -> Result<Arc<dyn ByteStream>, RedialError> {
+    /// Reconnects an existing session. `refused_since` tracks the first of consecutive refusals.
+    fn reconnect(
+        &self,
+        session: SessionId,
+        deadline: Instant,
+        refused_since: &mut Option<Instant>,
+    ) -> Result<Arc<dyn ByteStream>, RedialError> {
         let left = deadline.saturating_duration_since(Instant::now());
+        let since = refused_since.take().unwrap_or_else(Instant::now);
         match self.connect(session, left.clamp(Duration::from_millis(1), REDIAL_TIME_MAX)) {
             Ok((stream, _)) => Ok(Arc::new(stream)),
             Err(
@@ -254,6 +264,15 @@ impl Dialer {
                 source: PreambleError::Unknown,
                 ..
             }) => Err(RedialError::Permanent("its session has ended".to_owned())),
+            Err(NodeError::Unreachable { node, source })
+                if source.kind() == io::ErrorKind::ConnectionRefused =>
+            {
+                *refused_since = Some(since);
+                Err(match since.elapsed() >= REFUSED_TIME_MAX {
+                    true => RedialError::Permanent(source.to_string()),
+                    false => RedialError::Temporary(NodeError::Unreachable { node, source }.to_string()),
+                })
+            }
             Err(error) => Err(RedialError::Temporary(error.to_string())),
         }
     }
@@ -300,7 +319,8 @@ pub fn connect(
         grace,
         ..Limits::default()
     };
-    let dial = Box::new(move |session, deadline| way.reconnect(session, deadline));
+    let mut refused_since = None;
+    let dial = Box::new(move |session, deadline| way.reconnect(session, deadline, &mut refused_since));
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     let strange = |source: LinkError| NodeError::Protocol {
         node: name.to_owned(),

@@ -33,4 +33,8 @@ pub trait Session: Send + Sync {
     fn is_down(&self) -> bool;
     /// Returns whether the connection has ended permanently.
     fn is_over(&self) -> bool;
+    /// Keeps a guest whose lock has expired, and its descendants, from changing home's files.
+    fn fence(&self, pid: u32);
+    /// Lets a guest change home's files again, because it has been granted a lock.
+    fn unfence(&self, pid: u32);
 }

@@ -96,6 +96,8 @@ pub struct Service {
     tokens: Tokens,
     cached_locks: CachedLocks,
     clients: HashMap<u64, Client>,
+    /// The guests that have lost a lock, by pid, each with the session that refuses its changes.
+    fenced: HashMap<u32, Weak<dyn Session>>,
     /// Clients to read again, because they may have requests that were deferred.
     ready_clients: Vec<u64>,
     circuits: Circuits,
@@ -176,6 +178,7 @@ impl Service {
             tokens: Tokens::new(state),
             cached_locks: CachedLocks::default(),
             clients: HashMap::new(),
+            fenced: HashMap::new(),
             ready_clients: Vec::new(),
             circuits: Circuits::default(),
             received: Vec::new(),
@@ -452,6 +455,20 @@ impl Service {
             let Some(client) = self.clients.get_mut(&output.connection.0) else {
                 continue;
             };
+            // A loss is queued before the grant to the next holder.
+            if let Some(session) = client.session.as_ref().and_then(Weak::upgrade)
+                && Line::new(&output.line).verb() == "lost"
+            {
+                session.fence(client.pid);
+                self.fenced.insert(client.pid, Arc::downgrade(&session));
+            } else if output.line.starts_with("granted")
+                && let Some(session) = self
+                    .fenced
+                    .remove(&client.pid)
+                    .and_then(|session| session.upgrade())
+            {
+                session.unfence(client.pid);
+            }
             match client.answer(&output.line, output.body) {
                 ReplyOutcome::Sent => {}
                 ReplyOutcome::ResumeReading => self.ready_clients.push(output.connection.0),

@@ -123,6 +123,9 @@ pub enum Request {
     Freeze(u32, crate::freeze::Freeze),
     /// Take, schedule or restore checkpoints. Answered by [`Reply`](crate::checkpoint::Reply).
     Checkpoint(Box<crate::checkpoint::CheckpointRequest>),
+    /// Precedes [`Run`](Self::Run) for a job that may have to run again. Carries the memfd in which the agent
+    /// records the job's effects.
+    Journal,
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
@@ -468,6 +471,10 @@ pub enum ToDeputy {
     /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
     /// may be retried.
     SessionEnded(String),
+    /// Print a change in the node's reachability on the job's standard error, or else on its terminal.
+    Outage(String),
+    /// Close the inherited files that the guest has closed and the deputy has retained for a rerun.
+    CloseRetained,
 }
 
 /// A request to acquire, test or release a POSIX record lock.

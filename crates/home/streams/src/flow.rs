@@ -102,7 +102,7 @@ pub struct Flow {
     /// Set if the stream is a write-only pipe, terminal or file rather than a connection.
     pub output: Option<Output>,
     /// Set if the stream is a read-only pipe.
-    input: Option<Input>,
+    pub(crate) input: Option<Input>,
     /// Bytes consumed on the guest's behalf, for non-TCP streams, where the kernel does not count them.
     taken_locally: Option<u64>,
     /// Whether the node reads directly from the socket.

@@ -4,6 +4,7 @@
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use afield_rerun::streams::Tap;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
@@ -24,6 +25,8 @@ pub struct Input {
     flags: ReadWriteFlags,
     /// The other processes that hold the pipe, once known.
     pub others: Option<OtherReaders>,
+    /// Records the consumed data, in case the program has to run again.
+    pub(crate) tap: Tap,
 }
 
 impl Input {
@@ -36,6 +39,7 @@ impl Input {
             size: 0,
             flags,
             others: None,
+            tap: Tap::default(),
         };
         Some((input, pipe))
     }
@@ -83,7 +87,10 @@ impl Input {
         let mut taken = 0;
         while taken < count {
             let wanted = piece.len().min(count - taken);
-            match fill(pipe, &mut piece[..wanted], self.flags)? {
+            match self
+                .tap
+                .pass(&mut piece[..wanted], |piece| fill(pipe, piece, self.flags))?
+            {
                 0 => break,
                 some => taken += some,
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use afield_export::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
+use afield_rerun::streams::Tap;
 use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
@@ -48,6 +49,8 @@ pub struct Output {
     file_bytes: usize,
     /// The last time a write blocked on the disk.
     slow_since: Option<Instant>,
+    /// Records the written data, in case the program has to run again.
+    pub(crate) tap: Tap,
 }
 
 impl Output {
@@ -80,6 +83,7 @@ impl Output {
             flags,
             file_bytes: FILE_BYTES,
             slow_since: None,
+            tap: Tap::default(),
         };
         Some((output, file))
     }
@@ -143,8 +147,9 @@ impl Output {
         let began = (self.sort == OutputKind::File).then(WriteTimer::now);
         let mut written = 0;
         while written < data.len() {
-            let part = [IoSlice::new(&data[written..])];
-            match rustix::io::pwritev2(file, &part, u64::MAX, self.flags) {
+            let write =
+                |part: &mut &[u8]| rustix::io::pwritev2(file, &[IoSlice::new(part)], u64::MAX, self.flags);
+            match self.tap.pass(&data[written..], write) {
                 Ok(0) if written == 0 => return Err(libc::EAGAIN),
                 Ok(0) => break,
                 Ok(count) => written += count,

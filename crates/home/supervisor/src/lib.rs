@@ -24,6 +24,7 @@ pub mod order;
 mod placing;
 mod programs;
 mod redirect;
+mod rerun;
 pub mod returned;
 mod servers;
 mod signals;
@@ -68,6 +69,8 @@ pub struct Spread {
     pub home_start: Option<HomeStart>,
     /// The `run --verbose` flag.
     pub verbose: bool,
+    /// How often a lost program may run again although that repeats effects (`run --retry`).
+    pub retries: u32,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
     /// Programs that the user has pinned to home or to nodes.

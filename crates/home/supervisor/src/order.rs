@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt;
 
-use afield_deputy::run::{self, Job};
+use afield_deputy::rerun::Policy;
+use afield_deputy::run::{self, Job, Stopped};
 use afield_home_sys::process;
 use afield_link::wire;
 use afield_proto::place::Place;
@@ -29,6 +30,8 @@ pub struct Dispatch {
     pub supervisor: u32,
     /// The `run --verbose` flag.
     pub verbose: bool,
+    /// The value of `run --retry`.
+    pub retries: u32,
     /// The agent's runtime directory.
     pub runtime: Vec<u8>,
     /// A token to pass as the fourth argument of `execve` if the program cannot start on its node. It tells
@@ -42,7 +45,7 @@ impl Dispatch {
         Ok(to_hex(&wire::encode(self)?))
     }
 
-    fn decode(text: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(text: &[u8]) -> Option<Self> {
         wire::decode(&from_hex(text)?).ok()
     }
 }
@@ -88,14 +91,22 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,
+        rerun: Some(Policy {
+            automatic: true,
+            retries: order.retries,
+        }),
         runtime: RuntimeDir::at(OsString::from_vec(order.runtime)),
         // An agent started here would inherit the supervisor's filter, as would all its jobs.
         agent_arguments: None,
     };
-    let why = run::attempt(&job);
+    let stopped = run::attempt(&job);
     let text = |word: OsString| CString::new(word.into_vec()).unwrap_or_default();
-    let arguments: Vec<CString> = job.command.into_iter().map(text).collect();
+    let arguments: Vec<CString> = job.command.iter().cloned().map(text).collect();
     let program = text(program);
+    let why = match stopped {
+        Stopped::NotStarted(why) => why,
+        Stopped::Lost(why) => crate::rerun::run_again(job, &program, &arguments, back, why),
+    };
     let why = CString::new(why).unwrap_or_default();
     let errno = sys::execute_with_token(&program, &arguments, &process::environment(), back, &why);
     Err(format!(
@@ -116,6 +127,7 @@ mod tests {
             place_name: "far".to_owned(),
             supervisor: 7,
             verbose: true,
+            retries: 2,
             runtime: b"/run/\xff".to_vec(),
             fallback_token: 0x0123_4567_89ab_cdef,
         };

@@ -112,6 +112,11 @@ impl Placer {
         (placement.ticket, node)
     }
 
+    /// Assigns a program that cannot run at home to a node, even a busy one. Returns the node's index.
+    pub fn send_anywhere(&mut self, ticket: Ticket) -> Option<usize> {
+        self.planner.send_anywhere(ticket).map(NodeId::index)
+    }
+
     /// Makes CPU-bound programs prefer nodes even when home is idle.
     pub fn prefer_nodes(&mut self) {
         self.planner.prefer_nodes();

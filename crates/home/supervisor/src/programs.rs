@@ -152,6 +152,11 @@ impl Programs {
         self.running.values().any(|running| running.node.is_some())
     }
 
+    /// Returns whether a program runs on the node with this index.
+    pub fn any_on(&self, node: usize) -> bool {
+        self.running.values().any(|running| running.node == Some(node))
+    }
+
     /// Returns the next time at which a program's resource usage must be sampled.
     pub fn next_sample(&self) -> Option<Instant> {
         self.schedule.first().map(|(at, _)| *at)

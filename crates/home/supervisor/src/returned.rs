@@ -130,6 +130,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let _ = std::fs::write("/proc/self/comm", "afield-returned");
     let (stay, go) = instruction.pins;
     let spread = Spread {
+        retries: 0,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,
         home_start: None,

@@ -337,6 +337,25 @@ pub fn execute_with_token(
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
+/// Makes an `execve` that the supervisor intercepts and that then fails with `EFAULT`. The supervisor
+/// recognizes it by `token`, reads `message`, and may write to `answer`.
+pub fn ask_supervisor(program: &CStr, arguments: &[CString], token: u64, message: &CStr, answer: &mut [u8]) {
+    let pointers = arguments.iter().map(|argument| argument.as_ptr());
+    let arguments: Vec<_> = pointers.chain([std::ptr::null()]).collect();
+    // SAFETY: the kernel rejects the address of the environment, and ignores the extra arguments.
+    unsafe {
+        libc::syscall(
+            libc::SYS_execve,
+            program.as_ptr(),
+            arguments.as_ptr(),
+            usize::MAX,
+            token,
+            message.as_ptr(),
+            answer.as_mut_ptr(),
+        );
+    }
+}
+
 /// `PTRACE_EVENT_STOP`, which the libc header does not define.
 pub const EVENT_STOP: i32 = 128;
 

@@ -50,6 +50,7 @@ impl Agent {
         let first_waiters = Mutex::new(Some(waiters));
         Box::new(move |_| {
             // Clients wait for the first connection only.
+            let is_reconnect = lock(&first_waiters).is_none();
             let waiters = lock(&first_waiters).take().and_then(|waiters| waiters.upgrade());
             let connect = |login| running.connect(login, waiters.as_deref());
             let outcome = match &place {
@@ -73,6 +74,14 @@ impl Agent {
                     Err("it is not a node that is reached by a login".to_owned().into())
                 }
             };
+            if let (true, Err(refusal)) = (is_reconnect, &outcome)
+                && suggests_gone(&place, &refusal.why)
+            {
+                return Err(NodeError::Unreachable {
+                    node: name.clone(),
+                    source: io::Error::new(io::ErrorKind::ConnectionRefused, refusal.why.clone()),
+                });
+            }
             let (stream, key) = outcome.map_err(
                 |Refusal {
                      why,
@@ -85,6 +94,25 @@ impl Agent {
             )?;
             Ok((stream, Some(key)))
         })
+    }
+}
+
+/// Returns whether the error of a repeated login suggests that the node no longer exists, as opposed to a
+/// network outage. The programs involved report the difference only in words.
+fn suggests_gone(place: &Place, why: &str) -> bool {
+    const OUTAGE: [&str; 7] = [
+        "timed out",
+        "timeout",
+        "unreachable",
+        "no route",
+        "resol",
+        "no such host",
+        "unable to con",
+    ];
+    let why = why.to_lowercase();
+    match place {
+        Place::Shell(_) => !OUTAGE.iter().any(|phrase| why.contains(phrase)),
+        _ => why.contains("connection refused"),
     }
 }
 

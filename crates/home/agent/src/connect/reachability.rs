@@ -23,10 +23,6 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Time without data from a node after which the programs that `--spread` placed there are terminated. No
-/// user manages them individually, and other nodes can do their work.
-const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
-
 /// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
 /// node turns out to be unreachable.
 const SIGNALS_MAX: usize = 64;
@@ -73,9 +69,7 @@ impl Session {
             return Ok(());
         };
         let is_lost = is_without_contact(&status);
-        if is_lost && status.silent >= SPREAD_SILENCE_MAX {
-            self.give_up_spread(status.silent);
-        }
+
         if self.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
             return Ok(());
         }
@@ -113,34 +107,18 @@ impl Session {
         match self.without_contact() {
             Some(silent) => {
                 let text = self.unreachable_message(silent, deputy.job);
-                self.send_message(deputy, 0, &ToDeputy::TerminalNotice(text), None)
+                self.send_message(deputy, 0, &ToDeputy::Outage(text), None)
             }
             None => Ok(()),
         }
     }
 
-    /// Terminates this node's `--spread` programs, so that a build either continues without the node or fails
-    /// with an explanation.
-    fn give_up_spread(&self, silent: Duration) {
-        let why = format!("no contact for {} s", silent.as_secs());
-        let mut spread = self.all_deputies();
-        spread.retain(|deputy| deputy.job_record.supervisor.is_some());
-        for deputy in spread {
-            if !std::mem::replace(&mut lock(&deputy.status).given_up, true) {
-                // The guest is killed when the node learns of the deputy's exit. An error means the deputy is
-                // already gone.
-                let _ = self.send_message(&deputy, 0, &ToDeputy::SessionEnded(self.gone(&why)), None);
-            }
-        }
-    }
-
+    /// Prints a message for each job that waits for the node. The others start again elsewhere, and say so then.
     fn notify_jobs(&self, text: impl Fn(u32) -> String) -> Result<(), SessionError> {
-        for deputy in self
-            .all_deputies()
-            .iter()
-            .filter(|deputy| deputy.pid == deputy.job)
-        {
-            self.send_message(deputy, 0, &ToDeputy::TerminalNotice(text(deputy.job)), None)?;
+        for deputy in self.all_deputies().iter().filter(|deputy| {
+            deputy.pid == deputy.job && !crate::recovery::is_recoverable(self, &deputy.job_record)
+        }) {
+            self.send_message(deputy, 0, &ToDeputy::Outage(text(deputy.job)), None)?;
         }
         Ok(())
     }

@@ -137,5 +137,7 @@ fn report(supervisor: &Supervisor, index: usize, session: &Session) {
             }),
         );
         supervisor.report_progress(session);
+    } else if !session.is_over() && !session.is_connected() {
+        supervisor.report_node(index, Err(format!("node {}: no contact", session.name)));
     }
 }

@@ -91,9 +91,6 @@ pub struct EntryStatus {
     pub started: bool,
     /// The guest has dumped core, and the deputy is doing the same.
     pub dumps: bool,
-    /// The deputy of this `--spread` program has been asked to end it, because its node has been unreachable
-    /// for too long.
-    pub given_up: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
     /// The deputy was created for a fork that was cancelled.

@@ -54,6 +54,7 @@ impl Session {
                 if watched.elapsed() >= WATCH_PERIOD {
                     watched = Instant::now();
                     self.watch_contact()?;
+                    crate::recovery::watch(self)?;
                     self.watch()?;
                     self.recall_idle_spares()?;
                 }
@@ -418,6 +419,7 @@ impl Session {
         // Closing the files releases locks, which waiting requests must not acquire.
         self.pending.interrupt_lock_waits();
         self.files.close_all();
+        crate::recovery::session_ended(self, self.end_state.reason().is_some_and(|reason| reason.stopped));
         for deputy in self.all_deputies() {
             self.dismiss(&deputy);
         }

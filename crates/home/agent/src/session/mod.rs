@@ -69,6 +69,7 @@ use crate::process::facts::Facts;
 use crate::process::placeholders::Placeholders;
 use crate::process::shared::SharedObjects;
 use crate::process::spares::Spares;
+use crate::recovery::{self, Recovery};
 use crate::stats::explain::{EndedJobs, Job};
 use streams::LinkPiggyback;
 
@@ -215,6 +216,8 @@ pub struct Session {
     load_cache: LoadCache,
     /// Tracks whether the node is reachable.
     pub(crate) contact: Reachability,
+    /// Records guests' changes to files, and refuses those of guests that home has given up.
+    pub(crate) recovery: Recovery,
     /// The agent that owns this session.
     pub(crate) agent: OnceLock<Weak<Agent>>,
     end_state: EndState,
@@ -271,10 +274,11 @@ impl Session {
             }) => (Some(pid), area, Some(Arc::new(fd_channel))),
             None => (None, None, None),
         };
+        let recovery = Recovery::default();
         let files = FileService::layered(
             Path::new("/"),
             coherence,
-            afield_layers::chain(&confinement.guard)?,
+            recovery.record(afield_layers::chain(&confinement.guard)?),
         )?
         .sharing(
             area.as_ref().map(|area| Area::map(area.as_fd())).transpose()?,
@@ -329,6 +333,7 @@ impl Session {
             journal,
             load_cache: LoadCache::default(),
             contact: Reachability::default(),
+            recovery,
             agent: OnceLock::new(),
             end_state: EndState::default(),
             serving: ActiveFileRequests::default(),
@@ -356,6 +361,10 @@ impl Session {
             .collect();
         lock(&entry.status).command = words.join(" ");
         let entry = Arc::new(entry);
+        if let Some(why) = recovery::refusal(self, pid) {
+            let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
+            return Ok(());
+        }
         if self.files.job_begins(pid) {
             self.node.rights_differ()?;
         }
@@ -368,6 +377,9 @@ impl Session {
         for descriptor in &mut request.spawn.descriptors {
             if let Inherited::Handle { handle, .. } = &mut descriptor.object {
                 *handle = handle_first + (*handle).min(DESCRIPTORS_MAX as u64 - 1);
+                if descriptor.number == 2 {
+                    let _ = entry.job_record.recovery.stderr.set(*handle);
+                }
             }
         }
         if let Some(directory) = directory
@@ -451,6 +463,7 @@ impl Session {
             }
             let old = deputies.insert(entry);
             self.streams.joined(entry);
+            self.recovery.joined(entry, self.confinement.view());
             let text = format!("on {}: {}", self.name, lock(&entry.status).command);
             self.journal.record(events::Kind::Start, entry.pid, text);
             if let Some(old) = &old {
@@ -482,6 +495,7 @@ impl Session {
         }
         deputies.insert(entry);
         self.streams.joined(entry);
+        self.recovery.joined(entry, self.confinement.view());
         // Log the migration before anything that the guest does on this node.
         self.journal
             .record(events::Kind::Move, entry.pid, format!("to {}", self.name));
@@ -625,6 +639,10 @@ impl Session {
             let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
         }
         if !lock(&entry.status).ending {
+            if !self.is_connected() {
+                // The deputy's locks are free now, long before the node learns of its death.
+                self.recovery.fence.exclude(entry.pid);
+            }
             self.node.kill(entry.pid)?;
         }
         for (id, what) in self.pending.remove_all_of(entry) {

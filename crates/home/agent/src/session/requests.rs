@@ -30,6 +30,7 @@ use super::{Outstanding, Session, SessionError};
 use crate::files::record_locks::PendingLock;
 use crate::migration::home_calls;
 use crate::process::deputies::DeputyEntry;
+use crate::recovery;
 use crate::stats::file_trips::cause_of_file;
 
 /// Maximum number of distinct unsupported system calls reported per job.
@@ -54,7 +55,7 @@ impl Session {
         reply.clear();
         let validity = self.files.begin();
         let outcome = reporting(self, requester_pid(&request.payload), || {
-            self.files.handle(&request.payload, reply)
+            recovery::serve_file(self, &request.payload, reply)
         })?;
         let validity = self.files.update_validity(&request.payload, validity);
         self.serving.finish();
@@ -115,7 +116,7 @@ impl Session {
                 self.serving.begin();
                 let validity = self.files.begin();
                 let outcome = reporting(self, requester_pid(&frame.payload), || {
-                    self.files.handle(&frame.payload, &mut reply)
+                    recovery::serve_file(self, &frame.payload, &mut reply)
                 })?;
                 self.serving.finish();
                 self.count_file(&frame, &reply);
@@ -293,6 +294,12 @@ impl Session {
         let op = HandleOp::from_wire(header.op.get());
         let handle = header.handle.get();
         match op {
+            Some(op) if recovery::refuses(self, op, header) => {
+                return match op.is_answered() {
+                    true => self.fail_operation(frame.id, libc::EIO),
+                    false => Ok(()),
+                };
+            }
             Some(HandleOp::Consume) => {
                 if self.streams.consume(handle, header.argument.get()) {
                     self.send_stream_updates()?;

@@ -31,6 +31,10 @@ impl Deputy for DeputyEntry {
     fn has_pending_events(&self) -> bool {
         self.has_pending_events()
     }
+
+    fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
+        self.job_record.recovery.journal()
+    }
 }
 
 /// The hook that supplies invalidations and stream updates before each frame on the link.

@@ -14,6 +14,7 @@ use afield_proto::trips::{Count, Tally};
 use crate::now_ms;
 use crate::placement::spread::Supervisor;
 use crate::process::deputies::DeputyEntry;
+use crate::recovery::JobRecovery;
 use crate::session::Session;
 use crate::session::confinement::ShownDenials;
 
@@ -27,6 +28,7 @@ pub struct Job {
     pub pid: u32,
     /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
     pub supervisor: Option<Arc<Supervisor>>,
+    pub(crate) recovery: JobRecovery,
     pub(crate) denials: ShownDenials,
     started_ms: u64,
     exited: Mutex<ExitedTotals>,
@@ -56,6 +58,7 @@ impl Job {
         Arc::new(Self {
             pid,
             supervisor,
+            recovery: JobRecovery::default(),
             started_ms: now_ms(),
             exited: Mutex::default(),
             denials: ShownDenials::default(),

@@ -27,7 +27,9 @@ use afield_proto::text::strip_os_error_codes;
 use rustix::fs::{Mode, OFlags};
 use thiserror::Error;
 
-use crate::{Deputy, DeputyConfig, MainLoop, RootJob, Terminal, move_to_high_fd};
+use crate::rerun::initial::InitialState;
+use crate::rerun::{self, Policy};
+use crate::{Deputy, DeputyConfig, Loss, MainLoop, RootJob, Terminal, move_to_high_fd};
 use copying::CopyProgress;
 use descriptors::Inventory;
 pub use descriptors::device_named;
@@ -65,6 +67,8 @@ pub struct Job {
     /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
     /// migrating home requires.
     pub parent: Option<Parent>,
+    /// When the job runs again if its node or the agent is lost. If `None`, its effects are not recorded.
+    pub rerun: Option<Policy>,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
     /// Arguments for starting afield as the agent if none is running, for example `["agent"]`.
@@ -78,6 +82,8 @@ pub struct Job {
 pub enum AlternativeStart {
     /// Start at home. Carries the time that the job's last run on a node spent waiting for round trips.
     AtHome(Duration),
+    /// Start again on any machine: the job was lost for the given reason, and [`Job::rerun`] allows it.
+    Again(String),
     /// Start on the given node, as the child of a supervisor process that may trace the job in order to
     /// migrate it home.
     Supervised {
@@ -163,17 +169,30 @@ pub fn run(job: &Job) -> AlternativeStart {
     process::exit(error.status())
 }
 
-/// Like [`run`], but returns the error message, leaving the process unchanged, if the program was not
-/// executed.
-pub fn attempt(job: &Job) -> String {
+/// Why [`attempt`] returned. The process is in its initial state in both cases.
+#[derive(Debug)]
+pub enum Stopped {
+    /// The program was not executed, because of this error.
+    NotStarted(String),
+    /// The program was lost for this reason, and may run again.
+    Lost(String),
+}
+
+/// Like [`run`], but returns instead of exiting if the program was not executed.
+pub fn attempt(job: &Job) -> Stopped {
     process::tune_allocator();
-    let Err(error) = start_job(job);
-    strip_os_error_codes(&error.to_string())
+    match start_job(job) {
+        Err(RunError::Instead(AlternativeStart::Again(why))) => Stopped::Lost(why),
+        Err(error) => Stopped::NotStarted(strip_os_error_codes(&error.to_string())),
+    }
 }
 
 /// Starts the job and becomes its deputy. Returns only on error.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     let mut snapshot = Snapshot::take()?;
+    if let Some(policy) = job.rerun {
+        rerun::prepare(policy, snapshot.inventory.descriptors());
+    }
     let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
     let name = command.first().cloned().unwrap_or_default();
     let program = match &job.program {
@@ -325,6 +344,10 @@ impl Attempt<'_> {
         let (mut attempts, mut sandbox_id) = (1, 0);
         loop {
             match self.make_once(snapshot, sandbox_id, program.clone(), arguments.clone()) {
+                // Connecting to the lost node again could take long, and the job may run elsewhere.
+                Err(RunError::SessionEnded(why)) if self.job.rerun.is_some() => {
+                    return Err(RunError::Instead(AlternativeStart::Again(why)));
+                }
                 Err(RunError::SessionEnded(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
                 Err(RunError::Node { error, .. })
                     if error.pid_is_taken() && sandbox_id + 1 < SANDBOXES_MAX =>
@@ -364,6 +387,10 @@ impl Attempt<'_> {
             directory: snapshot.directory_fd.is_some(),
             spawn: snapshot.spawn(program, arguments),
         }));
+        if let Some(journal) = rerun::journal_fd() {
+            channel::send_control(channel.as_fd(), 0, &Request::Journal, Some(journal))
+                .map_err(|error| before_acceptance(error.into()))?;
+        }
         let way = snapshot.directory_fd.as_ref().map(AsFd::as_fd);
         channel::send_control(channel.as_fd(), 0, &request, way)
             .map_err(|error| before_acceptance(error.into()))?;
@@ -411,7 +438,7 @@ impl Attempt<'_> {
         let mask = signals::set_blocked(signals::ALL);
         let outcome = loop {
             break match next_unless_killed(&channel, &mut incoming, mask) {
-                Ok(ToDeputy::Notice(text)) => {
+                Ok(ToDeputy::Notice(text) | ToDeputy::Outage(text)) => {
                     // Standard error may have no reader.
                     let _ = writeln!(std::io::stderr(), "afield: {text}");
                     continue;
@@ -459,7 +486,11 @@ impl Attempt<'_> {
     ) -> Result<std::convert::Infallible, RunError> {
         snapshot.directory_fd = None;
         snapshot.environment = Vec::new();
-        RootDeputySetup {
+        let initial = InitialState {
+            spawn: snapshot.spawn(Vec::new(), Vec::new()),
+            handle_first,
+        };
+        let loss = RootDeputySetup {
             channel,
             incoming,
             inventory: std::mem::take(&mut snapshot.inventory),
@@ -471,7 +502,8 @@ impl Attempt<'_> {
             dump_directory: runtime.path().to_owned(),
         }
         .serve()
-        .map_err(RunError::Signals)
+        .map_err(RunError::Signals)?;
+        Err(RunError::Instead(AlternativeStart::Again(loss.rewind(&initial))))
     }
 
     fn greet(&self, channel: &OwnedFd, incoming: &mut Incoming) -> Result<(), RunError> {
@@ -515,13 +547,14 @@ struct RootDeputySetup {
 
 impl RootDeputySetup {
     /// Serves as the deputy until the guest terminates, then exits. Returns only if the deputy cannot be set
-    /// up.
-    fn serve(mut self) -> io::Result<std::convert::Infallible> {
+    /// up, or if the guest is lost.
+    fn serve(mut self) -> io::Result<Loss> {
         interrupt::install();
         // The guest's own limit on descriptors is enforced on the node.
         process::raise_limit(libc::RLIMIT_NOFILE);
         // The guest may already be running, so keep any descriptors received with queued messages.
         let own = std::iter::once(self.channel.as_fd()).chain(self.incoming.descriptors());
+        let own = own.chain(rerun::journal().map(AsFd::as_fd));
         let (handles, stderr) = self.inventory.hand_over(self.handle_first, own);
         let deputy = Deputy::new(DeputyConfig {
             channel: self.channel,
@@ -534,11 +567,12 @@ impl RootDeputySetup {
             terminal: self.terminal.map(Arc::new),
             dump_directory: Arc::new(self.dump_directory),
         })?;
+        deputy.retained.enable(self.handle_first);
         deputy.report_inherited();
         let mut lead = MainLoop::new(self.incoming);
         lead.set_title(&deputy, &self.title.name, &self.title.arguments);
         let loss = lead.serve(deputy);
-        loss.fail()
+        Ok(loss)
     }
 }
 

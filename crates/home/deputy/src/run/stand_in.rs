@@ -65,5 +65,8 @@ pub fn main(words: &[OsString]) -> Result<Infallible, String> {
         terminal: Terminal::of_this_process().map(Terminal::with_canonical_mode),
         dump_directory: PathBuf::from(OsString::from_vec(order.runtime)),
     };
-    standing.serve().map_err(|error| error.to_string())
+    let mut loss = standing.serve().map_err(|error| error.to_string())?;
+    loss.why
+        .push_str("; a process that was moved from home cannot run again");
+    loss.fail()
 }

@@ -46,6 +46,7 @@
 //! so `ss -p` and `fuser -k` do not find the session.
 
 mod passing;
+mod recovery;
 #[cfg(test)]
 mod tests;
 
@@ -75,6 +76,10 @@ pub trait Deputy: Send + Sync {
     fn parent(&self) -> Option<u32>;
     /// Returns whether a signal or readiness event has yet to be forwarded to the guest.
     fn has_pending_events(&self) -> bool;
+    /// Returns the record of the guest's effects, if its program may have to run again.
+    fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
+        None
+    }
 }
 
 /// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
@@ -511,7 +516,8 @@ impl Streams {
             }
             false => Output::new(file).map(|(output, file)| Flow::output(file, output)),
         };
-        let Some(flow) = flow else { return };
+        let Some(mut flow) = flow else { return };
+        known.attach_tap(handle, &mut flow);
         let flags = match &flow.output {
             None => Some(epoll::EventFlags::IN),
             Some(output) => output.is_pollable().then_some(epoll::EventFlags::OUT),

@@ -78,6 +78,9 @@ impl Supervisor {
                 (process, end)
             }
         };
+        if let Some(question) = self.question_in(call) {
+            return self.place_again(call, question, program, end);
+        }
         let came_back = i64::from(call.call) == libc::SYS_execve && call.arguments[3] == !self.bypass_token;
         if self.balance.brings_home(process) {
             return;

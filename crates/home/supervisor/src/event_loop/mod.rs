@@ -4,6 +4,7 @@
 //! until a program has run for a while ([`programs`](super::programs)).
 
 mod exec;
+mod lost;
 mod updates;
 
 use std::collections::HashMap;
@@ -179,6 +180,7 @@ impl Supervisor {
                 place: place.clone(),
                 place_name: name.clone(),
                 verbose: spread.verbose,
+                retries: spread.retries,
                 runtime: spread.runtime.path().as_os_str().as_bytes().to_vec(),
                 supervisor: std::process::id(),
                 fallback_token: !pass,
@@ -431,6 +433,10 @@ impl Supervisor {
 
     /// Warns the user once that a node is unusable.
     fn warn_unusable(&mut self, node: usize, why: &str) {
+        // Its programs will report what becomes of them.
+        if self.running.any_on(node) {
+            return;
+        }
         if let Some(node) = self.nodes.get_mut(node)
             && !std::mem::replace(&mut node.warned, true)
         {

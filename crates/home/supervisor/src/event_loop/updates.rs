@@ -45,7 +45,10 @@ impl Supervisor {
             self.placing.node(node, None);
         }
         if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
-            self.print(&format!("agent: {why}; programs run here meanwhile"));
+            self.print(&match self.running.any_remote() {
+                true => "the agent is gone; running the programs that were on nodes again".to_owned(),
+                false => format!("agent: {why}; programs run here meanwhile"),
+            });
         }
     }
 

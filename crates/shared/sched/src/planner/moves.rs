@@ -62,7 +62,33 @@ pub(super) struct Moves {
     cost: Option<f64>,
 }
 
+/// Returns whether a program is a compiler, assembler or linker. These are not moved away from home: what they
+/// did there is not recorded, so they could not run again and the loss of the node would fail the build.
+fn is_build_step(name: &str) -> bool {
+    const STEPS: &str =
+        "cc1 cc1plus cc1obj cc1objplus f951 lto1 clang clang++ rustc clippy compile link as ld lld mold";
+    // Names may have a target and a version, as in `x86_64-linux-gnu-ld.gold` or `clang-19`.
+    name.split(['-', '.'])
+        .any(|part| STEPS.split(' ').any(|step| step == part))
+}
+
 impl Planner {
+    /// Assigns a program that has not started to the least loaded node that can run it, even a busy one.
+    pub fn send_anywhere(&mut self, ticket: Ticket) -> Option<NodeId> {
+        let followed = self.tickets.get_mut(&ticket.0)?;
+        let required = self.profiles.required_cpu(&followed.program);
+        let usable = self.nodes.iter().zip(0..).filter_map(|(machine, number)| {
+            let (load, _) = machine.report.as_ref().filter(|_| machine.cpu >= required)?;
+            Some((load.closed, machine.taken / load.cpus.max(1), number))
+        });
+        let node = NodeId(usable.min()?.2);
+        let before = std::mem::replace(&mut followed.site, Site::Node(node));
+        let (share, memory) = (followed.share, followed.memory);
+        self.machine(before).release(share, memory);
+        self.machine(Site::Node(node)).taken += share;
+        Some(node)
+    }
+
     /// Proposes a migration if one is worthwhile. No other is proposed until the result is reported with
     /// [`relocated`](Self::relocated).
     pub fn relocate(&mut self, now: Duration) -> Option<Relocation> {
@@ -80,7 +106,9 @@ impl Planner {
             let is_needed = followed.executes && self.home_penalty <= 1.0;
             let rests = followed.demand < DEMAND_MIN || now < followed.cooldown_until || is_needed;
             let name = followed.program.name();
-            if rests || self.pins.stay.iter().any(|stays| stays == name) {
+            let is_safer_at_home =
+                followed.site == Site::Home && self.home_penalty <= 1.0 && is_build_step(name);
+            if rests || is_safer_at_home || self.pins.stay.iter().any(|stays| stays == name) {
                 return None;
             }
             let reluctance = match followed.site {

@@ -1,0 +1,103 @@
+//! `afield run --retry`: chooses where a job runs again after its node or the agent was lost.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use afield_deputy::rerun;
+use afield_deputy::run::{self, Job, Stopped};
+use afield_link::control::Availability;
+use afield_proto::place::Place;
+
+use crate::config::{Options, Settings};
+use crate::failure::Failure;
+
+/// Maximum time to wait for the nodes' load reports.
+const ASK_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the configured nodes on which a lost job may run again. Call before the job starts, because a
+/// confined deputy cannot read the configuration.
+pub fn candidates(options: &Options) -> Result<Vec<(Place, String)>, Failure> {
+    match options.retry {
+        0 => Ok(Vec::new()),
+        _ => {
+            let mut settings = Settings::load(options)?;
+            let named = settings.on.value.clone();
+            let mut nodes = super::nodes::places(&mut settings, &[])?;
+            // The job might fail for lack of rights on a restricted node that the user has not chosen.
+            nodes.retain(|(place, name)| *name == named || settings.grant(place).is_none());
+            Ok(nodes)
+        }
+    }
+}
+
+/// Runs a lost job again until it exits: on the node with the most free CPUs, or else at home. `why` says
+/// what was lost. Returns if the job should be executed natively.
+pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
+    let mut job = Job {
+        instances: 1,
+        may_start_at_home: false,
+        may_have_parent: false,
+        parent: None,
+        ..lost.clone()
+    };
+    let name = job
+        .command
+        .first()
+        .map(|name| name.display().to_string())
+        .unwrap_or_default();
+    'lost: loop {
+        // An agent that this process started would inherit its confinement.
+        job.agent_arguments.take_if(|_| afield_deputy::is_confined());
+        let announce = |why: &str, place: &str| {
+            let _ =
+                io::stderr().write_all(format!("afield: {why}; running {name} again {place}\n").as_bytes());
+        };
+        let home = (Place::Embedded, "embedded".to_owned());
+        for node in usable(&job, candidates).into_iter().chain([home]) {
+            (job.place, job.place_name) = node;
+            if job.place != Place::Embedded {
+                announce(&why, &format!("on {}", job.place_name));
+            } else {
+                announce(&why, "at home");
+                if rerun::may_run_natively() && !job.stay && job.view.is_plain() {
+                    return;
+                }
+            }
+            match run::attempt(&job) {
+                Stopped::NotStarted(error) => why = error,
+                Stopped::Lost(again) => {
+                    why = again;
+                    continue 'lost;
+                }
+            }
+        }
+        rerun::give_up(&why, &name, "it needs a node, and none is usable");
+    }
+}
+
+/// Returns the nodes that accept jobs, the one with the most free CPUs first. That includes the job's last
+/// node if it has been restarted, or if a command can provide a new one.
+fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
+    // If no agent starts, the query below fails too.
+    if let Some(arguments) = &job.agent_arguments {
+        let _ = run::start_agent(&job.runtime, arguments);
+    }
+    // Asking a node that a command provides would allocate it.
+    let (provided, nodes): (Vec<_>, Vec<_>) = candidates
+        .iter()
+        .cloned()
+        .partition(|(place, _)| matches!(place, Place::Shell(_)));
+    let states = afield_proto::client::nodes(&job.runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
+    let mut ranked: Vec<_> = std::iter::zip(nodes, states)
+        .filter_map(|(node, state)| {
+            let load = state
+                .load
+                .ok()
+                .filter(|load| load.openness != Availability::Draining)?;
+            Some((f64::from(load.cpus) - load.busy, node))
+        })
+        .collect();
+    ranked.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+    let again = provided.into_iter().filter(|(place, _)| *place == job.place);
+    ranked.into_iter().map(|(_, node)| node).chain(again).collect()
+}

@@ -1,0 +1,317 @@
+//! Takes jobs away from a lost node, so that their deputies can start them again elsewhere.
+//!
+//! A job that can recover is evicted after a few seconds without contact. All others keep waiting, so the
+//! session continues, and its [fence](afield_rerun::fence) refuses the evicted guests' late requests.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use afield_coordination::events::Kind;
+use afield_export::chain::{Chain, Level};
+use afield_export::files::Outcome;
+use afield_home_sys::thread::lock;
+use afield_link::wire::{HandleHeader, HandleOp};
+use afield_proto::messages::ToDeputy;
+use afield_rerun::fence::Fence;
+use afield_rerun::files::{Recorder, RecordingLayer};
+use afield_rerun::{Journal, Severity};
+use afield_view::View;
+
+use crate::process::deputies::DeputyEntry;
+use crate::session::event_loop::SHUTDOWN_TIMEOUT;
+use crate::session::{Session, SessionError};
+use crate::stats::explain::Job;
+
+/// Time without data from a node after which `--spread` programs fail if they cannot run again. No user
+/// manages them individually, and the build should not hang.
+const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Time for which a program that has closed an inherited descriptor is assumed to be exiting.
+const EXIT_TIME: Duration = Duration::from_millis(50);
+
+/// What the agent keeps for recovering one job.
+#[derive(Debug, Default)]
+pub struct JobRecovery {
+    recorder: OnceLock<Arc<Recorder>>,
+    /// The handle of the job's initial standard error.
+    pub stderr: OnceLock<u64>,
+    /// The pids of the job's processes, including exited ones, whose open files others may have inherited.
+    pids: Mutex<HashSet<u32>>,
+    /// When the first deputy was found to hold descriptors that its guest has closed.
+    closed: Mutex<Option<Instant>>,
+}
+
+impl JobRecovery {
+    /// Starts recording the job's effects in the journal that its deputy has sent.
+    pub fn record_in(&self, journal: Option<Journal>) {
+        if let Some(journal) = journal {
+            let _ = self.recorder.set(Arc::new(Recorder::new(journal)));
+        }
+    }
+
+    /// Returns the record of the job's effects, if it has one. It tells whether the job could run again now.
+    pub fn journal(&self) -> Option<&Arc<Journal>> {
+        self.recorder.get().map(|recorder| recorder.journal())
+    }
+}
+
+/// What a session keeps for recovering its jobs.
+#[derive(Debug, Default)]
+pub struct Recovery {
+    pub fence: Fence,
+    /// The recorder of each guest that has one. Entries expire with their job.
+    recorders: Arc<Mutex<HashMap<u32, Weak<Recorder>>>>,
+}
+
+impl Recovery {
+    /// Adds the layer that writes the guests' undo logs.
+    pub fn record(&self, mut chain: Chain) -> Chain {
+        let recorders = Arc::clone(&self.recorders);
+        let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
+        chain.register(Level::Journal, Arc::new(RecordingLayer(find)));
+        chain
+    }
+
+    /// Registers a guest that has started on the session's node or moved there.
+    pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
+        self.fence.admit(deputy.pid, deputy.forked_by);
+        let job = &deputy.job_record.recovery;
+        let mut recorders = lock(&self.recorders);
+        if recorders.len() == recorders.capacity() {
+            recorders.retain(|_, recorder| recorder.strong_count() > 0);
+        }
+        match job.recorder.get() {
+            Some(recorder) => {
+                // These layers have state besides home's files, which the undo log would not restore.
+                if view.scratch.is_some() || !view.encrypt.is_empty() {
+                    recorder
+                        .journal()
+                        .rule_out(Severity::Noticeable, "it has a scratch or encryption layer");
+                }
+                lock(&job.pids).insert(deputy.pid);
+                recorders.insert(deputy.pid, Arc::downgrade(recorder))
+            }
+            None => recorders.remove(&deputy.pid),
+        };
+    }
+}
+
+/// Returns whether a job would continue elsewhere if it lost its processes on the node of `session` now.
+pub(crate) fn is_recoverable(session: &Session, job: &Job) -> bool {
+    let has_first_deputy = || {
+        let agent = session.agent.get().and_then(Weak::upgrade);
+        let first = session
+            .deputy(job.pid)
+            .or_else(|| agent?.sessions().iter().find_map(|other| other.deputy(job.pid)));
+        first.is_some_and(|first| !lock(&first.status).ending)
+    };
+    job.recovery
+        .journal()
+        .is_some_and(|journal| journal.obstacle().is_none())
+        && has_first_deputy()
+}
+
+/// Returns the jobs that have processes on a session's node.
+fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
+    let deputies = session.all_deputies().into_iter();
+    let jobs: HashMap<_, _> = deputies
+        .map(|deputy| (deputy.job, Arc::clone(&deputy.job_record)))
+        .collect();
+    jobs.into_values()
+}
+
+/// Evicts the jobs that should not wait for a node without contact. Call periodically.
+pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
+    let Some(silent) = session.without_contact() else {
+        for job in jobs(session) {
+            confirm_closes(session, &job);
+        }
+        confirm_evictions(session);
+        return Ok(());
+    };
+    for job in jobs(session) {
+        let why = format!("no contact for {} s", silent.as_secs());
+        if is_recoverable(session, &job) {
+            evict_everywhere(session, &job, &session.gone(&why));
+        } else if job.supervisor.is_some() && silent >= SPREAD_SILENCE_MAX {
+            let deputies = detach(session, &job);
+            dismiss(session, &deputies, &session.gone(&why))?;
+        }
+    }
+    Ok(())
+}
+
+/// Evicts the recoverable jobs of a session that has ended, unless the user has stopped the agent.
+pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
+    for job in jobs(session) {
+        match job.recovery.journal() {
+            Some(journal) if is_stopped => {
+                journal.rule_out(Severity::Final, "the agent was stopped on request")
+            }
+            _ if !is_stopped && is_recoverable(session, &job) => {
+                evict_everywhere(session, &job, &session.close_message())
+            }
+            _ => {}
+        }
+    }
+    for deputy in session.all_deputies() {
+        session.streams.discard(deputy.pid);
+    }
+}
+
+/// Ends a job's guests on all nodes, because the job starts again as a whole.
+fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
+    lost.journal
+        .record(Kind::Link, job.pid, format!("starts again: {why}"));
+    let agent = lost.agent.get().and_then(Weak::upgrade);
+    let all = agent.map(|agent| agent.sessions()).unwrap_or_default();
+    let others = all
+        .iter()
+        .map(|session| &**session)
+        .filter(|session| session.number != lost.number);
+    // The deputies undo the job's changes, so they may only be notified when no node can make more.
+    let detached: Vec<_> = others
+        .chain([lost])
+        .map(|session| (session, detach(session, job)))
+        .collect();
+    for (session, deputies) in detached {
+        if let Err(error) = dismiss(session, &deputies, why) {
+            session.end(&error);
+        }
+    }
+}
+
+/// Removes a job's deputies from a session and returns them. Nothing that its guests have sent or will send
+/// takes effect afterwards.
+fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
+    let mut deputies = session.all_deputies();
+    deputies.retain(|deputy| Arc::ptr_eq(&deputy.job_record, job));
+    if deputies.is_empty() {
+        return deputies;
+    }
+    let mut pids = lock(&job.recovery.pids).clone();
+    for deputy in &deputies {
+        pids.insert(deputy.pid);
+        session.recovery.fence.exclude(deputy.pid);
+        session.streams.discard(deputy.pid);
+        session.unregister_this(deputy);
+    }
+    session.serving.wait_idle(Instant::now() + SHUTDOWN_TIMEOUT);
+    for pid in pids.into_iter().filter(|&pid| session.deputy(pid).is_none()) {
+        session.recovery.fence.evict(pid, &session.files);
+    }
+    deputies
+}
+
+/// Notifies detached deputies of their loss, and has the node kill their guests if it comes back.
+fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
+    for deputy in deputies {
+        // If the message does not fit into the socket, the deputy sees the end of the channel instead.
+        let _ = deputy.send_message(0, &ToDeputy::SessionEnded(why.to_owned()), None);
+        let _ = rustix::net::shutdown(deputy.channel(), rustix::net::Shutdown::Both);
+    }
+    deputies
+        .iter()
+        .try_for_each(|deputy| session.handle_deputy_death(deputy))
+}
+
+/// Calls `answered` with the node's guests, after all that the node sent earlier has been handled.
+fn ask_guests(
+    session: &Arc<Session>,
+    answered: impl FnOnce(&Session, Option<Vec<u32>>) + Send + 'static,
+) -> bool {
+    let weak = Arc::downgrade(session);
+    let asked = session.node.guests_then(move |guests| {
+        if let Some(session) = weak.upgrade() {
+            answered(&session, guests.ok());
+        }
+    });
+    asked.is_ok()
+}
+
+/// Lifts the fence once a node that has come back has no guests without a deputy.
+fn confirm_evictions(session: &Arc<Session>) {
+    let evicted = session.recovery.fence.evicted();
+    if !evicted.is_empty() {
+        ask_guests(session, move |session, guests| {
+            if guests.is_some_and(|guests| guests.iter().all(|&pid| session.deputy(pid).is_some())) {
+                session.recovery.fence.forget_evicted(&evicted);
+            }
+        });
+    }
+}
+
+/// Has a job's first deputy close the descriptors that it retains for a rerun, if the guest has outlived
+/// closing them.
+fn confirm_closes(session: &Arc<Session>, job: &Job) {
+    let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
+        return;
+    };
+    let is_due = lock(&job.recovery.closed)
+        .take_if(|since| since.elapsed() >= EXIT_TIME)
+        .is_some();
+    if journal.take_closed() {
+        lock(&job.recovery.closed).get_or_insert_with(Instant::now);
+    }
+    let shared = Arc::clone(journal);
+    let release = move |session: &Session, guests: Option<Vec<u32>>| match guests {
+        Some(guests) if guests.contains(&first.pid) => {
+            // An error means that the deputy is exiting.
+            let _ = session.send_message(&first, 0, &ToDeputy::CloseRetained, None);
+        }
+        _ => shared.note_closed(),
+    };
+    if is_due && !ask_guests(session, release) {
+        journal.note_closed();
+    }
+}
+
+/// Returns why the job `pid` should not start on a session's node now.
+pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
+    // The late messages of the lost guest would be taken for those of the new one.
+    let is_evicted = !session.is_over() && session.recovery.fence.evicted().contains(&pid);
+    is_evicted.then(|| format!("node {} has not ended the lost run yet", session.name))
+}
+
+/// Executes a FUSE request unless the fence refuses it.
+pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
+    session
+        .recovery
+        .fence
+        .serve(&session.files, request, reply, |pid| {
+            session.deputy(pid).is_some()
+        })
+}
+
+/// Returns whether an operation on a deputy's open file is a write that the fence refuses.
+pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) -> bool {
+    let (pid, handle, fence) = (header.pid.get(), header.handle.get(), &session.recovery.fence);
+    // A process that has lost a lock must be able to say so, and to reach the lock service.
+    let is_exempt = |deputy: Arc<DeputyEntry>| {
+        let is_stderr = deputy.job_record.recovery.stderr.get() == Some(&handle);
+        fence.has_lost_lock(pid) && (is_stderr || !session.streams.is_inherited(handle))
+    };
+    matches!(
+        op,
+        HandleOp::Write | HandleOp::Append | HandleOp::Allocate | HandleOp::SetAttributes
+    ) && fence.blocks(pid, |pid| session.deputy(pid).is_some())
+        && !session.deputy(pid).is_some_and(is_exempt)
+}
+
+/// Fences a guest whose lock has expired, and its descendants on the same node.
+pub(crate) fn lock_lost(session: &Session, holder: u32) {
+    let mut pids = HashSet::from([holder]);
+    let deputies = session.all_deputies();
+    let mut count = 0;
+    while std::mem::replace(&mut count, pids.len()) < pids.len() {
+        for deputy in &deputies {
+            if deputy.forked_by.is_some_and(|parent| pids.contains(&parent)) {
+                pids.insert(deputy.pid);
+            }
+        }
+    }
+    session.recovery.fence.expire(holder, pids);
+    // The link may have resumed since the lock service last checked it.
+    session.serving.wait_idle(Instant::now() + SHUTDOWN_TIMEOUT);
+}

@@ -1,0 +1,159 @@
+//! Enters a deputy's operations on open files in the program's journal, and replays those of a lost run.
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use afield_home_sys::proc;
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use afield_link::wire::HandleOp;
+use afield_rerun::streams::file_id;
+use afield_rerun::{Journal, Severity, calls};
+
+use super::{JOB_SERVER, journal};
+use crate::Deputy;
+use crate::handles::FileKind;
+use crate::operations::{Operation, Outcome};
+
+pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
+    JOB_SERVER
+        .get()
+        .is_some_and(|server| Some(server.id) == file_id(file))
+}
+
+/// Returns whether all I/O on an inherited file must go through deputies. The agent neither counts job-server
+/// tokens nor replays.
+pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
+    let outstanding = |is_input| Some(journal()?.stream(file_id(file)?, is_input)?.outstanding());
+    is_job_server(file) || outstanding(true) > Some(0) || outstanding(false) > Some(0)
+}
+
+/// Records an effect that would happen twice if the program ran again.
+pub(crate) fn irreversible(reason: &str) {
+    if let Some(journal) = journal() {
+        journal.rule_out(Severity::Noticeable, reason);
+    }
+}
+
+fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
+    if journal.is_reversible() {
+        let name = proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())).unwrap_or_default();
+        irreversible(&format!("it has {action} {}", String::from_utf8_lossy(&name)));
+    }
+}
+
+impl Operation {
+    /// Returns whether the target is a read-only regular file, which can simply be rewound.
+    fn is_input_file(&self) -> bool {
+        self.handle.kind == FileKind::Regular && !self.handle.is_writable_non_socket()
+    }
+
+    /// Returns a copy of the first `count` bytes of the operation's data, which is either `inline` or in
+    /// memory shared with the node.
+    fn bytes(&self, inline: &[u8], count: usize) -> Vec<u8> {
+        let Some((area, offset, length)) = &self.shared else {
+            return inline[..count.min(inline.len())].to_vec();
+        };
+        let mut bytes = vec![0; count.min(*length)];
+        area.get(*offset, &mut bytes);
+        bytes
+    }
+}
+
+/// Examines an operation before it is executed. Returns its outcome if it repeats one of a lost run. For a
+/// write that repeats only a part, sets `operation.delivered`.
+pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
+    let journal = journal()?;
+    let replayed = |is_input| {
+        let stream = journal.stream(file_id(operation.file())?, is_input)?;
+        (stream.outstanding() > 0 || !is_input && journal.has_diverged()).then_some(stream)
+    };
+    match operation.op {
+        HandleOp::Seek if (operation.offset(), operation.argument) == (0, libc::SEEK_CUR as u64) => {}
+        HandleOp::Read | HandleOp::Seek if operation.is_input_file() => journal.note_read_file(),
+        HandleOp::Seek if operation.handle.kind == FileKind::Regular => {
+            rule_out(journal, "moved within", operation)
+        }
+        HandleOp::Send | HandleOp::Receive => rule_out(journal, "exchanged messages on", operation),
+        HandleOp::Lock => rule_out(journal, "locked", operation),
+        HandleOp::Poll => {
+            let ready = operation.argument as i64 & i64::from(libc::POLLIN | libc::POLLRDNORM);
+            return replayed(true).map(|_| Outcome::plain(Ok(ready)));
+        }
+        HandleOp::Read => {
+            let size = operation
+                .shared
+                .as_ref()
+                .map_or(operation.size, |(_, _, length)| *length);
+            let (count, mut data) = replayed(true)?.replay(size);
+            if let Some((area, offset, _)) = &operation.shared {
+                area.put(*offset, &std::mem::take(&mut data));
+            }
+            return (count > 0).then(|| Outcome {
+                data,
+                ..Outcome::plain(Ok(count as i64))
+            });
+        }
+        HandleOp::Write if operation.offset() < 0 => {
+            let stream = replayed(false)?;
+            let data = operation.bytes(operation.data(), usize::MAX);
+            match stream.skip_delivered(&data) {
+                None => return Some(Outcome::error(libc::EIO)),
+                Some(count) if count == data.len() => return Some(Outcome::plain(Ok(count as i64))),
+                Some(count) => operation.delivered = count,
+            }
+        }
+        _ => {}
+    }
+    None
+}
+
+/// Records what an executed operation has done.
+pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
+    let (Some(journal), Ok(count)) = (journal(), outcome.result.map(|count| count as usize)) else {
+        return;
+    };
+    let stream = |is_input| journal.stream(file_id(operation.file())?, is_input);
+    match operation.op {
+        HandleOp::Read if count == 0 || operation.is_input_file() => {}
+        HandleOp::Read if is_job_server(operation.file()) => {
+            journal.took_tokens(&operation.bytes(&outcome.data, count))
+        }
+        HandleOp::Write if is_job_server(operation.file()) => journal.gave_tokens(count),
+        HandleOp::Read => match stream(true) {
+            Some(stream) => stream.record(&operation.bytes(&outcome.data, count)),
+            None => rule_out(journal, "consumed input from", operation),
+        },
+        HandleOp::Write => match stream(false).filter(|_| operation.offset() < 0) {
+            Some(stream) => {
+                stream.record(
+                    operation
+                        .bytes(operation.data(), count)
+                        .get(operation.delivered..)
+                        .unwrap_or_default(),
+                );
+            }
+            None => rule_out(journal, "written to", operation),
+        },
+        HandleOp::Ioctl if calls::is_query(operation.argument as libc::Ioctl) => {}
+        HandleOp::Ioctl | HandleOp::Allocate | HandleOp::SetAttributes => {
+            rule_out(journal, "modified", operation)
+        }
+        _ => {}
+    }
+}
+
+impl Deputy {
+    /// Exits with 125 instead of the wait status `status` if the program's reader has received output from a
+    /// lost run that this run did not repeat.
+    pub(crate) fn fail_if_diverged(&self, status: i32) {
+        if let Some(root) = &self.root
+            && libc::WIFEXITED(status)
+            && journal().is_some_and(Journal::has_diverged)
+        {
+            let (name, pid) = (&root.name, self.pid);
+            self.report_fatal(&format!(
+                "{name} ({pid}) ran again after its node was lost, but its output differs from what it had already written"
+            ));
+            process::exit(EXIT_OWN_FAILURE.into());
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The process state with which a program started, and the descriptors that are needed to restore it.
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+
+use afield_home_sys::signals::{self, Disposition, only};
+use afield_home_sys::thread::lock;
+use afield_home_sys::{proc, process};
+use afield_link::wire::{DESCRIPTORS_MAX, Inherited, Spawn};
+use afield_rerun::Severity;
+use rustix::fs::{Mode, OFlags, SeekFrom};
+use rustix::io::fcntl_dupfd_cloexec;
+
+use super::effects::is_job_server;
+use super::{journal, journal_fd};
+use crate::Deputy;
+
+/// What a program inherited from the process that is now its deputy.
+pub(crate) struct InitialState {
+    /// The description of the process that the node received.
+    pub(crate) spawn: Spawn,
+    /// The number that the agent added to the handles in `spawn`.
+    pub(crate) handle_first: u64,
+}
+
+/// Inherited files that the guest has closed and a rerun would need.
+///
+/// A guest closes its files just before it exits or is killed along with its node. They are really closed
+/// once the node has confirmed that the guest is still running, since a peer may wait for the end of file.
+#[derive(Debug, Default)]
+pub(crate) struct RetainedFiles {
+    /// The handles of the inherited files. Empty except in a first deputy that keeps a journal.
+    inherited: Mutex<Range<u64>>,
+    files: Mutex<HashMap<u64, Arc<OwnedFd>>>,
+}
+
+impl RetainedFiles {
+    /// Starts retaining the files that the program has inherited.
+    pub(crate) fn enable(&self, handle_first: u64) {
+        *lock(&self.inherited) = handle_first..handle_first + DESCRIPTORS_MAX as u64;
+    }
+
+    /// Keeps a file that the guest has closed, if it is inherited and the program can still run again.
+    pub(crate) fn retain(&self, handle: u64, file: &Arc<OwnedFd>) {
+        if let Some(journal) = journal()
+            && lock(&self.inherited).contains(&handle)
+            && journal.obstacle().is_none()
+        {
+            lock(&self.files).insert(handle, Arc::clone(file));
+            journal.note_closed();
+        }
+    }
+
+    /// Closes the retained files, except for the job server, whose end of file no process waits for.
+    pub(crate) fn release(&self) {
+        let closed = lock(&self.files)
+            .extract_if(|_, file| !is_job_server(file.as_fd()))
+            .count();
+        if let (1.., Some(journal)) = (closed, journal()) {
+            journal.rule_out(
+                Severity::Noticeable,
+                "it has closed a descriptor that it inherited",
+            );
+        }
+    }
+}
+
+impl InitialState {
+    /// Gives this process its initial descriptors, working directory, limits and signal settings.
+    pub(super) fn restore(&self, deputy: Arc<Deputy>) -> io::Result<()> {
+        let descriptors = self.restore_descriptors(&deputy);
+        // Its descriptors are closed already, and their numbers are in use again.
+        std::mem::forget(deputy);
+        descriptors?;
+        let spawn = &self.spawn;
+        if process::ids() != spawn.ids {
+            return Err(io::Error::other("it has changed its user or group"));
+        }
+        if !rustix::process::getcwd(Vec::new()).is_ok_and(|now| now.as_bytes() == spawn.directory) {
+            rustix::process::chdir(spawn.directory.as_slice())?;
+        }
+        process::set_umask(spawn.umask);
+        for (resource, &limit) in (0..).zip(&spawn.limits) {
+            process::lower_limit(resource, limit);
+        }
+        while signals::take_pending(only(libc::SIGCHLD)).is_some() {}
+        for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
+            let disposition = match spawn.ignored & only(signal) {
+                0 => Disposition::Default,
+                _ => Disposition::Ignore,
+            };
+            signals::set_disposition(signal, disposition, 0)?;
+        }
+        signals::set_blocked(spawn.blocked);
+        Ok(())
+    }
+
+    fn restore_descriptors(&self, deputy: &Deputy) -> io::Result<()> {
+        let descriptors = &self.spawn.descriptors;
+        let above = descriptors
+            .iter()
+            .map(|one| one.number as i32 + 1)
+            .max()
+            .unwrap_or(0);
+        let mut files: HashMap<u32, Arc<OwnedFd>> = HashMap::new();
+        for descriptor in descriptors {
+            let file = match &descriptor.object {
+                Inherited::Duplicate { number } => {
+                    files.get(number).cloned().ok_or(rustix::io::Errno::BADF)?
+                }
+                object => self.open(deputy, object)?,
+            };
+            files.insert(descriptor.number, Arc::new(fcntl_dupfd_cloexec(file, above)?));
+        }
+        let mut keep: Vec<_> = files.values().map(|file| file.as_raw_fd()).collect();
+        keep.extend(journal_fd().map(|file| file.as_raw_fd()));
+        keep.extend(proc::saved_dir());
+        keep.sort_unstable();
+        process::close_all_but(&keep);
+        for (number, file) in files {
+            process::dup_to(&file, number as i32);
+        }
+        Ok(())
+    }
+
+    /// Returns an inherited file, positioned for reading it again.
+    fn open(&self, deputy: &Deputy, object: &Inherited) -> io::Result<Arc<OwnedFd>> {
+        let open = |path: &[u8], flags| {
+            rustix::fs::open(path, OFlags::from_bits_retain(flags), Mode::empty()).map(Arc::new)
+        };
+        let (file, offset) = match *object {
+            Inherited::Handle {
+                handle,
+                flags,
+                stream,
+                offset,
+                ..
+            } => {
+                let handle = self.handle_first + handle;
+                let held = lock(&deputy.handles).get(handle).map(|held| held.file);
+                let file = match held.or_else(|| lock(&deputy.retained.files).get(&handle).cloned()) {
+                    Some(file) => file,
+                    None => open(b"/dev/null", flags & libc::O_ACCMODE as u32)?,
+                };
+                let is_input = !stream && flags as i32 & libc::O_ACCMODE == libc::O_RDONLY;
+                let was_read = is_input && journal().is_some_and(|journal| journal.has_read_file());
+                (file, was_read.then_some(offset))
+            }
+            Inherited::Device { ref name, flags } => (open(format!("/dev/{name}").as_bytes(), flags)?, None),
+            Inherited::Path {
+                ref path,
+                flags,
+                offset,
+            } => (open(path, flags)?, (offset != 0).then_some(offset)),
+            _ => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        if let Some(offset) = offset {
+            rustix::fs::seek(&file, SeekFrom::Start(offset as u64))?;
+        }
+        Ok(file)
+    }
+}

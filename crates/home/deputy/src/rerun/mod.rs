@@ -1,0 +1,144 @@
+//! Prepares a job's first process to run its program again after the node or the agent was lost.
+//!
+//! The deputy undoes the lost run's effects ([`afield_rerun`]), takes on the state in which the program
+//! started, and returns to the caller of [`run`](crate::run::run), which chooses the next machine. Its idle
+//! worker threads remain, with all signals blocked.
+
+pub(crate) mod effects;
+pub(crate) mod initial;
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use afield_link::wire::{Descriptor, Inherited};
+use afield_proto::text::strip_os_error_codes;
+pub use afield_rerun::Policy;
+use afield_rerun::jobserver::JobServer;
+use afield_rerun::streams::{Role, file_id};
+use afield_rerun::{Journal, Severity, files};
+use rustix::fs::FileType;
+
+use crate::{Loss, move_to_high_fd};
+use initial::InitialState;
+
+/// Time that a child deputy has to finish its calls and exit before it is killed.
+const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The journal of the program that this process serves, or why it has none. Forked deputies inherit it.
+static JOURNAL: OnceLock<Result<Journal, String>> = OnceLock::new();
+
+/// The job server that the program has inherited, if any.
+static JOB_SERVER: OnceLock<JobServer> = OnceLock::new();
+
+/// Returns the record of the program's effects, if it may have to run again.
+pub(crate) fn journal() -> Option<&'static Journal> {
+    JOURNAL.get()?.as_ref().ok()
+}
+
+/// Returns the memfd of the program's journal. Only the job's first deputy has it open.
+pub(crate) fn journal_fd() -> Option<BorrowedFd<'static>> {
+    journal().map(AsFd::as_fd)
+}
+
+/// Creates the journal for a program that inherits `descriptors`, unless an earlier run has.
+pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
+    JOURNAL.get_or_init(|| {
+        let journal = Journal::create(policy, move_to_high_fd).map_err(|error| error.to_string())?;
+        let server = JobServer::inherited().map(|server| JOB_SERVER.get_or_init(|| server).id);
+        for descriptor in descriptors {
+            let file = process::borrow(descriptor.number as i32);
+            if let Inherited::Handle { flags, terminal, .. } = descriptor.object
+                && let Some(id) = file_id(file).filter(|id| Some(*id) != server)
+            {
+                let kind = rustix::fs::fstat(file).map(|status| FileType::from_raw_mode(status.st_mode));
+                match flags as i32 & libc::O_ACCMODE {
+                    libc::O_RDONLY if kind == Ok(FileType::Fifo) => journal.add_stream(id, Role::Input),
+                    libc::O_RDONLY => {}
+                    _ if terminal || Some(id) == file_id(rustix::stdio::stderr()) => {
+                        journal.add_stream(id, Role::Messages)
+                    }
+                    _ => journal.add_stream(id, Role::Data),
+                }
+            }
+        }
+        Ok(journal)
+    });
+}
+
+/// Returns whether the program has input or output of a lost run to repeat, which only a deputy can replay.
+pub(crate) fn is_replaying() -> bool {
+    journal().is_some_and(Journal::is_replaying)
+}
+
+/// Returns whether a lost program may be executed directly at home. Otherwise it needs a node.
+pub fn may_run_natively() -> bool {
+    !is_replaying() && !crate::is_confined()
+}
+
+/// Prints why the program `name` cannot run again after the loss described by `why`, and exits with 125.
+pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
+    let pid = std::process::id();
+    let line = format!(
+        "afield: {why}; {name} ({pid}) cannot run again: {}\n",
+        strip_os_error_codes(reason)
+    );
+    let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
+    process::exit(EXIT_OWN_FAILURE.into())
+}
+
+impl Loss {
+    /// Undoes the lost run and returns what was lost, worded for the user. Exits if the program may not run
+    /// again.
+    pub(crate) fn rewind(mut self, initial: &InitialState) -> String {
+        let Some(journal) = journal() else {
+            if let Some(Err(reason)) = JOURNAL.get() {
+                self.why = format!("{}; the program cannot run again: {reason}", self.why);
+            }
+            self.fail()
+        };
+        let Self { deputy, why } = self;
+        let name = deputy
+            .root
+            .as_ref()
+            .map(|root| root.name.clone())
+            .unwrap_or_default();
+        let why = why
+            .trim_end_matches(&format!("; {name} ({}) cannot continue", deputy.pid))
+            .to_owned();
+        deputy.end_spares();
+        journal.check_transfers();
+        if journal.obstacle().is_none() {
+            for child in deputy.children.pids() {
+                process::await_end(child, CHILD_TIMEOUT);
+                process::kill_and_reap(child);
+            }
+        }
+        deputy.release_terminal();
+        if journal.obstacle().is_none()
+            && journal.is_reversible()
+            && let Err(error) = files::undo(journal)
+        {
+            journal.rule_out(Severity::Noticeable, &error.to_string());
+        }
+        if let Err(error) = initial.restore(deputy) {
+            journal.rule_out(
+                Severity::Final,
+                &format!("its initial state cannot be restored: {error}"),
+            );
+        }
+        if let Some(server) = JOB_SERVER.get() {
+            server.return_tokens(journal);
+        }
+        if let Some(reason) = journal.obstacle() {
+            give_up(&why, &name, &reason);
+        }
+        let why = match journal.reason(Severity::Noticeable) {
+            Some(reason) => format!("{why}; the effects of {name} are not undone, because {reason}"),
+            None => why,
+        };
+        journal.begin_rerun();
+        why
+    }
+}

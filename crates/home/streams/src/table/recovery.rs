@@ -1,0 +1,59 @@
+//! What the stream table does for programs that may have to run again ([`afield_rerun`]).
+
+use std::os::fd::AsFd;
+
+use afield_home_sys::thread::lock;
+use afield_rerun::streams::Tap;
+
+use super::{Holder, StreamTable, Streams};
+use crate::flow::Flow;
+
+impl StreamTable {
+    /// Has the transfers on an inherited stream recorded, if its guests keep a journal.
+    pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
+        let mut holders = self
+            .entries
+            .get(&handle)
+            .into_iter()
+            .flat_map(|entry| &entry.holders);
+        let journal = holders.find_map(|holder| match holder {
+            Holder::Guest(pid) => self.deputies.get(pid)?.upgrade()?.journal().cloned(),
+            _ => None,
+        });
+        let Some(journal) = journal else { return };
+        if let Some(output) = &mut flow.output {
+            output.tap = Tap::new(&journal, flow.file.as_fd(), false);
+        }
+        if let Some(input) = &mut flow.input {
+            input.tap = Tap::new(&journal, flow.file.as_fd(), true);
+        }
+    }
+}
+
+impl Streams {
+    /// Returns whether `handle` is a pipe, terminal or file that a job has inherited.
+    pub fn is_inherited(&self, handle: u64) -> bool {
+        lock(&self.table)
+            .entries
+            .get(&handle)
+            .is_some_and(|entry| entry.inherited)
+    }
+
+    /// Drops a lost guest's unwritten output, and the requests and the exit that wait for it. They would mix
+    /// with those of its next run.
+    pub fn discard(&self, pid: u32) {
+        let mut table = lock(&self.table);
+        table.exits.retain(|exit| exit.pid != pid);
+        for entry in table.entries.values_mut() {
+            if entry.holders.contains(&Holder::Guest(pid))
+                && let Some(flow) = &mut entry.flow
+            {
+                flow.abandon();
+                flow.awaited.clear();
+                flow.waiting.clear();
+                (flow.waiting_bytes, flow.freed) = (0, None);
+                entry.holders.retain(|holder| matches!(holder, Holder::Guest(_)));
+            }
+        }
+    }
+}

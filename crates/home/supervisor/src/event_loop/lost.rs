@@ -1,0 +1,66 @@
+//! Places the programs of a lost node again ([`crate::rerun`]).
+
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use afield_sched::Program;
+
+use super::Supervisor;
+use crate::caller;
+use crate::rerun::{ANSWER_BYTES, Question};
+use crate::sys::{self, Notification};
+
+impl Supervisor {
+    /// Returns what `call` asks, if it is not a real `execve` but comes from the deputy of a lost program.
+    pub(super) fn question_in(&self, call: &Notification) -> Option<Question> {
+        let is_asked = |question: &Question| call.arguments[3] == !self.bypass_token ^ *question as u64;
+        [Question::Best, Question::AnyNode].into_iter().find(is_asked)
+    }
+
+    /// Chooses a machine for a lost program. If that is a node, passes it to the caller.
+    pub(super) fn place_again(
+        &mut self,
+        call: &Notification,
+        question: Question,
+        program: Program,
+        pidfd: OwnedFd,
+    ) {
+        self.handle_agent_messages();
+        let lost = self.running.get(call.thread).and_then(|running| running.node);
+        // The loss of the agent has been reported already, and says nothing about the node.
+        if let (Some(node), Some(_)) = (lost, &self.agent) {
+            let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
+            self.placing.refused(node);
+            if self
+                .nodes
+                .get_mut(node)
+                .is_some_and(|node| !std::mem::replace(&mut node.warned, true))
+            {
+                self.print(&format!(
+                    "{}; running its programs again elsewhere",
+                    String::from_utf8_lossy(&why)
+                ));
+            }
+        }
+        if let Some(running) = self.running.take(call.thread) {
+            self.placing.forget(running.ticket);
+        }
+        let (ticket, mut node) = self.placing.place(program);
+        if question == Question::AnyNode && node.is_none() {
+            node = self.placing.send_anywhere(ticket);
+        }
+        if let Some(node) = node.and_then(|node| self.nodes.get(node))
+            && node.order.count_bytes() < ANSWER_BYTES
+        {
+            // Without an answer, the program runs at home and reports that.
+            let _ = sys::write_memory(call.thread, call.arguments[5], node.order.as_bytes());
+        }
+        if self
+            .running
+            .begin(call.thread, (ticket, node), Duration::ZERO, pidfd)
+            .is_err()
+        {
+            self.placing.forget(ticket);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Finds another machine for a `--spread` program whose node was lost. Runs in the program's deputy.
+//!
+//! The deputy asks its supervisor with an `execve` that is bound to fail. That works while there is no agent,
+//! and presents the program to the planner like a new one. The supervisor writes the chosen node's
+//! [`Dispatch`] into the caller's memory.
+
+use std::ffi::{CStr, CString};
+use std::time::Duration;
+
+use afield_deputy::rerun;
+use afield_deputy::run::{self, Job, Stopped};
+use afield_proto::place::Place;
+
+use crate::order::Dispatch;
+use crate::sys;
+
+/// Size of the buffer for the supervisor's answer.
+pub(crate) const ANSWER_BYTES: usize = 64 << 10;
+
+/// Number of attempts to find a node for a program that cannot run natively, and the pause between them.
+/// They cover the restart of the agent.
+const ROUNDS_MAX: u32 = 60;
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// What a lost program asks of its supervisor. The value is XORed with the fallback token to mark the `execve`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Question {
+    /// Which machine is best? It may be home.
+    Best = 1,
+    /// Which node is usable at all?
+    AnyNode,
+}
+
+/// Runs a lost program on other nodes until it exits. Returns if it should be executed at home instead,
+/// with the error of the last node that refused it.
+pub(crate) fn run_again(
+    mut job: Job,
+    program: &CStr,
+    arguments: &[CString],
+    token: u64,
+    mut why: String,
+) -> String {
+    let ask = |question: Question, why: &str| {
+        let mut answer = vec![0; ANSWER_BYTES];
+        let why = CString::new(why).unwrap_or_default();
+        sys::ask_supervisor(program, arguments, token ^ question as u64, &why, &mut answer);
+        let order = Dispatch::decode(CStr::from_bytes_until_nul(&answer).ok()?.to_bytes())?;
+        Some((order.place, order.place_name))
+    };
+    let mut failure = why.clone();
+    'rounds: for _ in 0..ROUNDS_MAX {
+        for question in [Some(Question::Best), None, Some(Question::AnyNode)] {
+            let node = match question {
+                Some(question) => ask(question, &why),
+                None if rerun::may_run_natively() => return failure,
+                None => Some((Place::Embedded, "embedded".to_owned())),
+            };
+            let Some(node) = node else { continue };
+            (job.place, job.place_name) = node;
+            match run::attempt(&job) {
+                Stopped::NotStarted(error) => failure = error,
+                Stopped::Lost(again) => {
+                    why = again;
+                    continue 'rounds;
+                }
+            }
+        }
+        std::thread::sleep(PAUSE);
+    }
+    rerun::give_up(
+        &why,
+        &program.to_string_lossy(),
+        &format!("it needs a node, and none is usable ({failure})"),
+    )
+}
