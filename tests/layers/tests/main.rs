@@ -3,3 +3,4 @@
 mod access;
 mod restricted;
 mod scratch;
+mod test_node;

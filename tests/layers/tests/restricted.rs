@@ -1,1 +1,201 @@
-//! Restricted nodes.
+//! Restricted nodes, and what confined jobs can do outside the file service.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place, need};
+
+/// Shell functions for the scripts. `fails TEXT COMMAND…` expects a failure with that message, `grant LINE` adds a key
+/// to the restricted node's section, and `reader OPTION…` starts a job that tries to read the secret at each `ask`.
+const PRELUDE: &str = r#"
+mkdir ~/.ssh; echo secret > ~/.ssh/id
+fails() { text=$1; shift; if out=$("$@" 2>&1); then exit 1; fi; echo "$out" | grep -qF -- "$text"; }
+grant() { echo "$1" >> $XDG_CONFIG_HOME/afield/config.toml; }
+reader() {
+    rm -f in out; mkfifo in out
+    "$@" sh -c 'while read x; do test -e ~/.ssh/id && echo visible || echo hidden; done' < in > out & job=$!
+    exec 3> in 4< out
+}
+ask() { echo >&3; read answer <&4; test $answer = $1; }
+runs_on() { afield ps | grep -w $job | grep -qw $1; }
+finish() { exec 3>&- 4<&-; wait $job; }
+"#;
+
+/// Uses UNIX sockets, passed descriptors, inotify, ACLs, FIFOs and terminals inside the working directory.
+const LOCAL_IPC: &str = r#"
+cat > ipc.py <<'END'
+import ctypes, os, socket, struct
+os.mkdir('d'); os.chdir('d')
+for name in 'relative', os.path.abspath('absolute'):
+    server, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+    assert not os.path.exists(name)
+    server.bind(name); server.listen(); client.connect(server.getsockname())
+    assert server.getsockname() == name and os.path.exists(name)
+    with open('file', 'w') as file: file.write('data')
+    socket.send_fds(client, [b'x'], [os.open('.', os.O_RDONLY)])
+    assert 'file' in os.listdir(socket.recv_fds(server.accept()[0], 1, 1)[1][0])
+datagrams = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+datagrams.bind('datagrams'); datagrams.sendto(b'x', 'datagrams'); assert datagrams.recv(1) == b'x'
+libc = ctypes.CDLL(None); events = libc.inotify_init()
+assert libc.inotify_add_watch(events, b'.', 0x100) > 0
+os.mkfifo('fifo'); assert os.read(events, 4096)
+fifo = os.open('fifo', os.O_RDWR); os.write(fifo, b'x'); assert os.read(fifo, 1) == b'x'
+acl = struct.pack('<I' + 'HHi' * 3, 2, 1, 7, -1, 4, 0, -1, 32, 0, -1)
+os.setxattr('file', 'system.posix_acl_access', acl); assert os.stat('file').st_mode & 0o777 == 0o700
+assert all(map(os.isatty, os.openpty()))
+END
+"#;
+
+/// Runs a script at a home without privileges, for which `node` is restricted and `node2` is not.
+fn check(tools: &[&str], script: &str) {
+    if !tools.iter().chain(&["ip"]).all(|tool| need("restricted", tool)) {
+        return;
+    }
+    let mut arena = Arena::new(Mode {
+        place: Place::Tcp,
+        user: true,
+    });
+    arena.start_node();
+    arena.start_more_nodes(script.contains("node2").into());
+    let script = format!(
+        "PATH={}:$PATH; ADDRESS={}; {PRELUDE} grant [node.node]; grant \"address = '$ADDRESS'\"; grant 'restrict = true'; set -x; {script}",
+        arena.bin().display(),
+        arena.node_address()
+    );
+    let job = Job {
+        arguments: ["bash", "-ec", &script].map(Into::into).into(),
+        ..Job::new(Duration::from_secs(180))
+    };
+    let outcome = arena.run(&job);
+    eprintln!("{}", outcome.message());
+    outcome.expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_denial_is_reported_once_with_the_setting_that_allows_it() {
+    check(
+        &["python3"],
+        r#"
+        sleep 600 & other=$!; trap 'kill $other' EXIT
+        for command in 'cat ~/.ssh/id' 'touch ~/new' 'python3 -c "import socket; socket.socket()"' "kill -CONT $other"; do
+            fails 'in [node.node]' afield run --on node sh -c "$command; $command"
+            test $(echo "$out" | grep -c '^afield:') = 1
+            grant "$(echo "$out" | grep '^afield:' | cut -d'`' -f2)"
+            afield run --on node sh -c "$command"
+        done"#,
+    );
+}
+
+#[test]
+fn the_restriction_follows_the_node_under_any_name_and_configuration() {
+    check(
+        &[],
+        r#"
+        afield run --on node2 cat ~/.ssh/id
+        fails 'may not read' afield run --on node cat ~/.ssh/id
+        fails 'may not read' afield run --on $ADDRESS cat ~/.ssh/id
+        (cd ~; fails 'may not read' afield run --on node cat .ssh/id)
+        mv $XDG_CONFIG_HOME/afield/config.toml ../other.toml
+        afield run --on node cat ~/.ssh/id
+        fails 'may not read' afield --config ../other.toml run --on node cat ~/.ssh/id"#,
+    );
+}
+
+#[test]
+fn a_node_cannot_widen_the_grant_of_later_jobs() {
+    check(
+        &["git"],
+        r#"
+        git init -q; mkdir sub; echo other > $TMPDIR/other
+        (cd sub; afield run --on node sh -ec "ln -s ~/.ssh ../bin; echo x > $TMPDIR/own; cat $TMPDIR/own; rm $TMPDIR/own \$(mktemp)")
+        PATH=$PWD/bin:$PATH fails 'No such file' afield run --on node cat bin/id
+        fails 'No such file' afield run --on node cat $TMPDIR/other; rm $TMPDIR/other
+        fails Read-only afield run --on node touch .git/hooks/pre-commit
+        fails busy afield run --on node mv .git old
+        grant "write = ['/']"
+        fails Read-only afield run --on node touch $XDG_CONFIG_HOME/afield/config.toml
+        fails 'No such file' afield run --on node ls $AFIELD_RUNTIME_DIR"#,
+    );
+}
+
+#[test]
+fn a_spread_build_needs_only_the_preset() {
+    check(
+        &["gcc", "make"],
+        r#"
+        echo 'int main(void) { return 0; }' | tee a.c > b.c
+        make a b; mkdir native; mv a b native
+        export AFIELD_GO=cc1,as,cat
+        wait_for_node='while cat ~/.ssh/id > /dev/null 2>&1; do :; done'
+        afield run --spread --on node sh -c "$wait_for_node; make -j2 a b 2> errors"
+        cat errors; test ! -s errors; cmp a native/a; cmp b native/b
+        afield log | grep 'on node.*cc1'"#,
+    );
+}
+
+#[test]
+fn a_process_keeps_its_view_wherever_it_moves() {
+    check(
+        &[],
+        r#"
+        for options in '--on node' "--on home --hide $HOME/.ssh"; do
+            reader afield run $options; ask hidden
+            afield move $job node2; runs_on node2; ask hidden
+            afield move $job home; runs_on embedded; ask hidden
+            fails 'directly at home' afield move $job home
+            afield move $job node; runs_on node; ask hidden; finish
+        done
+        for start in env 'afield run --on node2'; do
+            reader $start; ask visible
+            afield move $job node; ask hidden
+            afield move $job home; runs_on embedded; ask hidden; finish
+        done"#,
+    );
+}
+
+#[test]
+fn a_drain_neither_lifts_nor_adds_a_restriction() {
+    check(
+        &[],
+        r#"
+        reader afield run --on node2; ask visible
+        AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config afield node drain; ask visible; finish
+        reader afield run --on node; ask hidden
+        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node drain; runs_on embedded; ask hidden; finish"#,
+    );
+}
+
+#[test]
+fn a_confined_job_cannot_leave_its_view() {
+    check(
+        &["python3"],
+        r#"
+        for options in '--on node' "--hide $HOME/.ssh"; do
+            fails 'No such file' afield run $options afield run cat ~/.ssh/id
+            fails 'outer `afield run`' afield run $options afield run --on home cat ~/.ssh/id
+            fails 'No such file' afield run $options env -i $(command -v afield) run --on home /bin/cat ~/.ssh/id
+            fails 'unshare failed' afield run $options unshare -U cat ~/.ssh/id
+            fails 'cat: ' afield run $options cat /proc/$$/root$HOME/.ssh/id
+            fails 'cat: ' afield run $options cat /proc/$$/environ
+        done
+        fails 'Permission denied' afield run --no-network python3 -c 'import socket; socket.socket()'
+        echo data > input; fails 'denied' afield run --read-only . sh -c 'echo x > /dev/stdin' < input
+        fails 'cannot add layers' afield run afield run --no-network true
+        fails 'with --spread' afield run --spread --no-network true
+        fails 'No such file' afield run --hide mistyped true
+        grant '[layers]'; grant "hide = ['~/.ssh']"
+        fails 'No such file' afield run cat ~/.ssh/id"#,
+    );
+}
+
+#[test]
+fn processes_of_a_confined_job_communicate() {
+    let script = r#"
+        for start in env 'afield run --on node' 'afield run --allow . --no-network'; do
+            $start python3 ipc.py; rm -r d
+            $start sh -c 'sleep 600 & kill $!; wait; timeout 0.1 sleep 600; echo $? > /dev/stdout' > ~/status
+            grep 124 ~/status
+        done
+        afield run --on node sh -c 'kill 0; sleep 600' || test $? = 143"#;
+    check(&["python3"], &format!("{LOCAL_IPC}{script}"));
+}

@@ -74,7 +74,7 @@ impl Agent {
         Ok(in_use)
     }
 
-    fn connected_nodes(&self) -> Vec<(Place, Arc<Session>)> {
+    pub(crate) fn connected_nodes(&self) -> Vec<(Place, Arc<Session>)> {
         lock(&self.slots)
             .iter()
             .filter_map(|(key, slot)| Some((key.0.clone(), slot.try_lock().ok()?.clone()?)))

@@ -161,7 +161,12 @@ impl Agent {
                     self.drive_to_node(&mut driver, (*place, *name), environment)
                 }
                 // Nothing would enforce the view of a native process.
-                Destination::Home(..) if !self.view_of(pid).is_plain() => {
+                Destination::Home(..)
+                    if !self.view_of(pid).is_plain()
+                        && self
+                            .find_guest(pid)
+                            .is_some_and(|(_, session)| session.embedded_pid.is_none()) =>
+                {
                     self.drive_to_node(&mut driver, (&Place::Embedded, "embedded"), &[])
                 }
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),

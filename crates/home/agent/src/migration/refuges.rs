@@ -43,7 +43,8 @@ pub(super) fn spare_bytes(load: &Load) -> u64 {
 impl<'a> Refuges<'a> {
     /// Queries the nodes other than that of `source`: those in use, and configured ones that need no login.
     pub(super) fn find(agent: &'a Arc<Agent>, source: &'a Arc<Session>) -> Self {
-        let nodes = agent.other_nodes(source);
+        let mut nodes = agent.other_nodes(source);
+        nodes.retain(|(place, _)| !agent.would_restrict(source.confinement.view(), place));
         let states = agent.ask_nodes(nodes.clone(), Vec::new(), ASK_TIME_MAX);
         let nodes = nodes
             .into_iter()

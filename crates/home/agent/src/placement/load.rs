@@ -106,18 +106,27 @@ impl Agent {
                     .transport
                     .and_then(|of| of.round_trip)
                     .map(|(now, _)| now);
-                state.commands = commands(&session);
-                state.uses = session.node.uses().unwrap_or_default();
+                // Jobs with a view are in other sessions with the same node.
+                let sessions = self
+                    .connected_nodes()
+                    .into_iter()
+                    .filter(|(other, session)| other == place && session.deputies.count() > 0);
+                let sessions: Vec<_> = sessions.map(|(_, session)| session).collect();
+                state.commands = commands(&sessions);
+                state.uses = sessions
+                    .iter()
+                    .flat_map(|session| session.node.uses().unwrap_or_default())
+                    .collect();
             }
         }
         state
     }
 }
 
-/// Counts a session's processes by program name.
-fn commands(session: &Session) -> Vec<(String, u32)> {
+/// Counts the processes of some sessions by program name.
+fn commands(sessions: &[Arc<Session>]) -> Vec<(String, u32)> {
     let mut counts: Vec<(String, u32)> = Vec::new();
-    for process in session.processes() {
+    for process in sessions.iter().flat_map(|session| session.processes()) {
         let path = process.command.split(' ').next().unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         match counts.iter_mut().find(|(other, _)| other == name) {

@@ -89,6 +89,17 @@ pub(super) fn reporting<T>(
     {
         return Ok(result);
     }
+    // `tmpfile` tries `O_TMPFILE` on `/tmp` before it creates a name there.
+    if let Denial::Write(path) = &denial
+        && session
+            .confinement
+            .view()
+            .restrictions
+            .iter()
+            .any(|grant| grant.temporary.contains(path))
+    {
+        return Ok(result);
+    }
     if let Some(root) = session.deputy(pid).and_then(|deputy| session.deputy(deputy.job)) {
         let (job, text) = (&root.job_record, denial.message(&node));
         let mut shown = lock(

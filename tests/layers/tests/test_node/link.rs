@@ -1,0 +1,238 @@
+//! A node that runs no guests, and lets a test send any request to a real agent and deputy.
+
+use std::io::Read;
+use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::{Opcode, ROOT_INODE, ReplyHeader, RequestHeader};
+use afield_abi::syscalls::{self, Arg};
+use afield_link::carrier::Carrier;
+use afield_link::control::{HOME_INTERFACE, HomeClient, NODE_INTERFACE};
+use afield_link::frame::{FILE_ID, Frame, Kind};
+use afield_link::preamble::{Answer, PREAMBLE_BYTES, SessionId};
+use afield_link::secure::{self, Identity, SecureStream};
+use afield_link::stream::{self, Reader, Socket, Writer};
+use afield_link::wire::{
+    self, Buffer, CallHeader, HandleHeader, HandleOp, Hello, NODE_HANDLE, Spawn, SpawnError, Welcome,
+};
+use afield_rpc::endpoint::{Endpoint, Remote};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use zerocopy::{FromBytes, IntoBytes};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A value from home, or an errno.
+pub type Reply<T> = Result<T, i32>;
+
+pub struct TestNode {
+    reader: Reader,
+    pub writer: Writer,
+    calls: Arc<Endpoint<Writer>>,
+    pub home: HomeClient<Remote<Writer>>,
+    hello: Hello,
+    /// The pid of the job's deputy.
+    pub pid: u32,
+    /// All that home has sent, including prefetched replies and invalidations.
+    pub received: Vec<u8>,
+    last_id: u64,
+}
+
+impl TestNode {
+    /// Accepts a home, and reports that its first job has started.
+    pub fn accept(listener: &TcpListener, identity: &Identity) -> Self {
+        set_socket_timeout(listener, Timeout::Recv, Some(TIMEOUT)).unwrap();
+        let (mut socket, _) = listener.accept().unwrap();
+        socket.set_nodelay(true).unwrap();
+        socket.read_exact(&mut [0; PREAMBLE_BYTES]).unwrap();
+        Answer::Accepted.write(&mut socket).unwrap();
+        let deadline = Instant::now() + TIMEOUT;
+        let stream =
+            Arc::new(SecureStream::new(secure::accept(socket, identity, deadline).unwrap()).unwrap());
+        let carrier =
+            Carrier::begin_on_node(stream, Default::default(), SessionId::random().unwrap(), deadline)
+                .unwrap();
+        carrier.start_maintenance().unwrap();
+        let (mut reader, writer) = stream::split(Socket::Carried(carrier)).unwrap();
+        reader.set_timeout(Some(TIMEOUT)).unwrap();
+        let hello: Hello = wire::decode(&reader.read_frame().unwrap().payload).unwrap();
+        let welcome = Welcome {
+            protocol: hello.protocol,
+            version: hello.version.clone(),
+            refusal: None,
+            name: "test".to_owned(),
+            cpus: 1,
+            caches_contents: true,
+            file_systems: 1,
+            interfaces: vec![NODE_INTERFACE.offer()],
+            kernel: String::new(),
+            cpu_model: String::new(),
+            cpu: Default::default(),
+        };
+        writer
+            .write_frame(Kind::Welcome, 0, &[&wire::encode(&welcome).unwrap()])
+            .unwrap();
+        let calls = Endpoint::new(
+            writer.clone(),
+            &[&NODE_INTERFACE],
+            &[&HOME_INTERFACE],
+            &hello.interfaces,
+        )
+        .unwrap();
+        let mut node = Self {
+            reader,
+            writer,
+            home: HomeClient::new(calls.remote(0)),
+            calls,
+            hello,
+            pid: 0,
+            received: Vec::new(),
+            last_id: 0,
+        };
+        while node.pid == 0 {
+            node.receive();
+        }
+        node
+    }
+
+    pub fn receive(&mut self) -> Frame {
+        let frame = self.reader.read_frame().unwrap();
+        self.received.extend(&frame.payload);
+        if frame.kind == Kind::Control
+            && let Some(mut call) = self.calls.receive(&frame.payload).unwrap()
+            && NODE_INTERFACE.operations[usize::from(call.operation)].name == "start"
+        {
+            self.pid = call.arguments::<Spawn, String>().unwrap().pid;
+            call.answer::<Result<(), SpawnError>, String>()
+                .unwrap()
+                .send(&Ok(()))
+                .unwrap();
+        }
+        frame
+    }
+
+    /// Sends a request, and returns its reply if one is `expected`.
+    fn exchange(&mut self, kind: Kind, parts: &[&[u8]], expected: Option<Kind>) -> Reply<Vec<u8>> {
+        self.last_id += 1;
+        let id = self.last_id | if kind == Kind::Call { 0 } else { FILE_ID };
+        self.writer.write_frame(kind, id, parts).unwrap();
+        let expected = expected.ok_or(libc::ENOMSG)?;
+        loop {
+            let frame = self.receive();
+            if (frame.kind, frame.id) == (expected, id) {
+                return Ok(frame.payload);
+            }
+        }
+    }
+
+    pub fn new_handle(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id | NODE_HANDLE
+    }
+
+    /// Sends a FUSE request. Returns the start of the reply, which is the inode or the file handle if it has one.
+    pub fn file(&mut self, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Reply<u64> {
+        let body = parts.concat();
+        let header = RequestHeader {
+            length: (size_of::<RequestHeader>() + body.len()) as u32,
+            opcode: opcode as u32,
+            unique: 2 * self.last_id + 2,
+            node,
+            uid: self.hello.uid,
+            gid: self.hello.gid,
+            pid: self.pid,
+            ..Default::default()
+        };
+        let is_answered = !matches!(
+            opcode,
+            Opcode::Forget | Opcode::BatchForget | Opcode::Interrupt | Opcode::NotifyReply
+        );
+        let reply = self.exchange(
+            Kind::File,
+            &[header.as_bytes(), &body],
+            is_answered.then_some(Kind::FileReply),
+        )?;
+        match ReplyHeader::read_from_prefix(&reply).unwrap() {
+            (ReplyHeader { error: 0, .. }, data) => {
+                Ok(u64::read_from_prefix(data).map_or(0, |(first, _)| first))
+            }
+            (header, _) => Err(-header.error),
+        }
+    }
+
+    /// Looks up each component of an absolute path.
+    pub fn walk(&mut self, path: impl AsRef<Path>) -> Reply<u64> {
+        path.as_ref()
+            .iter()
+            .skip(1)
+            .try_fold(ROOT_INODE, |directory, name| {
+                let inode = self.file(Opcode::Lookup, directory, &[name.as_bytes(), b"\0"])?;
+                if inode == 0 { Err(libc::ENOENT) } else { Ok(inode) }
+            })
+    }
+
+    /// Forwards a system call. `inputs` fill its pointer arguments in order. Returns the handle of any new descriptor.
+    pub fn call(&mut self, number: u32, values: &[u64], inputs: &[&[u8]]) -> Reply<u64> {
+        let arguments: [u64; 6] = std::array::from_fn(|index| values.get(index).copied().unwrap_or(0));
+        let pointers = (0..)
+            .zip(syscalls::row(number).unwrap().shape(&arguments))
+            .filter(|(_, kind)| !matches!(kind, Arg::None | Arg::Value | Arg::Fd));
+        let (mut count, mut body) = (0u32, Vec::new());
+        for ((argument, kind), data) in pointers.zip(inputs) {
+            wire::encode_buffer(
+                &mut body,
+                &Buffer {
+                    argument,
+                    input: kind.is_input(),
+                    output: kind.is_output(),
+                    length: data.len(),
+                    data,
+                },
+            );
+            count += 1;
+        }
+        let handle = self.new_handle();
+        let header = CallHeader {
+            pid: self.pid.into(),
+            tid: self.pid.into(),
+            number: number.into(),
+            buffers: count.into(),
+            arguments: arguments.map(Into::into),
+            result: handle.into(),
+        };
+        result_of(&self.exchange(Kind::Call, &[header.as_bytes(), &body], Some(Kind::CallReply))?)
+            .map(|_| handle)
+    }
+
+    /// Sends an operation on a descriptor of the deputy.
+    pub fn operate(
+        &mut self,
+        op: HandleOp,
+        handle: u64,
+        argument: u64,
+        offset: i64,
+        data: &[u8],
+    ) -> Reply<u64> {
+        let header = HandleHeader {
+            pid: self.pid.into(),
+            op: (op as u32).into(),
+            handle: handle.into(),
+            offset: offset.into(),
+            argument: argument.into(),
+            size: 64.into(),
+            ..Default::default()
+        };
+        result_of(&self.exchange(
+            Kind::Handle,
+            &[header.as_bytes(), data],
+            op.is_answered().then_some(Kind::HandleReply),
+        )?)
+    }
+}
+
+fn result_of(reply: &[u8]) -> Reply<u64> {
+    let (result, _) = i64::read_from_prefix(reply).unwrap();
+    u64::try_from(result).map_err(|_| -result as i32)
+}
