@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand};
 
 pub mod checkpoint;
 mod coordination;
+pub mod nodes;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
 pub use view::ViewOptions;
@@ -78,7 +79,7 @@ pub enum Command {
     Nodes(Nodes),
     /// List or change queued jobs
     Queue(Queue),
-    /// Lend this machine's CPUs: the node daemon
+    /// Add or remove a node, or lend this machine's CPUs
     Node(Node),
     /// The home daemon (started on demand)
     Agent(Agent),
@@ -240,7 +241,7 @@ pub struct Explain {
                   relative to this machine."
 )]
 pub struct Nodes {
-    /// Nodes to list, named as for `run --on` [default: all configured or trusted]
+    /// Nodes to list, named as for `run --on` [default: all that are saved or in use]
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
     /// Print the total CPU count, for `make -j$(afield nodes --cpus)`
@@ -249,7 +250,7 @@ pub struct Nodes {
     /// Print a JSON array
     #[arg(long, conflicts_with = "cpus")]
     pub json: bool,
-    /// Timeout for replies, at most 15 [default: 5]
+    /// Timeout for replies, at most 3600 [default: 5]
     #[arg(long, value_name = "SECONDS")]
     pub timeout: Option<u32>,
 }
@@ -287,16 +288,16 @@ pub enum QueueCommand {
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    after_help = "Serves the homes whose keys are listed in `authorized_homes`; `afield trust admit`\n\
-                  adds one. Once ready, prints its address and the command to run at home."
+    after_help = "Without a command, lends this machine's CPUs to the homes that it has invited or admitted."
 )]
 pub struct Node {
     #[command(subcommand)]
     pub command: Option<NodeCommand>,
-    /// Address and port to listen on, for example 0.0.0.0:7070
-    #[arg(long, value_name = "ADDR:PORT", required_unless_present_any = ["embedded_fd", "bridge"])]
+    /// Where to listen [default: 0.0.0.0:7070]
+    #[arg(long, value_name = "[ADDR:]PORT", num_args = 0..=1)]
     pub listen: Option<String>,
+    #[command(flatten)]
+    pub invitation: nodes::Invite,
     /// Serve shared locks, mail and names to homes (their `--at`)
     #[arg(long)]
     pub share: bool,
@@ -319,6 +320,8 @@ pub struct Node {
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    #[command(flatten)]
+    List(nodes::NodeListCommand),
     /// Stop accepting new programs on this machine's node and exit after the last one
     Drain {
         /// Do not wait for exit
@@ -348,6 +351,8 @@ pub enum AgentCommand {
     Run(AgentRun),
     /// Start a background agent if none runs
     Start,
+    /// Read the configuration again, without ending jobs
+    Reload,
     /// Stop the agent
     Stop {
         /// Stop even if that kills processes on nodes
@@ -421,6 +426,14 @@ pub enum TrustCommand {
         /// Limits: cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO
         #[arg(long, value_name = "OPTIONS")]
         options: Option<String>,
+    },
+    /// On a node: change a home's limits
+    Limit {
+        /// Key or remark
+        home: String,
+        /// Limits to change, such as cpus=4,memory=8G; NAME=none removes one, and `none` all
+        #[arg(required = true)]
+        options: Vec<String>,
     },
     /// On a node: revoke a home and end its sessions
     Revoke {
@@ -525,7 +538,7 @@ mod tests {
 
     #[test]
     fn a_node_listens_or_is_embedded() {
-        assert!(parse(&["node"]).is_err());
+        assert!(parse(&["node"]).is_ok());
         assert!(parse(&["node", "--embedded-fd", "3"]).is_ok());
         assert!(parse(&["node", "--listen", "127.0.0.1:1", "--embedded-fd", "3"]).is_err());
     }
@@ -572,7 +585,7 @@ Commands:
   top       Watch nodes and the processes on them
   nodes     List nodes with their load
   queue     List or change queued jobs
-  node      Lend this machine's CPUs: the node daemon
+  node      Add or remove a node, or lend this machine's CPUs
   agent     The home daemon (started on demand)
   key       Show this machine's key
   trust     List or change which nodes and homes are trusted

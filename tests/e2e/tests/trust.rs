@@ -193,6 +193,8 @@ fn writable(arena: &mut Arena) {
 fn mistaken(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("# homes\n\ncpu=1 {key} the home\n{key}\n"));
+    // A running node would keep the last valid version of the line.
+    arena.restart_node();
     refused(&run(arena, "true"), &["authorized_homes:3: unknown option `cpu`"]);
     let listed = arena.run(&arena.afield_at_node(&["trust", "list"]));
     assert!(
@@ -341,8 +343,9 @@ fn commands(arena: &mut Arena) {
     );
     at_home(&["run", "--on", "there", "sh", "-c", "exit 3"]).expect_exit(3);
     let listed = at_home(&["trust", "list"]).output();
+    let listed = listed.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
-        listed.contains(&format!("node there {address} {node}\n")),
+        listed.contains(&format!("node there {address} {node}")),
         "{listed}"
     );
     at_home(&["trust", "remove", "there"]).expect_exit(0);
@@ -371,7 +374,7 @@ fn commands(arena: &mut Arena) {
     refused(&at_node(&["trust", "admit", &home]), &["already listed in"]);
     let listed = at_node(&["trust", "list"]).output();
     assert_eq!(
-        listed,
+        listed.split_once("REMARK\n").unwrap().1,
         format!("home guests=9,hours=00:00-24:00 {home} me again\n")
     );
     run(arena, "exit 4").expect_exit(4);

@@ -1,1 +1,253 @@
-//! Adding, removing and listing nodes.
+//! Adding, removing and listing nodes, and the files that people edit by hand.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place};
+
+/// Shell functions for the scripts below. A second user account is simulated by other directories.
+const PRELUDE: &str = r#"
+PATH=$PWD/bin:$1:$PATH
+unset AFIELD_LINK_GRACE_SECONDS
+config=$XDG_CONFIG_HOME/afield/config.toml homes=$PWD/n/afield/authorized_homes
+there="env HOME=$PWD/n XDG_CONFIG_HOME=$PWD/n AFIELD_RUNTIME_DIR=$PWD/r"
+mkdir -p n bin "${config%/*}"
+cat >bin/ssh <<END
+#!/bin/sh
+while [ "\$1" != -- ]; do shift; done; shift 2
+exec $there sh -c "\$*"
+END
+chmod +x bin/ssh
+trap 'afield agent stop --force; kill $(jobs -p) 2>/dev/null || :; wait' EXIT
+await() { local - end=$((SECONDS + 40)); set +x; until "$@"; do ((SECONDS < end)); sleep 0.05; done; }
+says() { "${@:2}" >said 2>&1 && grep -Eq -- "$1" said; }
+refuses() { if "${@:2}" 2>said; then return 1; fi; cat said >&2; grep -Eq -- "$1" said; }
+invite() { rm -f line; $there afield node --invite --listen 127.0.0.1:0 "$@" >line 2>node.log & node=$!; await test -s line; }
+add() { invite --options priority=normal "$@"; afield node add big - <line; }
+start_job() { mkfifo gate; "$@" sh -c ': >begun; read x <gate' & job=$!; await test -e begun; }
+finish_job() { kill -0 $job; echo >gate; wait $job; rm gate begun; }
+set -x
+"#;
+
+/// Runs a script that must succeed and leave no process behind. `wrapper` is the command that starts bash.
+fn check_in(wrapper: &[&str], script: &str) {
+    let mut arena = Arena::new(Mode {
+        place: Place::Embedded,
+        user: false,
+    });
+    let mut job = Job::new(Duration::from_secs(180));
+    let script = format!("{PRELUDE}{script}");
+    job.arguments.extend(
+        wrapper
+            .iter()
+            .chain(&["bash", "-euc", &script, "test"])
+            .map(Into::into),
+    );
+    job.arguments.push(arena.bin().into());
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+fn check(script: &str) {
+    check_in(&[], script);
+}
+
+#[test]
+fn adding_and_removing_preserves_the_configuration() {
+    check(
+        r#"
+printf '\357\273\277VERBOSE = false\r\n[Contents]\r\nbytes_max = 1.5GB\r\n# B\374ro\r\n' >original
+install -m 664 original dotfile; ln -s $PWD/dotfile $config
+says 'bytes_max = 1610612736 +# line 3' afield config show
+refuses 'was not added' afield node add box -- false
+refuses 'write ssh://me@box' afield node add box me@box
+says '^box +(open|owner busy)' afield node add box ssh://me@box
+refuses 'already exists' afield node add box ssh://other
+says '^pod.1 ' afield node add pod --count 2 -- $there sh
+afield node remove box; afield node remove pod
+refuses 'unknown node' afield run --on box true
+await eval '! says box afield ps --links'
+
+afield node add slow -- sh -c ": >$PWD/queued; exec sleep 1000" & adding=$!
+await test -e queued; kill $adding; if wait $adding; then exit 1; fi
+cmp original dotfile; test -L $config; test $(stat -c %a dotfile) = 664
+
+start_job afield run --on ssh://me@box
+says '^ssh://me@box .* 1 sh' afield nodes
+finish_job
+"#,
+    );
+}
+
+#[test]
+fn an_invitation_works_once_and_only_for_its_node() {
+    check(
+        r#"
+invite --options 'CPUs=1, memory=1g'; line=$(<line)
+refuses 'not the one in the invitation' afield node add big "${line%SHA256*}$(afield key --fingerprint)"
+refuses 'mistyped' afield node add big "afield://$(printf %032d 0)@${line#*@}"
+refuses 'incomplete' afield node add big "${line%??}"
+old=$($there afield node --invite --expires 1); sleep 1.1
+refuses 'expired' afield node add big $old
+test ! -e $homes
+afield node add big $line
+says "cpus=1,memory=1g .* afield@" $there afield trust list
+refuses 'already used' env XDG_CONFIG_HOME=$PWD/other afield node add big $line
+test $(wc -l <$homes) = 1
+"#,
+    );
+}
+
+#[test]
+fn the_listening_address_has_defaults() {
+    check_in(
+        &["unshare", "--net", "--uts"],
+        r#"
+ip link set lo up; echo localhost >/proc/sys/kernel/hostname
+$there afield node --invite >line &
+await grep -q '@localhost:7070,127.0.0.1:7070/' line
+afield node add big $(sed s/localhost:7070/127.0.0.1:1/ line)
+says 127.0.0.1:7070 afield trust list
+$there afield node --listen 7071 >second &
+await grep -q 'listening on 0.0.0.0:7071' second
+"#,
+    );
+}
+
+#[test]
+fn limits_are_changed_by_a_command() {
+    check(
+        r#"
+add; key=$(afield key --fingerprint)
+refuses '--options' $there afield trust admit $key me cpus=1
+refuses 'did you mean 8M or 8G' $there afield trust limit $key memory=8
+refuses 'unknown option' $there afield trust limit $key cpu=none
+says 'has priority=normal,cpus=1,memory=0.5G$' $there afield trust limit $key cpus=1, memory=0.5G
+await says '"memory_bytes": 536870912' afield nodes --json
+says 'has priority=normal,cpus=1$' $there afield trust limit $key memory=none
+says 'has no limits' $there afield trust limit $key none
+$there afield trust revoke $key
+await says '^big +refused' afield nodes
+"#,
+    );
+}
+
+#[test]
+fn mistakes_in_files_end_no_jobs() {
+    check(
+        r#"
+add; key=$(afield key --fingerprint)
+start_job afield run --on big
+echo 'log = "info"' >$config; afield agent reload
+afield run true; grep 'session begins' $AFIELD_RUNTIME_DIR/agent.log
+echo nonsense >>$config; refuses config.toml:2 afield agent reload
+# Each pause exceeds the time after which a removed key would have ended the job.
+echo "cpu=1 $key" >$homes; await grep -q 'authorized_homes:1: unknown option' node.log; sleep 2
+truncate -s 2M $homes; await grep -q 'limit of 1 MiB' node.log; sleep 2
+echo "${key%???}" >$homes; await grep -q 'not a fingerprint' node.log; sleep 2
+await grep -q 'config.toml:2.*keeping the previous' $AFIELD_RUNTIME_DIR/agent.log
+finish_job; rm $config; afield agent stop
+start_job afield run --on big
+$there afield trust revoke $key
+if wait $job; then exit 1; fi
+"#,
+    );
+}
+
+#[test]
+fn a_sharing_node_takes_its_agent_with_it() {
+    check(
+        r#"
+add --share; afield lock --at big x -- true
+says '^agent' afield agent status --runtime-dir r/shared
+kill $node; wait $node
+says 'no agent' afield agent status --runtime-dir r/shared
+add --share; afield lock --at big x -- true
+kill -KILL $node
+await says 'no agent' afield agent status --runtime-dir r/shared
+"#,
+    );
+}
+
+#[test]
+#[ignore = "long run"]
+fn a_slow_node_gets_the_whole_timeout() {
+    check(
+        r#"
+invite; afield node add big - <line
+session=$(cat /proc/$node/task/$node/children); kill -STOP $session
+await says 'no answer within 1 s' afield nodes --timeout 1
+afield nodes --timeout 100 --json >listed & asking=$!
+sleep 11; kill -CONT $session; wait $asking
+grep '"reachable": true' listed
+"#,
+    );
+}
+
+#[test]
+fn jobs_in_other_mount_namespaces_are_covered() {
+    check(
+        r#"
+afield agent start
+start_job unshare --mount afield run
+guest=$(afield ps | awk 'NR == 2 { print $1 }'); test -n "$guest"
+says '^embedded .* 1 sh' afield nodes
+says '1 process afield' afield agent status
+says 'from embedded to home' afield move $guest home
+says 'from home to embedded' afield move $guest embedded
+finish_job
+"#,
+    );
+}
+
+#[test]
+fn locks_are_shared_with_cron() {
+    check_in(
+        &["unshare", "--mount"],
+        r#"
+exec 7<$1/afield
+mount -t tmpfs none /run; mount -t tmpfs none /tmp; cd /tmp
+cat <&7 >afield; chmod +x afield; PATH=/tmp:$PATH; unset AFIELD_RUNTIME_DIR
+login="env XDG_RUNTIME_DIR=/run/user/$UID"
+# First the cron job starts while the user is logged out, then during a login.
+start_job afield lock x --
+mkdir -p /run/user/$UID
+says ^7$ sh -c "$login afield lock -n -E 7 x -- true; echo \$?"
+finish_job; afield agent stop
+start_job $login afield lock x --
+test -S /run/user/$UID/afield/hub.sock
+says ^7$ sh -c 'afield lock -n -E 7 x -- true; echo $?'
+finish_job
+"#,
+    );
+}
+
+#[test]
+fn names_stay_text() {
+    check(
+        r#"
+name=$'a\e[31m\nb'
+start_job afield lock "$name" -- afield name publish "$name" --address "$name" --
+afield mail send "$name" hello
+for listing in locks 'name list' 'mail list'; do says '^a\?\[31m\?b ' afield $listing; done
+says '^a\?\[31m\?b$' afield name find "$name"
+echo "$(afield key --fingerprint) $name" >${config%/*}/authorized_homes
+says ' a\?\[31m$' afield trust list
+finish_job
+"#,
+    );
+}
+
+#[test]
+fn problems_are_explained() {
+    check(
+        r#"
+refuses '/dev/zero: larger than the limit of 1 MiB' afield --config /dev/zero config show
+mkdir -m 700 r r/hub.sock; printf 'stale \377\n' >r/agent.log
+refuses 'did not start: the socket for locks' $there afield run true
+says 'afield node add' afield run --spread true
+afield setup --prefix p >/dev/null
+for key in $(afield config show | sed -n 's/ = .*//p'); do grep -q $key p/share/man/man5/afield-config.5; done
+for section in EXAMPLES KEYS ENVIRONMENT FILES; do grep "^.SH $section" p/share/man/man1/afield-top.1; done
+"#,
+    );
+}

@@ -1,13 +1,17 @@
 //! The `afield agent` command.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_agent::Options as AgentOptions;
 use afield_agent::migration::vacate::KnownNodes;
 use afield_export::files::prefetch::PrefetchBudget;
+use afield_home_sys::thread::lock;
+use afield_proto::agents::{self, Management};
 use afield_proto::client::{self, Stopped};
 use afield_proto::place::Place;
+use afield_proto::reports::Status;
+use afield_text::printable;
 use serde_json::json;
 use tracing::warn;
 
@@ -18,18 +22,22 @@ use crate::failure::Failure;
 
 /// Runs the agent, the per-user daemon at home, until it is stopped or reaches its idle timeout.
 pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
-    become_daemon(settings)?;
-    let first = agent_options(settings, options);
+    let log_filter = become_daemon(settings)?;
+    let nodes = KnownNodes(Arc::new(known_nodes(options)));
+    let first = agent_options(settings, options, nodes.clone());
     let options = options.clone();
     let reload = move || {
         let settings = Settings::load(&options).map_err(|error| error.to_string())?;
-        Ok(agent_options(&settings, &options))
+        log_filter
+            .reload(settings.log_filter()?)
+            .map_err(|error| error.to_string())?;
+        Ok(agent_options(&settings, &options, nodes.clone()))
     };
     afield_agent::serve(first, Box::new(reload))?;
     Ok(0)
 }
 
-fn agent_options(settings: &Settings, options: &Options) -> AgentOptions {
+fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> AgentOptions {
     let mut node_arguments = vec!["node".into()];
     if let Some(file) = &options.config {
         node_arguments.extend(["--config".into(), file.clone().into()]);
@@ -54,7 +62,7 @@ fn agent_options(settings: &Settings, options: &Options) -> AgentOptions {
         access_history: settings.asked.value.clone(),
         state: settings.state.clone(),
         grants: grants(options),
-        nodes: KnownNodes(Arc::new(known_nodes(options))),
+        nodes,
         profiles: settings.profiles(),
         pins: settings.pins(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,
@@ -73,22 +81,31 @@ fn grants(options: &Options) -> afield_agent::Grants {
     }))
 }
 
-/// Returns a closure that lists the known nodes, reloading the configuration on each call.
+/// Returns a closure that lists the known nodes, reloading the configuration on each call. While a file has
+/// a mistake, it returns the last valid list, so that guests can still leave a draining node.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
+    let load = move || places(&mut Settings::load(&options)?, &[]);
+    let last = Mutex::new(load().unwrap_or_default());
     move || {
-        let mut settings = match Settings::load(&options) {
-            Ok(settings) => settings,
-            Err(error) => {
-                warn!("{error}");
-                return Vec::new();
-            }
-        };
-        places(&mut settings, &[]).unwrap_or_else(|failure| {
-            warn!("{}", failure.message);
-            Vec::new()
-        })
+        let mut last = lock(&last);
+        match load() {
+            Ok(nodes) => *last = nodes,
+            Err(failure) => warn!("{failure}"),
+        }
+        last.clone()
     }
+}
+
+/// Makes all running agents read their configuration again.
+pub fn reload(settings: &Settings) -> Result<u8, Failure> {
+    let runtime = settings.runtime();
+    agents::collect(&runtime, |agent| client::manage(agent, Management::Reload))?;
+    output(match agents::all(&runtime).is_empty() {
+        true => "no agent is running\n",
+        false => "configuration reloaded\n",
+    })?;
+    Ok(0)
 }
 
 /// Stops the agent. Also succeeds if none is running.
@@ -112,63 +129,71 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     }
 }
 
-/// Prints the agent's status.
+/// Prints the status of all of the user's agents.
 pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let status = client::status(&settings.runtime())?;
-    let text = match (status, as_json) {
+    let all = agents::collect(&settings.runtime(), client::status)?;
+    let text: String = match (all.split_first(), as_json) {
         (None, false) => "no agent is running\n".to_owned(),
         (None, true) => "null\n".to_owned(),
-        (Some(status), true) => {
-            let nodes: Vec<_> = status
-                .nodes
-                .iter()
-                .map(|node| {
-                    json!({
-                        "name": node.name,
-                        "own_name": node.own_name,
-                        "cpus": node.cpus,
-                        "seconds_without_contact": node.without_contact.map(|span| span.as_secs()),
-                    })
-                })
-                .collect();
-            let status = json!({
-                "pid": status.pid,
-                "version": status.version,
-                "started_ms": status.started_ms,
-                "processes": status.processes,
-                "nodes": nodes,
-            });
+        (Some((first, others)), true) => {
+            let mut status = status_object(first);
+            status["siblings"] = others.iter().map(status_object).collect();
             format!("{status:#}\n")
         }
-        (Some(status), false) => {
-            let mut text = format!(
-                "agent {} (afield {}), up {}, {} afield\n",
-                status.pid,
-                status.version,
-                clock(since(status.started_ms)),
-                match status.processes {
-                    1 => "1 process".to_owned(),
-                    count => format!("{count} processes"),
-                }
-            );
-            for node in status.nodes {
-                let cpus = match node.cpus {
-                    1 => "1 CPU".to_owned(),
-                    count => format!("{count} CPUs"),
-                };
-                let contact = node.without_contact.map_or_else(String::new, |span| {
-                    format!(", no contact for {} s", span.as_secs())
-                });
-                text.push_str(&format!(
-                    "node {}: {}, {cpus}{contact}\n",
-                    node.name, node.own_name
-                ));
-            }
-            text
-        }
+        (Some(_), false) => all.iter().map(status_text).collect(),
     };
     output(&text)?;
     Ok(0)
+}
+
+fn status_object(status: &Status) -> serde_json::Value {
+    let nodes: Vec<_> = status
+        .nodes
+        .iter()
+        .map(|node| {
+            json!({
+                "name": node.name,
+                "own_name": node.own_name,
+                "cpus": node.cpus,
+                "seconds_without_contact": node.without_contact.map(|span| span.as_secs()),
+            })
+        })
+        .collect();
+    json!({
+        "pid": status.pid,
+        "version": status.version,
+        "started_ms": status.started_ms,
+        "processes": status.processes,
+        "nodes": nodes,
+    })
+}
+
+fn status_text(status: &Status) -> String {
+    let mut text = format!(
+        "agent {} (afield {}), up {}, {} afield\n",
+        status.pid,
+        status.version,
+        clock(since(status.started_ms)),
+        match status.processes {
+            1 => "1 process".to_owned(),
+            count => format!("{count} processes"),
+        }
+    );
+    for node in &status.nodes {
+        let cpus = match node.cpus {
+            1 => "1 CPU".to_owned(),
+            count => format!("{count} CPUs"),
+        };
+        let contact = node.without_contact.map_or_else(String::new, |span| {
+            format!(", no contact for {} s", span.as_secs())
+        });
+        text.push_str(&format!(
+            "node {}: {}, {cpus}{contact}\n",
+            printable(&node.name),
+            printable(&node.own_name)
+        ));
+    }
+    text
 }
 
 /// Returns the time elapsed since a Unix timestamp in milliseconds.

@@ -10,6 +10,7 @@ use afield_client::{Error, Hub, Line, LineWriter};
 use afield_dial::nodes::{self, NodeError};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::place::Place;
+use afield_text::printable;
 
 use super::run::agent_arguments;
 use crate::cli::WaitOptions;
@@ -157,7 +158,8 @@ pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<
 /// Connects to the lock and mailbox server in home's daemon, starting the daemon if needed.
 pub fn connect(options: &Options) -> Result<Hub, Failure> {
     let settings = Settings::load(options)?;
-    let runtime = settings.runtime();
+    // All mount namespaces share the locks of the agent in the runtime directory itself.
+    let runtime = settings.runtime().exact();
     match Hub::connect_in(runtime.path()) {
         Err(Error::NoAgent { .. }) => {}
         other => return Ok(other?),
@@ -229,11 +231,7 @@ pub fn code(status: ExitStatus) -> u8 {
 
 /// Returns the value of `key` in a protocol line for display, with control characters replaced by `?`.
 pub fn display_value(line: Line<'_>, key: &str) -> String {
-    let value = line.value(key).unwrap_or_default();
-    value
-        .chars()
-        .map(|char| if char.is_control() { '?' } else { char })
-        .collect()
+    printable(&line.value(key).unwrap_or_default())
 }
 
 /// Formats a left-aligned table, padding each column but the last to its widest cell.
@@ -249,7 +247,7 @@ pub fn table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) -> String
         for (cell, width) in row.iter().zip(&widths) {
             line.push_str(&format!("{cell:<width$} "));
         }
-        text.push_str(line.trim_end());
+        text.push_str(printable(&line).trim_end());
         text.push('\n');
     };
     add(heading);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use afield_proto::client;
 use afield_proto::reports::{Link, Transport};
+use afield_proto::{agents, client};
 use serde_json::json;
 
 use super::output;
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 
 /// Lists the links to nodes.
 pub fn links(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let links = client::links(&settings.runtime())?;
+    let links = agents::collect(&settings.runtime(), client::links)?;
     let text = match as_json {
         true => format!("{:#}\n", links.iter().map(object).collect::<serde_json::Value>()),
         false => table(&links),

@@ -151,7 +151,7 @@ pub fn locks(choice: &Locks, options: &Options) -> Result<u8, Failure> {
         None => None,
     };
     let runtime = Settings::load(options)?.runtime();
-    let processes = afield_proto::client::ps(&runtime)?;
+    let processes = afield_proto::agents::processes(&runtime)?;
     let place = |line: &Line<'_>| {
         let pid = line.number::<u32>("pid").ok().flatten();
         let process = processes.iter().find(|process| Some(process.pid) == pid);

@@ -5,9 +5,10 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::reports::{Process, Progress};
+use afield_proto::runtime::RuntimeDir;
+use afield_proto::{agents, client};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
@@ -30,7 +31,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
         Target::Node(place) | Target::Any(place, _) => Some(place),
     };
     // Processes not started by afield can be moved too, so no agent may be running yet.
-    let runtime = settings.runtime();
+    let runtime = agents::of_pid(&settings.runtime(), choice.pid);
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
     let node = place.as_ref().map(|_| settings.on.value.as_str());
     let pids = match choice.tree || choice.job {
@@ -48,7 +49,7 @@ pub fn to_node(settings: &Settings, options: &Options, choice: &Move) -> Result<
         if index > 0 && runs_on(&client::ps(&runtime)?, pid, node) {
             continue;
         }
-        if let Err(why) = move_one(settings, pid, place.clone(), choice.force) {
+        if let Err(why) = move_one(settings, &runtime, pid, place.clone(), choice.force) {
             failed.push((index, pid, why.message));
         }
     }
@@ -88,7 +89,13 @@ fn runs_on(processes: &[Process], pid: u32, node: Option<&str>) -> bool {
     process.map(|process| process.node.as_str()) == node
 }
 
-fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) -> Result<(), Failure> {
+fn move_one(
+    settings: &Settings,
+    runtime: &RuntimeDir,
+    pid: u32,
+    place: Option<Place>,
+    force: bool,
+) -> Result<(), Failure> {
     let name = &settings.on.value;
     let shows = io::stderr().is_terminal();
     let show = |text: &str| {
@@ -97,7 +104,7 @@ fn move_one(settings: &Settings, pid: u32, place: Option<Place>, force: bool) ->
             let _ = write!(io::stderr(), "\r\x1b[K{text}");
         }
     };
-    let moved = client::move_to(&settings.runtime(), pid, (place, name), force, |progress| {
+    let moved = client::move_to(runtime, pid, (place, name), force, |progress| {
         show(&match progress {
             Progress::Precopy(count) => format!("{pid}: pre-copying {} of memory", bytes(count)),
             Progress::Stopping => format!("{pid}: stopping its threads"),

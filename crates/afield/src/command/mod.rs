@@ -7,14 +7,17 @@ mod checkpoint;
 mod coordination;
 mod explain;
 mod freeze;
+mod invite;
 mod key;
 mod links;
 mod lock;
 mod log;
 mod mail;
+mod manual;
 mod migrate;
 mod name;
 mod node;
+mod node_list;
 mod nodes;
 mod programs;
 mod ps;
@@ -35,8 +38,10 @@ use afield_deputy::run::stand_in;
 use afield_proto::freeze::Freeze;
 use afield_supervisor::{order, returned};
 use clap::Parser;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Registry, reload};
 
 use crate::cli::{AgentCommand, Cli, Command, ConfigCommand, NodeCommand};
 use crate::config::{Options, Settings};
@@ -138,6 +143,9 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
         Command::Top => top::top(&options),
         Command::Nodes(choice) => nodes::nodes(&choice, &options),
         Command::Node(node) => {
+            if let Some(NodeCommand::List(command)) = &node.command {
+                return node_list::execute(command, &options);
+            }
             apparmor::use_exempt_copy();
             options.log = node.log;
             let mut settings = Settings::load(&options)?;
@@ -152,7 +160,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             }
             match (node.embedded_fd, node.listen) {
                 (Some(descriptor), _) => node::embedded(&settings, descriptor),
-                (None, listen) => node::listen(&settings, &listen.unwrap_or_default(), node.share),
+                (None, listen) => node::listen(&settings, listen.as_deref(), &node.invitation, node.share),
             }
         }
         Command::Agent(agent) => match agent.command.unwrap_or(AgentCommand::Run(agent.run)) {
@@ -163,6 +171,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 agent::run(&Settings::load(&options)?, &options)
             }
             AgentCommand::Start => coordination::connect(&options).map(|_| 0),
+            AgentCommand::Reload => agent::reload(&Settings::load(&options)?),
             AgentCommand::Stop { force } => agent::stop(&Settings::load(&options)?, force),
             AgentCommand::Status { json } => agent::status(&Settings::load(&options)?, json),
         },
@@ -247,13 +256,15 @@ fn output(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging.
-fn become_daemon(settings: &Settings) -> Result<(), Failure> {
+/// Performs the setup common to all daemons: ignores `SIGPIPE` and initializes logging. Returns a handle for
+/// replacing the log filter.
+fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry>, Failure> {
     afield_home_sys::signals::ignore_broken_pipes();
     let filter = settings.log_filter().map_err(Failure::internal)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         .with_ansi(false);
-    tracing_subscriber::registry().with(writer).with(filter).init();
-    Ok(())
+    let (filter, handle) = reload::Layer::new(filter);
+    tracing_subscriber::registry().with(filter).with(writer).init();
+    Ok(handle)
 }

@@ -1,6 +1,7 @@
 //! The `afield name` command.
 
 use afield_client::{Service, Wanted};
+use afield_text::printable;
 use serde_json::json;
 
 use super::coordination::{self, Authority, limit, table};
@@ -49,7 +50,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
             let count = if all { found.len() } else { 1 };
             let address = |service: &Service| match service.address.is_empty() {
                 true => format!("{}\n", service.id),
-                false => format!("{}\n", service.address),
+                false => format!("{}\n", printable(&service.address)),
             };
             output(&found.iter().take(count).map(address).collect::<String>())?;
             Ok(0)
@@ -59,7 +60,7 @@ pub fn name(command: NameCommand, options: &Options, nodes: Vec<String>) -> Resu
             let show = |service: &Service, runs| {
                 let state = if runs { "runs" } else { "gone" };
                 let Service { id, pid, address, .. } = service;
-                output(&format!("{state} {id} {pid} {address}\n"))
+                output(&format!("{state} {id} {pid} {}\n", printable(address)))
             };
             for service in hub.watch(&key, None)? {
                 show(&service, true)?;
@@ -83,7 +84,7 @@ fn parse_node_pid(text: &str, options: &Options) -> Result<u32, Failure> {
         .parse()
         .map_err(|_| Failure::internal(format!("{text}: write PID or NODE:PID")))?;
     let Some(node) = node else { return Ok(pid) };
-    let processes = afield_proto::client::ps(&Settings::load(options)?.runtime())?;
+    let processes = afield_proto::agents::processes(&Settings::load(options)?.runtime())?;
     let process = processes.iter().find(|process| process.pid == pid);
     match process.map_or("home", |process| process.node.as_str()) {
         place if place == node => Ok(pid),

@@ -1,7 +1,8 @@
 //! The `afield node` command.
 
-use std::io::{self, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use afield_daemon::admission::AuthorizedHomes;
@@ -9,27 +10,40 @@ use afield_daemon::bridge::{self, Bridge};
 use afield_daemon::drain::{self, PidFile};
 use afield_daemon::{journal, listener, session};
 use afield_link::secure::{Fingerprint, Identity};
+use afield_proto::runtime::RuntimeDir;
 use afield_store::Policy;
 
+use super::invite::{self, AddressMarker};
 use super::{apparmor, become_daemon, output};
+use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::Settings;
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
-/// Runs the node daemon on `address`, serving the homes whose keys are authorized.
-pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Failure> {
-    let address: SocketAddr = address.parse().map_err(|_| {
-        Failure::internal(format!(
-            "`{address}` is not an address to listen on: write ADDR:PORT, for example 127.0.0.1:7070, or \
-             0.0.0.0:7070 for all interfaces"
-        ))
-    })?;
+/// Runs the node daemon on `address`, serving the homes whose keys are authorized. If an invitation is
+/// requested and such a daemon is already running, only prints the invitation.
+pub fn listen(
+    settings: &Settings,
+    address: Option<&str>,
+    invitation: &Invite,
+    shares: bool,
+) -> Result<u8, Failure> {
+    let address = address
+        .map(invite::listen_address)
+        .transpose()
+        .map_err(Failure::internal)?;
+    let runtime = &settings.runtime_dir.value;
+    let is_meant = |running: &_| address.as_ref().is_none_or(|address| address == running);
+    if invitation.invite
+        && let Some(running) = invite::running_nodes(runtime).into_iter().find(is_meant)
+    {
+        return invite::print(settings, running, invitation).map(|()| 0);
+    }
+    let address = address.unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
     let path = settings.authorized_homes();
     // Report errors in the file now instead of when a home connects.
     let homes = AuthorizedHomes::load(&path)?;
-    for mistake in homes.parse_errors() {
-        let _ = writeln!(io::stderr(), "afield: {mistake}");
-    }
+
     let identity = Identity::load_or_make(&settings.key())?;
     let key = identity.fingerprint();
     let count = match homes.homes().count() {
@@ -50,6 +64,13 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         Failure::internal(format!("{directory}: {}", error_text(&error)))
     })?;
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let bound = listener.local_addr().map_err(failed)?;
+    let marker = AddressMarker::create(runtime, bound).map_err(failed)?;
+    let hub = RuntimeDir::at(runtime.join("shared"));
+    let _ownership = shares.then(|| own_hub(&hub)).transpose()?;
+    if invitation.invite {
+        invite::print(settings, bound, invitation)?;
+    }
     let options = listener::Options {
         name: name.clone(),
         identity,
@@ -58,9 +79,12 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         drain_time: Duration::from_secs(settings.scheduling.drain_seconds.value),
         idle: None,
         cache_policy: cache_policy(settings),
-        shared: shares.then(|| settings.runtime_dir.value.join("shared")),
+        shared: shares.then(|| hub.path().to_owned()),
     };
     listener::listen(listener, &options, |bound| {
+        if invitation.invite {
+            return;
+        }
         let shown = match bound.ip().is_unspecified() {
             true => format!("{name}:{}", bound.port()),
             false => bound.to_string(),
@@ -72,7 +96,23 @@ pub fn listen(settings: &Settings, address: &str, shares: bool) -> Result<u8, Fa
         ));
     })
     .map_err(failed)?;
+    drop(marker);
+    if shares && invite::running_nodes(runtime).is_empty() {
+        // The hub would notice by itself, but only after this process has exited.
+        afield_proto::client::stop(&hub, true)?;
+    }
     Ok(0)
+}
+
+/// Takes the lock that ties the agent for shared locks, mail and names to this process: the agent exits when
+/// the lock is released, even by `SIGKILL`.
+fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
+    hub.prepare()?;
+    let path = hub.owners_lock();
+    let opened = File::options().read(true).append(true).create(true).open(&path);
+    opened
+        .and_then(|file| file.lock_shared().map(|()| file))
+        .map_err(|error| Failure::internal(format!("{}: {}", path.display(), error_text(&error))))
 }
 
 /// Makes this machine's node refuse new programs and exit once the running ones have finished.

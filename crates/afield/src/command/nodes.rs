@@ -9,6 +9,7 @@ use afield_link::machine;
 use afield_proto::agents;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
+use afield_text::printable;
 use serde_json::json;
 
 use super::links::{bytes, span};
@@ -150,10 +151,7 @@ fn object(state: &NodeState) -> serde_json::Value {
 /// Formats the commands running on a node with their counts: `cc1 ×3, make`.
 pub fn used_for(state: &NodeState) -> String {
     let shown = |(name, count): &(String, u32)| {
-        let name: String = name
-            .chars()
-            .map(|c| if c.is_control() { '?' } else { c })
-            .collect();
+        let name = printable(name);
         match count {
             1 => name,
             count => format!("{name} ×{count}"),
@@ -243,7 +241,7 @@ fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
             };
         }
         line += &row[N - 1];
-        text += line.trim_end();
+        text += printable(&line).trim_end();
         text.push('\n');
     }
     text

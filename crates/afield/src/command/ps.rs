@@ -2,9 +2,10 @@
 
 use std::io::IsTerminal;
 
-use afield_proto::client;
+use afield_proto::agents;
 use afield_proto::reports::{Process, State};
 use afield_proto::trips::{Cause, Count};
+use afield_text::printable;
 use serde_json::json;
 
 use super::agent::{clock, since};
@@ -15,7 +16,7 @@ use crate::failure::Failure;
 
 /// Lists the processes that run on nodes.
 pub fn ps(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
-    let processes = client::ps(&settings.runtime())?;
+    let processes = agents::processes(&settings.runtime())?;
     let text = if as_json {
         format!(
             "{:#}\n",
@@ -90,23 +91,18 @@ fn table(processes: &[Process], columns: Option<usize>) -> String {
         let full = format!(
             "{f_pid:>pid$} {f_node:<node$} {f_state:<8} {f_trips:>trips$} {f_time:>time$} {f_command}"
         );
-        text.extend(full.chars().take(columns.unwrap_or(usize::MAX)));
+        text.extend(printable(&full).chars().take(columns.unwrap_or(usize::MAX)));
         text.push('\n');
     };
     line(["PID", "NODE", "STATE", "TRIPS", "TIME", "COMMAND"]);
     for process in processes {
-        let command: String = process
-            .command
-            .chars()
-            .map(|c| if c.is_control() { '?' } else { c })
-            .collect();
         line([
             &process.pid.to_string(),
             &process.node,
             state(process.state),
             &self::trips(process).to_string(),
             &clock(since(process.started_ms)),
-            &command,
+            &process.command,
         ]);
     }
     text

@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
+use afield_proto::{agents, client};
 use serde_json::json;
 
 use super::agent::{clock, since};
@@ -22,12 +22,14 @@ pub fn queue(choice: &Queue, settings: &Settings) -> Result<u8, Failure> {
         Some(QueueCommand::Priority { pid, priority }) => (pid, Change::Priority(priority)),
         Some(QueueCommand::Remove { pid }) => (pid, Change::Remove),
     };
-    let Some(queued) = client::queue(&settings.runtime(), pid, change)? else {
+    let queues = agents::collect(&settings.runtime(), |agent| client::queue(agent, pid, change))?;
+    if queues.is_empty() {
         return Err(Failure::internal(format!(
             "process {pid} is not queued (see `afield queue`)"
         )));
-    };
+    }
     if choice.command.is_none() {
+        let queued = queues.concat();
         output(&match choice.json {
             true => format!("{:#}\n", queued.iter().map(object).collect::<serde_json::Value>()),
             false => table(&queued),
@@ -56,11 +58,7 @@ fn table(queued: &[Queued]) -> String {
         } else {
             clock(since(job.since_ms))
         };
-        let command: String = job
-            .command
-            .chars()
-            .map(|c| if c.is_control() { '?' } else { c })
-            .collect();
+        let command = afield_text::printable(&job.command);
         text += &format!(
             "{:>7} {:>4} {place:<4} {waits:>8} {command}\n",
             job.pid, job.priority

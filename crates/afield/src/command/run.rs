@@ -133,7 +133,17 @@ fn spread(
         ..supervised(settings.spread_nodes()?, settings)
     };
     view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
-    match afield_supervisor::run(supervised, || execute(command)) {
+    let lacks_nodes = supervised.nodes.is_empty() && settings.on.value != "home";
+    let start = || {
+        if lacks_nodes {
+            let _ = writeln!(
+                io::stderr(),
+                "afield: --spread has no node, so everything runs here; add one with `afield node add NAME ssh://USER@HOST`"
+            );
+        }
+        execute(command)
+    };
+    match afield_supervisor::run(supervised, start) {
         // The existing supervisor of this process also places the command's children.
         Err(SpreadError::Supervised) => Err(natively(command)),
         Err(error) => Err(Failure::internal(error)),

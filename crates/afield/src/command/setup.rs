@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-use super::output;
+use super::{manual, output};
 use crate::cli::Cli;
 use crate::failure::{Failure, error_text};
 
@@ -90,38 +90,15 @@ fn files(places: &InstallDirs) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
         clap_complete::generate(shell, &mut Cli::command(), "afield", &mut script);
         files.push((places.share.join(path), script));
     }
-    let mut root = Cli::command();
-    root.build();
-    pages(&root, &places.share.join("man/man1"), &mut files).map_err(Failure::internal)?;
+    for (path, page) in manual::pages(Cli::command()).map_err(Failure::internal)? {
+        files.push((places.share.join("man").join(path), page.into_bytes()));
+    }
     let program = std::env::current_exe().map_err(|error| Failure::internal(error_text(&error)))?;
     files.push((
         places.units.join("afield-node.service"),
         unit(&program).into_bytes(),
     ));
     Ok(files)
-}
-
-/// Renders the manual pages of `command` and, recursively, its visible subcommands.
-fn pages(
-    command: &clap::Command,
-    folder: &Path,
-    files: &mut Vec<(PathBuf, Vec<u8>)>,
-) -> Result<(), std::io::Error> {
-    let name = command
-        .get_display_name()
-        .unwrap_or(command.get_name())
-        .to_owned();
-    let mut page = Vec::new();
-    clap_mangen::Man::new(command.clone())
-        .title(name.to_uppercase())
-        .render(&mut page)?;
-    files.push((folder.join(format!("{name}.1")), page));
-    for below in command.get_subcommands() {
-        if !below.is_hide_set() && below.get_name() != "help" {
-            pages(below, folder, files)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns a systemd user unit that runs the node daemon while the user is logged in.

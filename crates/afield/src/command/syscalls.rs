@@ -31,7 +31,7 @@ pub fn syscalls(choice: &Syscalls) -> Result<u8, Failure> {
             })
             .collect::<Result<_, _>>()?
     };
-    let mut text = String::new();
+    let mut text = format!("{:>3} {:<23} CLASS\n", "NR", "CALL");
     for row in rows {
         let class = row.class_text();
         let note = match row.note {

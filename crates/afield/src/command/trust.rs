@@ -9,6 +9,7 @@ use afield_link::secure::Fingerprint;
 use afield_proto::place::is_address;
 use serde_json::json;
 
+use super::coordination::table;
 use super::output;
 use crate::cli::{Trust, TrustCommand};
 use crate::config::Settings;
@@ -35,6 +36,7 @@ pub fn trust(settings: &Settings, choice: Trust) -> Result<u8, Failure> {
             &remark.join(" "),
             &options.unwrap_or_default(),
         ),
+        TrustCommand::Limit { home, options } => limit(settings, &home, &options.join(" ")),
         TrustCommand::Revoke { home } => revoke(settings, &home),
         TrustCommand::List { json } => list(settings, json),
     }
@@ -107,15 +109,34 @@ fn remove(settings: &Settings, name: &str) -> Result<u8, Failure> {
 
 fn admit(settings: &Settings, fingerprint: &str, remark: &str, options: &str) -> Result<u8, Failure> {
     let key: Fingerprint = fingerprint.parse().map_err(Failure::internal)?;
+    if admission::has_limits(remark) {
+        return Err(Failure::internal(format!(
+            "the remark `{}` contains limits, which would have no effect there: put `--options` before them",
+            afield_text::printable(remark)
+        )));
+    }
     let path = settings.authorized_homes();
     if admission::add(&path, options, key, remark)? {
         output(&format!("{key} is admitted\n"))?;
         return Ok(0);
     }
     Err(Failure::internal(format!(
-        "{key} is already listed in {}: edit its line there",
+        "{key} is already listed in {}: `afield trust limit` changes its limits",
         path.display()
     )))
+}
+
+fn limit(settings: &Settings, home: &str, changes: &str) -> Result<u8, Failure> {
+    let entry = admission::change_limits(&settings.authorized_homes(), home, changes)?;
+    let limits = match entry.options.as_str() {
+        "" => "no limits",
+        options => options,
+    };
+    output(&format!(
+        "{} now has {limits}\nIf it has jobs here, the change applies once they have ended.\n",
+        entry.key
+    ))?;
+    Ok(0)
 }
 
 fn revoke(settings: &Settings, home: &str) -> Result<u8, Failure> {
@@ -146,15 +167,37 @@ fn list(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
             .collect();
         format!("{:#}\n", json!({"nodes": nodes, "homes": homes}))
     } else {
-        let mut text = String::new();
-        for node in nodes.all() {
-            text.push_str(&format!("node {} {} {}\n", node.name, node.address, node.key));
+        let node_row = |node: &TrustedNode| {
+            [
+                "node".to_owned(),
+                node.name.clone(),
+                node.address.clone(),
+                node.key.to_string(),
+            ]
+        };
+        let home_row = |home: &admission::Entry| {
+            let limits = if home.options.is_empty() {
+                "-"
+            } else {
+                &home.options
+            };
+            [
+                "home".to_owned(),
+                limits.to_owned(),
+                home.key.to_string(),
+                home.remark.clone(),
+            ]
+        };
+        let node_rows: Vec<_> = nodes.all().iter().map(node_row).collect();
+        let home_rows: Vec<_> = homes.homes().map(home_row).collect();
+        let mut tables = Vec::new();
+        if !node_rows.is_empty() || home_rows.is_empty() {
+            tables.push(table(["KIND", "NAME", "ADDRESS", "KEY"], &node_rows));
         }
-        for home in homes.homes() {
-            let words = [home.options.as_str(), &home.key.to_string(), &home.remark];
-            let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
-            text.push_str(&format!("home {}\n", words.join(" ")));
+        if !home_rows.is_empty() {
+            tables.push(table(["KIND", "LIMITS", "KEY", "REMARK"], &home_rows));
         }
+        let mut text = tables.join("\n");
         for mistake in homes.parse_errors() {
             text.push_str(&format!("unusable {mistake}\n"));
         }

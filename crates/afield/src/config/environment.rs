@@ -73,7 +73,7 @@ pub(super) fn names(
 
 pub(super) fn boolean(environment: Environment<'_>, name: &'static str) -> Result<Option<bool>, ConfigError> {
     text(environment, name)?
-        .map(|text| match text.as_str() {
+        .map(|text| match text.to_ascii_lowercase().as_str() {
             "1" | "true" | "yes" | "on" => Ok(true),
             "0" | "false" | "no" | "off" => Ok(false),
             other => Err(ConfigError::Value {
@@ -93,6 +93,13 @@ pub(super) fn number(environment: Environment<'_>, name: &'static str) -> Result
             })
         })
         .transpose()
+}
+
+pub(super) fn size(environment: Environment<'_>, name: &'static str) -> Result<Option<u64>, ConfigError> {
+    text(environment, name)?
+        .map(|text| afield_text::size::parse(&text, super::spelling::BARE_SIZE_MIN))
+        .transpose()
+        .map_err(|message| ConfigError::Value { name, message })
 }
 
 /// Validates the time that a session waits for a reconnection, if an environment variable set it. Values from

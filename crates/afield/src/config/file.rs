@@ -12,13 +12,13 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::access::{IDLE_SECONDS, NodeAccess};
 use super::views::{ConfiguredPath, Layers, NodeRights};
-use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source};
+use super::{ConfigError, GRACE_SECONDS_MAX, READERS_MAX, RESERVED_NAMES, Setting, Source, spelling};
 
 /// Maximum number of node instances that one launch command may provide.
 const COUNT_MAX: u64 = 4096;
 
 /// An optional value with its position in the file.
-type Entry<T> = Option<Spanned<T>>;
+pub(super) type Entry<T> = Option<Spanned<T>>;
 
 /// The top level of the file.
 #[derive(Debug, Default, Deserialize)]
@@ -68,6 +68,7 @@ pub struct Link {
 pub struct Files {
     pub cache: Entry<bool>,
     pub ahead_answers_max: Entry<u64>,
+    #[serde(deserialize_with = "spelling::size")]
     pub ahead_bytes_max: Entry<u64>,
     pub asked: Entry<PathBuf>,
 }
@@ -76,6 +77,7 @@ pub struct Files {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Contents {
+    #[serde(deserialize_with = "spelling::size")]
     pub bytes_max: Entry<u64>,
     pub directory: Entry<PathBuf>,
 }
@@ -97,14 +99,14 @@ struct Node {
 }
 
 /// The position of a wrong key or value, and what is wrong with it.
-type Invalid = (Range<usize>, String);
+pub(super) type Invalid = (Range<usize>, String);
 
 /// Parses the configuration in `text`. `path` is used only in error messages.
 pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
     let located = |(span, message): Invalid| ConfigError::File {
         path: path.to_owned(),
         line: line_of(text, span.start),
-        message,
+        message: afield_text::printable(&message),
     };
     let invalid = |error: toml::de::Error| {
         (
@@ -112,7 +114,8 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
             error.message().trim_end().replace('\n', ", "),
         )
     };
-    let table = DeTable::parse(text).map_err(invalid).map_err(located)?;
+    let mut table = DeTable::parse(text).map_err(invalid).map_err(located)?;
+    spelling::fold_case(table.get_mut(), false).map_err(located)?;
     let file = File::deserialize(Deserializer::from(table.clone())).map_err(invalid);
     file.and_then(|file| file.validate(text))
         .map_err(|(span, message)| {
@@ -219,6 +222,9 @@ impl Node {
         let invalid = |message: &str| Err((name.span(), message.to_owned()));
         if RESERVED_NAMES.contains(&name.get_ref().as_str()) {
             return invalid("this name is reserved");
+        }
+        if name.get_ref().contains(char::is_control) {
+            return invalid("this name contains a control character");
         }
         if name.get_ref().is_empty() || name.get_ref().contains(':') {
             return invalid("this name would be parsed as an address");
@@ -336,6 +342,11 @@ mod tests {
                 "link = { grace_seconds = 0 }",
                 "1: `link.grace_seconds`: 0 is not",
             ),
+            (
+                "[Contents]\nBYTES_MAX = 8",
+                "2: `contents.bytes_max`: 8 without a unit",
+            ),
+            ("ON = 'a'\non = 'b'", "2: `on` is given twice"),
             ("stay = 'ld'", "1: `stay`: invalid type"),
             ("stay = ['ld',\n3]", "2: `stay`: invalid type"),
             ("[node.a]", "1: `node.a`: set exactly one"),

@@ -4,10 +4,12 @@
 //! Every value records its source, for `afield config show`.
 
 pub mod access;
+pub mod edit;
 mod environment;
 mod file;
 mod log_aliases;
 mod scheduling;
+mod spelling;
 pub mod views;
 
 use std::collections::BTreeMap;
@@ -25,7 +27,7 @@ use tracing_subscriber::filter::Targets;
 
 use access::NodeAccess;
 use environment::{
-    boolean, choose, default_path, folder, folder_in, grace, log, names, number, readers, text,
+    boolean, choose, default_path, folder, folder_in, grace, log, names, number, readers, size, text,
 };
 use file::with_line;
 
@@ -111,7 +113,7 @@ pub enum ConfigError {
         /// The node's address, as `HOST:PORT`.
         address: String,
     },
-    /// The trusted nodes file cannot be loaded.
+    /// The trusted nodes cannot be loaded, or the configuration file cannot be edited.
     #[error(transparent)]
     Trust(#[from] FileError),
 }
@@ -247,8 +249,8 @@ impl Settings {
             (None, Some(path)) => (PathBuf::from(path), true),
             (None, None) => (default_path(environment), false),
         };
-        let source = match std::fs::read_to_string(&path) {
-            Ok(text) => Some(text),
+        let source = match std::fs::File::open(&path).and_then(afield_text::file::read) {
+            Ok(bytes) => Some(spelling::quote_sizes(&afield_text::file::decode(&bytes))),
             // Treat ENOTDIR like a missing file.
             Err(error)
                 if !asked_for
@@ -363,7 +365,7 @@ impl Settings {
                 ("", None),
                 (
                     "AFIELD_FILES_AHEAD_BYTES_MAX",
-                    number(environment, "AFIELD_FILES_AHEAD_BYTES_MAX")?,
+                    size(environment, "AFIELD_FILES_AHEAD_BYTES_MAX")?,
                 ),
                 with_line(&source, file.files.ahead_bytes_max),
                 AHEAD_BYTES_MAX_DEFAULT,
@@ -381,7 +383,7 @@ impl Settings {
                 ("", None),
                 (
                     "AFIELD_CONTENTS_BYTES_MAX",
-                    number(environment, "AFIELD_CONTENTS_BYTES_MAX")?,
+                    size(environment, "AFIELD_CONTENTS_BYTES_MAX")?,
                 ),
                 with_line(&source, file.contents.bytes_max),
                 CONTENTS_BYTES,

@@ -1,0 +1,50 @@
+//! Command-line definitions for inviting homes, and for adding and removing nodes.
+
+use clap::{Args, Subcommand};
+
+/// The port on which a node listens unless `--listen` names another.
+pub const DEFAULT_PORT: u16 = 7070;
+
+// The options of `afield node` that create an invitation.
+#[derive(Debug, Args)]
+pub struct Invite {
+    /// Print a one-time invitation for `afield node add`
+    #[arg(long)]
+    pub invite: bool,
+    /// Limits of the invited home, such as cpus=4,memory=8G
+    #[arg(long, value_name = "OPTIONS", requires = "invite")]
+    pub options: Option<String>,
+    /// Lifetime of the invitation
+    #[arg(long, value_name = "SECONDS", requires = "invite", default_value_t = 600)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub expires: u64,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum NodeListCommand {
+    /// At home: test a node and save it under a name
+    Add(NodeAdd),
+    /// At home: forget a node
+    Remove {
+        /// Node name
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct NodeAdd {
+    /// Name for `run --on NAME`
+    pub name: String,
+    /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
+    #[arg(required_unless_present = "command", conflicts_with = "command")]
+    pub address: Option<String>,
+    /// Number of nodes that COMMAND can provide [default: 1]
+    #[arg(long, value_name = "N", conflicts_with = "address")]
+    pub count: Option<u32>,
+    /// Idle time after which COMMAND is stopped [default: 60]
+    #[arg(long, value_name = "N", conflicts_with = "address")]
+    pub idle_seconds: Option<u32>,
+    /// Command that starts a shell on the node, such as `srun --unbuffered sh`
+    #[arg(last = true)]
+    pub command: Vec<String>,
+}

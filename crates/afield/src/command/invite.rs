@@ -1,0 +1,120 @@
+//! The address on which a node listens, and the invitations that tell it to a home.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use afield_daemon::admission::{self, invitations};
+use afield_link::invitation::{Invitation, Secret};
+use afield_link::secure::Identity;
+
+use super::output;
+use crate::cli::nodes::{DEFAULT_PORT, Invite};
+use crate::config::Settings;
+use crate::failure::Failure;
+
+/// Prefix of the files in the runtime directory that name the addresses of running node daemons.
+const MARKER_PREFIX: &str = "listening-";
+
+/// Maximum number of IP addresses in an invitation. Home may wait five seconds for each.
+const ADDRESSES_MAX: usize = 4;
+
+/// Parses the value of `--listen`, in which either the address or the port may be omitted.
+pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
+    if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse::<u16>() {
+        return Ok((Ipv4Addr::UNSPECIFIED, port).into());
+    }
+    if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok((address, DEFAULT_PORT).into());
+    }
+    text.parse().map_err(|_| format!("`{text}` is not an address to listen on: write PORT for all interfaces, or a numeric ADDR:PORT such as 127.0.0.1:{DEFAULT_PORT}"))
+}
+
+/// A file that stays locked while a node daemon listens on the address in its name.
+pub struct AddressMarker {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl AddressMarker {
+    pub fn create(runtime: &Path, address: SocketAddr) -> io::Result<Self> {
+        let path = runtime.join(format!("{MARKER_PREFIX}{address}"));
+        let file = File::options().read(true).append(true).create(true).open(&path)?;
+        file.lock_shared()?;
+        Ok(Self { path, _lock: file })
+    }
+}
+
+impl Drop for AddressMarker {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// Returns the addresses of the node daemons that run with this runtime directory.
+pub fn running_nodes(runtime: &Path) -> Vec<SocketAddr> {
+    let address = |entry: fs::DirEntry| {
+        let address: SocketAddr = entry
+            .file_name()
+            .to_str()?
+            .strip_prefix(MARKER_PREFIX)?
+            .parse()
+            .ok()?;
+        let locked = File::open(entry.path()).ok()?.try_lock();
+        matches!(locked, Err(TryLockError::WouldBlock)).then_some(address)
+    };
+    fs::read_dir(runtime)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(address)
+        .collect()
+}
+
+/// Issues an invitation to the node that listens on `bound`. It is the only line on standard output.
+pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<(), Failure> {
+    let options = choice.options.as_deref().unwrap_or_default();
+    admission::limits_of(options).map_err(|why| Failure::internal(format!("--options: {why}")))?;
+    let invitation = Invitation {
+        addresses: addresses(bound),
+        key: Identity::load_or_make(&settings.key())?.fingerprint(),
+        secret: Secret::random().map_err(Failure::internal)?,
+    };
+    let lifetime = Duration::from_secs(choice.expires);
+    invitations::issue(&settings.authorized_homes(), invitation.secret, options, lifetime)?;
+    let time = match choice.expires {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds => format!("{} minutes", seconds / 60),
+    };
+    let _ = writeln!(
+        io::stderr(),
+        "listening on {bound}\nAt home, run `afield node add NAME LINE` with this line. It works once, within {time}:"
+    );
+    output(&format!("{invitation}\n"))
+}
+
+/// Returns the addresses that a home should try. The host name comes first because it survives a change of
+/// address, but many networks cannot resolve it.
+fn addresses(bound: SocketAddr) -> Vec<String> {
+    if !bound.ip().is_unspecified() {
+        return vec![bound.to_string()];
+    }
+    let routes = fs::read_to_string("/proc/self/net/fib_trie").unwrap_or_default();
+    let mut own: Vec<Ipv4Addr> = routes
+        .lines()
+        .zip(routes.lines().skip(1))
+        .filter(|(_, kind)| kind.trim() == "/32 host LOCAL")
+        .filter_map(|(leaf, _)| leaf.rsplit(' ').next()?.parse().ok())
+        .collect();
+    if own.iter().any(|address| !address.is_loopback()) {
+        own.retain(|address| !address.is_loopback());
+    }
+    // Container bridges usually have addresses in 172.16.0.0/12.
+    own.sort_by_key(|address| (address.is_private() && address.octets()[0] == 172, *address));
+    own.dedup();
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hosts = std::iter::once(name).chain(own.iter().take(ADDRESSES_MAX).map(Ipv4Addr::to_string));
+    hosts.map(|host| format!("{host}:{}", bound.port())).collect()
+}

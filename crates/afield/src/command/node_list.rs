@@ -1,0 +1,215 @@
+//! `afield node add` and `afield node remove`: edit the list of nodes that this home uses.
+
+use std::io;
+use std::process::{Command, Stdio};
+
+use afield_dial::trust::{self, TrustedNode, TrustedNodes};
+use afield_home_sys::signals;
+use afield_link::invitation::{self, Invitation};
+use afield_link::secure::Identity;
+use afield_proto::agents::{self, Management};
+use afield_proto::client;
+use afield_proto::place::{is_address, is_ssh};
+use afield_proto::text::strip_os_error_codes;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use super::{nodes, output};
+use crate::cli::Nodes;
+use crate::cli::nodes::{NodeAdd, NodeListCommand};
+use crate::config::{Options, Settings, Source, edit};
+use crate::failure::{Failure, error_text};
+
+/// Time that a node gets to report its CPUs and memory after it has passed the test.
+const REPORT_SECONDS_MAX: u32 = 30;
+
+pub fn execute(command: &NodeListCommand, options: &Options) -> Result<u8, Failure> {
+    match command {
+        NodeListCommand::Add(choice) => add(choice, options),
+        NodeListCommand::Remove { name } => remove(name, options),
+    }
+}
+
+fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
+    let settings = Settings::load(options)?;
+    let (name, file) = (&choice.name, &settings.file.0);
+    trust::check_name(name).map_err(Failure::internal)?;
+    let invitation = invitation_in(choice)?;
+    let trusted = TrustedNodes::load(&settings.trusted_nodes())?;
+    // A node that has revoked this home may invite it again.
+    let is_other = |node: &TrustedNode| invitation.as_ref().is_none_or(|new| new.key != node.key);
+    if settings.nodes.contains_key(name) || trusted.named(name).is_some_and(is_other) {
+        return Err(Failure::internal(format!(
+            "node `{name}` already exists: choose another name, or run `afield node remove {name}` first"
+        )));
+    }
+    // The test job reads the configuration, so the node is saved first and removed again if it fails.
+    let saved_in = match &invitation {
+        Some(invitation) => {
+            accept(invitation, name, &settings)?;
+            trusted.path()
+        }
+        None => {
+            edit::add_node(file, name, &keys(choice))?;
+            file.as_path()
+        }
+    };
+    let first = match choice.count {
+        Some(2..) => format!("{name}.1"),
+        _ => name.clone(),
+    };
+    if let Err(error) = run_test_job(&first, options) {
+        let why = error_text(&error);
+        if invitation.is_some() {
+            return Err(Failure::internal(format!(
+                "node `{name}` was added, but {why}; it needs no new invitation once that is fixed"
+            )));
+        }
+        edit::remove_node(file, name, false)?;
+        return Err(Failure::internal(format!("node `{name}` was not added: {why}")));
+    }
+    output(&format!("added node {name} to {}\n\n", saved_in.display()))?;
+    let query = Nodes {
+        nodes: vec![first],
+        cpus: false,
+        json: false,
+        timeout: Some(REPORT_SECONDS_MAX),
+    };
+    nodes::nodes(&query, options)?;
+    output(&format!(
+        "\nUse it with `afield run --on {name} COMMAND` or `afield run --spread COMMAND`.\n"
+    ))?;
+    Ok(0)
+}
+
+/// Validates the address on the command line, and parses it if it is an invitation.
+fn invitation_in(choice: &NodeAdd) -> Result<Option<Invitation>, Failure> {
+    let line = match choice.address.as_deref() {
+        None => return Ok(None),
+        Some(url) if is_ssh(url) => return Ok(None),
+        Some("-") => io::stdin()
+            .lines()
+            .next()
+            .and_then(Result::ok)
+            .unwrap_or_default(),
+        Some(line) => line.to_owned(),
+    };
+    if line.trim_start().starts_with(invitation::SCHEME) {
+        return line.parse::<Invitation>().map(Some).map_err(Failure::internal);
+    }
+    let remedy = match !is_address(&line) && is_ssh(&format!("ssh://{line}")) {
+        true => format!("for a login by ssh write ssh://{line}"),
+        false => "give ssh://[USER@]HOST[:PORT], the line that `afield node --invite` prints on the node, or `-- COMMAND`".to_owned(),
+    };
+    Err(Failure::internal(format!(
+        "cannot add `{}`: {remedy}",
+        afield_text::printable(&line)
+    )))
+}
+
+/// Returns the keys and TOML values of a new node's table in the configuration file.
+fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
+    let mut keys = vec![match &choice.address {
+        Some(address) => ("address", toml::Value::from(address.as_str()).to_string()),
+        None => ("command", toml::Value::from(choice.command.clone()).to_string()),
+    }];
+    keys.extend(choice.count.map(|count| ("count", count.to_string())));
+    keys.extend(
+        choice
+            .idle_seconds
+            .map(|seconds| ("idle_seconds", seconds.to_string())),
+    );
+    keys
+}
+
+/// Redeems an invitation and trusts the node that issued it.
+fn accept(invitation: &Invitation, name: &str, settings: &Settings) -> Result<(), Failure> {
+    let identity = Identity::load_or_make(&settings.key())?;
+    let user = std::env::var("LOGNAME").or_else(|_| std::env::var("USER"));
+    let user = user.map_or_else(|_| String::new(), |user| user + "@");
+    let remark = format!("{user}{}", rustix::system::uname().nodename().to_string_lossy());
+    let address = afield_dial::nodes::redeem(invitation, name, &identity, &remark)
+        .map_err(|error| Failure::internal(strip_os_error_codes(&error.to_string())))?;
+    let node = TrustedNode {
+        name: name.to_owned(),
+        address,
+        key: invitation.key,
+    };
+    trust::add(&settings.trusted_nodes(), &node)?;
+    Ok(())
+}
+
+/// Runs an empty job on a node. It shows ssh's prompts, a batch system's messages and its own errors as any
+/// job does. A termination signal makes the test fail instead of ending this process.
+fn run_test_job(node: &str, options: &Options) -> io::Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    for (option, path) in [
+        ("--config", &options.config),
+        ("--runtime-dir", &options.runtime_dir),
+    ] {
+        if let Some(path) = path {
+            command.arg(option).arg(path);
+        }
+    }
+    command.args(["run", "--stay", "--on", node, "--", "/bin/sh", "-c", ":"]);
+    let mut job = command.env("AFIELD_SPREAD", "0").stdin(Stdio::null()).spawn()?;
+    let ending = signals::only(libc::SIGINT) | signals::only(libc::SIGTERM) | signals::only(libc::SIGHUP);
+    let mask = signals::set_blocked(signals::blocked() | ending);
+    let (signalled, exited) = (
+        signals::descriptor(ending)?,
+        pidfd_open(Pid::from_child(&job), PidfdFlags::empty())?,
+    );
+    let mut polls = [
+        PollFd::new(&signalled, PollFlags::IN),
+        PollFd::new(&exited, PollFlags::IN),
+    ];
+    rustix::io::retry_on_intr(|| poll(&mut polls, None))?;
+    if !polls[0].revents().is_empty() {
+        job.kill()?;
+        job.wait()?;
+        return Err(io::Error::other("the test was interrupted"));
+    }
+    if !job.wait()?.success() {
+        return Err(io::Error::other("a test job failed on it"));
+    }
+    signals::set_blocked(mask);
+    Ok(())
+}
+
+fn remove(name: &str, options: &Options) -> Result<u8, Failure> {
+    let mut settings = Settings::load(options)?;
+    let is_trusted = TrustedNodes::load(&settings.trusted_nodes())?
+        .named(name)
+        .is_some();
+    if !is_trusted && !settings.nodes.contains_key(name) {
+        return Err(Failure::internal(format!(
+            "no saved node is named `{name}` (see `afield nodes`)"
+        )));
+    }
+    let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
+    // A configured node without a trusted key has no session.
+    let places = nodes::places(&mut settings, &[name.to_owned()]).unwrap_or_default();
+    if settings.file.0.is_file() && edit::remove_node(&settings.file.0, name, true)? {
+        output(&format!(
+            "removed node {name} from {}\n",
+            settings.file.0.display()
+        ))?;
+    }
+    if is_trusted && trust::remove(&settings.trusted_nodes(), name)? {
+        output(&format!(
+            "removed node {name} from {}\n",
+            settings.trusted_nodes().display()
+        ))?;
+    }
+    if was_default {
+        output("jobs without `--on` now run on the embedded node\n")?;
+    }
+    let places: Vec<_> = places.into_iter().map(|(place, _)| place).collect();
+    let in_use = agents::collect(&settings.runtime(), |agent| {
+        client::manage(agent, Management::Disconnect(places.clone()))
+    })?;
+    if in_use.iter().any(|(place, _)| places.contains(place)) {
+        output("its running jobs continue (see `afield ps`)\n")?;
+    }
+    Ok(0)
+}

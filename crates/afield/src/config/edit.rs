@@ -1,0 +1,138 @@
+//! Adds and removes `[node.NAME]` tables in the configuration file. All other lines keep their bytes.
+
+use std::ops::Range;
+use std::path::Path;
+
+use afield_link::secure::files::{self, FileError, OthersAccess};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::spelling::{fold_case, quote_sizes};
+use super::{ConfigError, file};
+
+/// Appends a table for the node `name`. The values of `keys` are in TOML syntax.
+pub fn add_node(path: &Path, name: &str, keys: &[(&str, String)]) -> Result<(), ConfigError> {
+    files::change_with(path, OthersAccess::Anything, |text| {
+        Ok((with_node(path, text, name, keys)?, ()))
+    })
+}
+
+/// Removes the table of the node `name` and, if `with_default` is set, an `on` key that selects it. Returns
+/// whether the file has changed.
+pub fn remove_node(path: &Path, name: &str, with_default: bool) -> Result<bool, ConfigError> {
+    files::change_with(path, OthersAccess::Anything, |text| {
+        let new = without_node(path, text, name, with_default)?;
+        let found = new != text;
+        Ok((new, found))
+    })
+}
+
+fn with_node(path: &Path, text: &str, name: &str, keys: &[(&str, String)]) -> Result<String, ConfigError> {
+    let separator = match text.chars().last() {
+        None => "",
+        Some('\n') => "\n",
+        Some(_) => "\n\n",
+    };
+    let mut new = format!("{text}{separator}[node.{}]\n", file::key_text(name));
+    new.extend(keys.iter().map(|(key, value)| format!("{key} = {value}\n")));
+    match file::parse(path, &quote_sizes(&new)) {
+        Err(ConfigError::File { message, .. }) => {
+            Err(refusal(path, format!("cannot add node `{name}`: {message}")))
+        }
+        parsed => parsed.map(|_| new),
+    }
+}
+
+fn without_node(path: &Path, text: &str, name: &str, with_default: bool) -> Result<String, ConfigError> {
+    let by_hand = || {
+        refusal(
+            path,
+            format!("node `{name}` shares a line with other settings: remove it with an editor"),
+        )
+    };
+    let source = quote_sizes(text);
+    let mut expected = file::parse(path, &source)?.nodes;
+    expected.remove(name);
+    let mut root = DeTable::parse(&source).map_err(|_| by_hand())?.into_inner();
+    fold_case(&mut root, false).map_err(|_| by_hand())?;
+    let mut spans = Vec::new();
+    if let Some(node) = root
+        .get("node")
+        .and_then(|nodes| nodes.get_ref().as_table()?.get(name))
+    {
+        collect_spans(node, &mut spans);
+    }
+    let default = root
+        .get("on")
+        .filter(|on| with_default && on.get_ref().as_str() == Some(name));
+    spans.extend(default.map(Spanned::span));
+    let mut kept: Vec<&str> = Vec::new();
+    let mut start = 0;
+    for (line, parsed) in text.split_inclusive('\n').zip(source.split_inclusive('\n')) {
+        let end = start + parsed.len();
+        if !spans.iter().any(|span| span.start < end && start < span.end) {
+            kept.push(line);
+        } else if line.starts_with('[') {
+            kept.pop_if(|separator| *separator == "\n");
+        }
+        start = end;
+    }
+    let new = kept.concat();
+    match file::parse(path, &quote_sizes(&new)) {
+        Ok(file) if file.nodes.keys().eq(expected.keys()) => Ok(new),
+        _ => Err(by_hand()),
+    }
+}
+
+fn collect_spans(value: &Spanned<DeValue<'_>>, spans: &mut Vec<Range<usize>>) {
+    spans.push(value.span());
+    for (_, inner) in value.get_ref().as_table().into_iter().flatten() {
+        collect_spans(inner, spans);
+    }
+}
+
+fn refusal(path: &Path, why: String) -> ConfigError {
+    FileError::Content {
+        path: path.to_owned(),
+        why,
+    }
+    .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILES: [&str; 3] = [
+        "",
+        "ON = 'a' # default\n[Contents]\nBytes_Max = 1.5g # disk\n\n[Node.a]\ncommand = [\n 'sh',\n]\n# the end\n",
+        "node.a.address = 'a:1'\nnode.b = { address = 'b:1' }\n\n",
+    ];
+
+    #[test]
+    fn removing_a_node_undoes_adding_it_to_any_file() {
+        let (path, keys) = (Path::new("c"), [("address", "'ssh://x'".to_owned())]);
+        assert!(
+            FILES
+                .iter()
+                .all(|text| with_node(path, text, "New.1", &keys).is_ok())
+        );
+        afield_fuzz::run(&FILES.map(|text| text.as_bytes().to_vec()), |_, bytes| {
+            let text = afield_text::file::decode(bytes) + "\n";
+            if let Ok(added) = with_node(path, &text, "New.1", &keys) {
+                assert_eq!(without_node(path, &added, "New.1", true).unwrap(), text);
+            }
+        });
+    }
+
+    #[test]
+    fn handwritten_nodes_are_removed() {
+        let without = |text| without_node(Path::new("c"), text, "a", true);
+        assert_eq!(
+            without(FILES[1]).unwrap(),
+            "[Contents]\nBytes_Max = 1.5g # disk\n# the end\n"
+        );
+        assert_eq!(without(FILES[2]).unwrap(), "node.b = { address = 'b:1' }\n\n");
+        assert!(without("node = { a.address = 'a:1', b.address = 'b:1' }").is_err());
+    }
+}

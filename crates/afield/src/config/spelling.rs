@@ -1,0 +1,71 @@
+//! What the configuration file accepts beyond strict TOML: keys in any letter case, and sizes with units.
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::file::{Entry, Invalid};
+
+/// Tables whose keys are names that the user has chosen, and therefore keep their case.
+const TABLES_OF_NAMES: [&str; 1] = ["node"];
+
+/// The smallest positive size that is accepted without a unit.
+pub const BARE_SIZE_MIN: u64 = 1024;
+
+/// Converts the keys of `table` and of the tables below it to lower case. `holds_names` exempts the keys of
+/// `table` itself.
+pub fn fold_case(table: &mut DeTable<'_>, holds_names: bool) -> Result<(), Invalid> {
+    for (mut key, mut value) in std::mem::take(table) {
+        if !holds_names {
+            key.get_mut().to_mut().make_ascii_lowercase();
+        }
+        if let DeValue::Table(inner) = value.get_mut() {
+            fold_case(inner, !holds_names && TABLES_OF_NAMES.contains(&&**key.get_ref()))?;
+        }
+        insert(table, key, value)?;
+    }
+    Ok(())
+}
+
+/// Inserts a value, merging tables such as `[Node.a]` and `[node.b]`.
+fn insert<'a>(
+    table: &mut DeTable<'a>,
+    key: Spanned<std::borrow::Cow<'a, str>>,
+    value: Spanned<DeValue<'a>>,
+) -> Result<(), Invalid> {
+    let Some(present) = table.get_mut(&key) else {
+        table.insert(key, value);
+        return Ok(());
+    };
+    match (present.get_mut(), value.into_inner()) {
+        (DeValue::Table(present), DeValue::Table(more)) => more
+            .into_iter()
+            .try_for_each(|(key, value)| insert(present, key, value)),
+        _ => Err((key.span(), format!("`{}` is given twice", key.get_ref()))),
+    }
+}
+
+/// Adds the quotes that TOML requires to lines such as `bytes_max = 8GB`. Line numbers do not change.
+pub fn quote_sizes(text: &str) -> String {
+    let quoted = |line: &str| {
+        let (key, value) = line.split('#').next()?.split_once('=')?;
+        let value = value.trim();
+        let is_size = key.trim_end().to_ascii_lowercase().ends_with("bytes_max")
+            && value.ends_with(char::is_alphabetic)
+            && afield_text::size::parse(value, 0).is_ok();
+        is_size.then(|| format!("{key}= \"{value}\"\n"))
+    };
+    text.split_inclusive('\n')
+        .map(|line| quoted(line).unwrap_or_else(|| line.to_owned()))
+        .collect()
+}
+
+/// Deserializes a number of bytes, or a string with a unit.
+pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entry<u64>, D::Error> {
+    let written = Spanned::<toml::Value>::deserialize(deserializer)?;
+    let value = written.get_ref();
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let bytes = afield_text::size::parse(&text, BARE_SIZE_MIN).map_err(D::Error::custom)?;
+    Ok(Some(Spanned::new(written.span(), bytes)))
+}
