@@ -101,7 +101,7 @@ pub fn share_temporary<'a>(
     mut nodes: impl Iterator<Item = &'a Place>,
 ) -> Result<(), Failure> {
     if nodes.any(|place| settings.grant(place).is_some()) {
-        let directory = temporary_directory().map_err(|error| {
+        let directory = temporary_directory(settings.runtime().path()).map_err(|error| {
             Failure::internal(format!(
                 "temporary directory for restricted nodes: {}; set TMPDIR",
                 error_text(&error)

@@ -340,6 +340,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         session.writer.finish();
     }
     agent.save_access_history();
+    agent.views.remove_directories();
     // Kill the children only now: the final messages to remote nodes may travel over ssh.
     nodes.values_mut().for_each(end_node);
     agent

@@ -346,7 +346,8 @@ impl Agent {
         // A nested `afield run`: the caller is already a guest.
         let of_guest = |session: &Arc<Session>| {
             let deputy = session.deputy(pid);
-            !session.is_over() && deputy.is_some_and(|deputy| lock(&deputy.status).started)
+            !session.is_over() && // A confined guest cannot connect, so this is a deputy that tries again. It must not execute the program.
+!session.confinement.view().confines() && deputy.is_some_and(|deputy| lock(&deputy.status).started)
         };
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             let layers = |view: &View| View {

@@ -3,8 +3,9 @@
 //! A process has the view of its session. Restrictions accumulate: a process that has been on a restricted node may
 //! contain that node's code, so it keeps the node's grant wherever it moves.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -44,6 +45,8 @@ pub(crate) struct Views {
     /// The last grant read for each node. It applies to requests without a client, and while a configuration is invalid.
     grants: Mutex<HashMap<Place, Grant>>,
     pub(crate) temporary: Arc<TemporaryNames>,
+    /// The directories that jobs on restricted nodes have used as `TMPDIR`.
+    directories: Mutex<HashSet<PathBuf>>,
 }
 
 #[derive(Default)]
@@ -54,6 +57,13 @@ struct InUse {
 }
 
 impl Views {
+    /// Removes the temporary directories of jobs on restricted nodes, unless the jobs left files in them.
+    pub(crate) fn remove_directories(&self) {
+        for directory in lock(&self.directories).drain() {
+            let _ = std::fs::remove_dir(directory);
+        }
+    }
+
     /// Returns the index, among one node's sessions, of the session for a view and one of its sandboxes.
     pub(crate) fn session_index(&self, view: &View, sandbox: u32) -> u32 {
         let sandbox = sandbox.min(SANDBOXES_MAX - 1);
@@ -101,7 +111,9 @@ impl Agent {
     ) -> View {
         let mut view = view.clone();
         if let Some(grant) = self.grant(place, environment) {
-            grant.restrict(&mut view, origin().as_ref());
+            let origin = origin();
+            lock(&self.views.directories).extend(origin.as_ref().and_then(Origin::own_temporary));
+            grant.restrict(&mut view, origin.as_ref());
         }
         view
     }

@@ -77,6 +77,11 @@ impl Origin {
         }
     }
 
+    /// Returns the job's `TMPDIR` if it comes from [`temporary_directory`], and creates it if necessary.
+    pub fn own_temporary(&self) -> Option<PathBuf> {
+        create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
+    }
+
     fn path(&self, name: &str) -> Option<PathBuf> {
         variable(&self.environment, name)
             .map(PathBuf::from)
@@ -164,19 +169,25 @@ impl Grant {
 
     fn add_job(&self, Restriction { rules, temporary, .. }: &mut Restriction, origin: &Origin) {
         let tree = origin.working_tree();
-        let own_temporary = origin.path("TMPDIR").filter(|path| is_own_temporary(path));
+        let own_temporary = origin.own_temporary();
         let mut writable: Vec<PathBuf> = tree
             .map(Path::to_owned)
             .into_iter()
             .chain(own_temporary)
             .collect();
         writable.extend(origin.path("CARGO_TARGET_DIR"));
+        let shared = origin.shared_directories();
+        temporary.extend(TEMPORARY.map(|path| resolve(path.as_ref()).path));
+        // The user's own `TMPDIR` counts too, unless new names in it could be files such as `~/.profile`.
+        let users = origin
+            .path("TMPDIR")
+            .and_then(|path| Some(resolve(path.ancestors().find(|path| !is_own_temporary(path))?)));
         temporary.extend(
-            TEMPORARY
-                .map(PathBuf::from)
-                .iter()
-                .chain(&origin.path("TMPDIR"))
-                .map(|path| resolve(path).path),
+            users
+                .filter(|users| {
+                    users.links.is_empty() && !shared.iter().any(|path| path.starts_with(&users.path))
+                })
+                .map(|users| users.path),
         );
 
         // An earlier job may have replaced `.venv/bin`, for example, by a link to any directory.
@@ -198,7 +209,7 @@ impl Grant {
                 }
             }
         };
-        let shared = origin.shared_directories();
+
         let system: Vec<_> = SYSTEM.split(' ').map(PathBuf::from).collect();
         grant(rules, &system, Access::Read, &[]);
         // A home directory may be below /opt or /usr.
@@ -221,6 +232,15 @@ impl Grant {
         .concat();
         grant(rules, &passages, Access::Traverse, &[]);
 
+        if let Some(home) = origin.path("HOME") {
+            // A denial then names one program's directory, rather than suggesting to grant all of them.
+            grant(
+                rules,
+                &[".cache", ".config", ".local/share"].map(|name| home.join(name)),
+                Access::Traverse,
+                &[],
+            );
+        }
         hide_private("/etc".as_ref(), 2, rules, &self.read);
         for path in tree.map(git_settings).unwrap_or_default() {
             if !self.write.contains(&path) {
@@ -266,7 +286,8 @@ fn is_own_temporary(path: &Path) -> bool {
 
 /// Creates the `TMPDIR` for jobs that use restricted nodes in this process's working tree. The preset grants all of
 /// it, because a compiler on a node must write the files that its driver creates at home.
-pub fn temporary_directory() -> io::Result<PathBuf> {
+/// The agent in `runtime` removes it at exit if it is empty.
+pub fn temporary_directory(runtime: &Path) -> io::Result<PathBuf> {
     let origin = Origin::of_process(std::process::id());
     let mut path = origin
         .path("TMPDIR")
@@ -275,9 +296,14 @@ pub fn temporary_directory() -> io::Result<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     if !is_own_temporary(&path) {
         let mut hasher = DefaultHasher::new();
-        origin.working_tree().hash(&mut hasher);
+        (runtime, origin.working_tree()).hash(&mut hasher);
         path.push(format!("{TEMPORARY_PREFIX}{user}-{:08x}", hasher.finish() as u32));
     }
+    create_private(path)
+}
+
+fn create_private(path: PathBuf) -> io::Result<PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
     let created = fs::DirBuilder::new().mode(0o700).create(&path);
     match path.symlink_metadata() {
         Ok(status) if status.is_dir() && status.uid() == user => Ok(path),

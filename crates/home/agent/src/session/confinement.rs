@@ -12,8 +12,15 @@ use super::{Session, SessionError};
 /// Maximum number of denials that are shown for one job.
 const DENIALS_MAX: usize = 32;
 
-/// Name services that the C library tries before the files in `/etc`. Reporting them would not help the user.
-const NAME_SERVICES: [&str; 3] = ["/run/nscd", "/run/systemd", "/var/lib/sss"];
+/// Files that programs try and then do without: the C library's name services and Cargo's bookkeeping. Denials of these
+/// are not reported.
+const OPTIONAL: [&str; 5] = [
+    "/run/nscd",
+    "/run/systemd",
+    ".package-cache",
+    ".package-cache-mutate",
+    ".global-cache",
+];
 
 thread_local! {
     /// The first denial of the request that this thread is serving, with the name of the restricted node.
@@ -83,24 +90,14 @@ pub(super) fn reporting<T>(
     let Some((node, denial)) = DENIED.take() else {
         return Ok(result);
     };
-    // Programs look for many files that do not exist.
-    if let Denial::Read(path) = &denial
-        && (path.symlink_metadata().is_err() || NAME_SERVICES.iter().any(|service| path.starts_with(service)))
-    {
-        return Ok(result);
-    }
-    // `tmpfile` tries `O_TMPFILE` on `/tmp` before it creates a name there.
-    if let Denial::Write(path) = &denial
-        && session
-            .confinement
-            .view()
-            .restrictions
-            .iter()
-            .any(|grant| grant.temporary.contains(path))
-    {
-        return Ok(result);
-    }
-    if let Some(root) = session.deputy(pid).and_then(|deputy| session.deputy(deputy.job)) {
+    let grants = &session.confinement.view().restrictions;
+    let is_harmless = match &denial {
+        Denial::Read(path) | Denial::Write(path) if OPTIONAL.iter().any(|name| path.ends_with(name)) => true,
+        // `tmpfile` tries `O_TMPFILE` on `/tmp` before it creates a name there.
+        Denial::Write(path) => grants.iter().any(|grant| grant.temporary.contains(path)),
+        _ => false,
+    };
+    if !is_harmless && let Some(root) = session.deputy(pid).and_then(|deputy| session.deputy(deputy.job)) {
         let (job, text) = (&root.job_record, denial.message(&node));
         let mut shown = lock(
             &job.supervisor

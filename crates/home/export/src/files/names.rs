@@ -136,6 +136,12 @@ impl FileService {
                 (Arc::clone(&parent), stat, Cacheability::default())
             }
             _ => match self.find(layers, parent.id, &directory, name) {
+                // Not cached, so that each job that is denied this file is told.
+                Err(Errno::NOENT)
+                    if self.is_hidden(parent.id, name.to_bytes()) && open_path(&*directory, name).is_ok() =>
+                {
+                    return Err(Errno::NOENT);
+                }
                 Err(Errno::NOENT) if named => {
                     // A negative entry, valid until home invalidates it.
                     reply.record(&EntryReply {
