@@ -11,7 +11,7 @@ use afield_checkpoint::restore::{self, Resumption};
 use afield_home_sys::{proc, process};
 use afield_link::wire::presentable;
 use afield_proto::checkpoint::{self as requests, SaveRequest, Schedule};
-use afield_proto::client;
+
 use afield_proto::place::Place;
 use afield_proto::reports::Progress;
 use afield_proto::runtime::RuntimeDir;
@@ -26,9 +26,6 @@ use crate::failure::Failure;
 
 /// Maximum time to wait for a process that `--exit` has killed.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Time that nodes get to answer when a job looks for one to resume on.
-const QUERY_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::internal(strip_os_error_codes(&error.to_string()))
@@ -150,6 +147,10 @@ fn schedule(
         file: absolute(file).into(),
         is_kept: periodic.checkpoint_file.is_some(),
         is_resumed: false,
+        node: settings
+            .target()
+            .ok()
+            .and_then(|target| target.places(&settings.on.value).into_iter().next()),
         config: options.config.clone().map(Into::into),
     }))
 }
@@ -250,7 +251,7 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     let checkpoint = Checkpoint::open(&file).map_err(|error| failed(&error))?;
     options.config = record.schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
-    let nodes = usable_nodes(&runtime, &options).unwrap_or_default();
+    let nodes = usable_nodes(&runtime, record.schedule.node.as_ref(), &options).unwrap_or_default();
     let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
     resumption.effects = record.effects(checkpoint.state.taken_us, !is_input_unread);
     resumption.announcement = format!(
@@ -281,20 +282,26 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
 
 /// Lists the known nodes that answer, most free CPUs first. If there are any, the embedded node follows as a
 /// last resort.
-fn usable_nodes(runtime: &RuntimeDir, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
+fn usable_nodes(
+    runtime: &RuntimeDir,
+    first: Option<&(Place, String)>,
+    options: &Options,
+) -> Result<Vec<(Place, String)>, Failure> {
     let settings = Settings::load(options)?;
     let mut known = settings.spread_nodes()?;
+    known.extend(
+        first
+            .filter(|(place, _)| known.iter().all(|(other, _)| other != place))
+            .cloned(),
+    );
     known.retain(|(place, _)| *place != Place::Embedded && settings.grant(place).is_none());
-    let states = client::nodes(&start_agent(runtime, options)?, known.clone(), QUERY_TIME_MAX)?;
-    let mut usable: Vec<_> = known
-        .into_iter()
-        .zip(states)
-        .filter_map(|(node, state)| {
-            let load = state.load.ok()?;
-            Some((f64::from(load.cpus) - load.busy, node))
-        })
-        .collect();
-    usable.sort_by(|(one, _), (other, _)| other.total_cmp(one));
-    let fallback = (!usable.is_empty()).then(|| (Place::Embedded, "embedded".to_owned()));
-    Ok(usable.into_iter().map(|(_, node)| node).chain(fallback).collect())
+    let mut usable = super::retry::rank(
+        &start_agent(runtime, options)?,
+        first.map(|(place, _)| place),
+        &known,
+    );
+    if !usable.is_empty() {
+        usable.push((Place::Embedded, "embedded".to_owned()));
+    }
+    Ok(usable)
 }

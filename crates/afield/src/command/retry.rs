@@ -7,6 +7,7 @@ use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
 use afield_link::control::Availability;
 use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
 
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
@@ -82,12 +83,22 @@ fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
     if let Some(arguments) = &job.agent_arguments {
         let _ = run::start_agent(&job.runtime, arguments);
     }
+    rank(&job.runtime, Some(&job.place), candidates)
+}
+
+/// Queries `candidates` through a running agent, and orders those that accept jobs by their free CPUs. Of the
+/// nodes that a command provides, only the job's `last` is included.
+pub fn rank(
+    runtime: &RuntimeDir,
+    last: Option<&Place>,
+    candidates: &[(Place, String)],
+) -> Vec<(Place, String)> {
     // Asking a node that a command provides would allocate it.
     let (provided, nodes): (Vec<_>, Vec<_>) = candidates
         .iter()
         .cloned()
         .partition(|(place, _)| matches!(place, Place::Shell(_)));
-    let states = afield_proto::client::nodes(&job.runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
+    let states = afield_proto::client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
     let mut ranked: Vec<_> = std::iter::zip(nodes, states)
         .filter_map(|(node, state)| {
             let load = state
@@ -98,6 +109,6 @@ fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
         })
         .collect();
     ranked.sort_by(|(one, _), (other, _)| other.total_cmp(one));
-    let again = provided.into_iter().filter(|(place, _)| *place == job.place);
+    let again = provided.into_iter().filter(|(place, _)| Some(place) == last);
     ranked.into_iter().map(|(_, node)| node).chain(again).collect()
 }

@@ -70,6 +70,7 @@ impl Recovery {
         let recorders = Arc::clone(&self.recorders);
         let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
         chain.register(Level::Journal, Arc::new(RecordingLayer(find)));
+        chain.register(Level::Journal, Arc::new(afield_checkpoint::effects::AppendLayer));
         chain
     }
 
@@ -106,9 +107,11 @@ pub(crate) fn is_recoverable(session: &Session, job: &Job) -> bool {
             .or_else(|| agent?.sessions().iter().find_map(|other| other.deputy(job.pid)));
         first.is_some_and(|first| !lock(&first.status).ending)
     };
-    job.recovery
+    let can_rerun = job
+        .recovery
         .journal()
-        .is_some_and(|journal| journal.obstacle().is_none())
+        .is_some_and(|journal| journal.obstacle().is_none());
+    (can_rerun || afield_proto::checkpoint::resume_file(&session.runtime, job.pid).exists())
         && has_first_deputy()
 }
 

@@ -16,6 +16,8 @@ pub mod restore;
 mod sockets;
 mod state;
 mod sys;
+#[cfg(test)]
+mod tests;
 pub mod tree;
 
 pub use container::{FileError, Reader, Writer};

@@ -144,6 +144,8 @@ pub(crate) struct SavedFile {
     pub digest: Option<String>,
     /// The stream that holds a copy of the file.
     pub copy: Option<u64>,
+    /// Pid and start time of the eldest unsaved ancestor whose standard output or error was this file too.
+    pub sharer: Option<(u32, u64)>,
 }
 
 /// The fields of `struct termios` that interactive programs change.

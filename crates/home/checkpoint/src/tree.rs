@@ -67,3 +67,14 @@ pub fn descendants(roots: &[u32], is_wanted: impl Fn(u32) -> bool) -> Vec<u32> {
 pub(crate) fn is_in_background(pid: u32) -> bool {
     proc::stat_field(pid, 5) != proc::stat_field(pid, 8)
 }
+
+/// Returns the device and inode numbers of a process's standard output and error.
+pub(crate) fn outputs(pid: u32) -> impl Iterator<Item = (u64, u64)> {
+    let files = [1, 2].map(|number| rustix::fs::stat(format!("/proc/{pid}/fd/{number}")));
+    files.into_iter().flatten().map(|file| (file.st_dev, file.st_ino))
+}
+
+/// Returns whether the process with this pid and start time is still running.
+pub(crate) fn is_alive((pid, start_time): (u32, u64)) -> bool {
+    proc::start_time(pid) == Some(start_time) && !has_exited(pid)
+}

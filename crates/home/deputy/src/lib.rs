@@ -52,6 +52,7 @@ mod promotion;
 mod readiness;
 pub mod rerun;
 pub mod restore;
+mod resume;
 pub mod run;
 mod signals;
 mod sockets;

@@ -81,6 +81,8 @@ pub struct Schedule {
     pub is_resumed: bool,
     /// The job's `--config` option, for finding another node.
     pub config: Option<OsString>,
+    /// The node on which the job was started, with its name. It may be missing from the configuration.
+    pub node: Option<(Place, String)>,
 }
 
 /// A report on a checkpoint that has been written.

@@ -78,7 +78,20 @@ pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
         return Ok(Vec::new());
     };
     match conversation.ask(&Request::Ps)? {
-        Answer::Processes(processes) => Ok(processes),
+        Answer::Processes(mut processes) => {
+            // The agent of restored processes may be in their pid namespace.
+            let agent = afield_home_sys::process::peer_of(conversation.socket.as_fd());
+            let outer = agent
+                .map(|(pid, _)| afield_home_sys::proc::outer_pids(pid))
+                .unwrap_or_default();
+            for pid in processes
+                .iter_mut()
+                .flat_map(|process| [&mut process.pid, &mut process.job])
+            {
+                *pid = outer.get(pid).copied().unwrap_or(*pid);
+            }
+            Ok(processes)
+        }
         _ => Err(conversation.invalid_reply()),
     }
 }

@@ -80,6 +80,31 @@ pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
+/// If process `member` is in another pid namespace, maps the pids in that namespace to the caller's. Otherwise
+/// the map is empty.
+pub fn outer_pids(member: u32) -> std::collections::HashMap<u32, u32> {
+    let namespace = |pid: u32| link(&format!("{pid}/ns/pid")).ok();
+    let theirs = namespace(member).filter(|theirs| link("self/ns/pid").is_ok_and(|own| own != *theirs));
+    let pair = |entry: std::fs::DirEntry| {
+        let outer = entry
+            .file_name()
+            .to_str()?
+            .parse()
+            .ok()
+            .filter(|pid| namespace(*pid) == theirs)?;
+        let status = read(&format!("{outer}/status")).ok()?;
+        let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+        Some((pids.split_whitespace().next_back()?.parse().ok()?, outer))
+    };
+    theirs
+        .iter()
+        .flat_map(|_| std::fs::read_dir("/proc"))
+        .flatten()
+        .flatten()
+        .filter_map(pair)
+        .collect()
+}
+
 /// Returns a variable of the environment with which a process was executed.
 pub fn variable(pid: u32, name: &str) -> Option<Vec<u8>> {
     let environment = bytes(&format!("{pid}/environ")).ok()?;

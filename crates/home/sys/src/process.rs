@@ -517,6 +517,31 @@ pub fn ids() -> [u32; 6] {
     ids
 }
 
+/// Returns the pid and user id of a UNIX socket's peer. The pid is 0 for a peer outside the caller's pid
+/// namespace, which `rustix` cannot represent.
+pub fn peer_of(socket: BorrowedFd<'_>) -> io::Result<(u32, u32)> {
+    let mut peer = libc::ucred {
+        pid: 0,
+        uid: 0,
+        gid: 0,
+    };
+    let mut length = size_of_val(&peer) as libc::socklen_t;
+    let (socket, value) = (std::os::fd::AsRawFd::as_raw_fd(&socket), (&raw mut peer).cast());
+    // SAFETY: the kernel writes at most `length` bytes to `peer`.
+    match unsafe {
+        libc::getsockopt(
+            socket,
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            value,
+            &raw mut length,
+        )
+    } {
+        0 => Ok((peer.pid as u32, peer.uid)),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Returns whether `descriptor` is open in this process.
 pub fn is_open(descriptor: RawFd) -> bool {
     // SAFETY: the call takes only integer arguments.

@@ -84,6 +84,32 @@ fn find_open(pid: u32, file: &afield_image::MappedFile) -> Option<OwnedFd> {
         .find(|open| rustix::fs::fstat(open).is_ok_and(|status| status.st_ino == file.inode))
 }
 
+/// Makes a migrating process's unlinked executable and libraries available to the target. The
+/// process must be stopped at home. `path_to` returns the name by which the target opens a file.
+pub(super) fn carry_removed_code(
+    pid: u32,
+    image: &mut Image,
+    path_to: impl Fn(OwnedFd) -> Result<Vec<u8>, String>,
+) -> Result<(), String> {
+    if let Some(file) = image
+        .files
+        .get_mut(image.executable as usize)
+        .filter(|file| file.deleted && !file.memory)
+    {
+        let executable = open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?;
+        file.path = path_to(executable).map_err(|why| format!("it executes {why}"))?;
+    }
+    // A copy would not reflect what the process writes through a descriptor.
+    for file in image.files.iter_mut().filter(|file| file.deleted && !file.memory) {
+        if let Some(path) = find_open(pid, file).and_then(|open| path_to(open).ok()) {
+            (file.path, file.deleted) = (path, false);
+        }
+    }
+    image
+        .copy_removed_files(pid as i32)
+        .map_err(|error| error.to_string())
+}
+
 /// Temporary names by which the target node opens unlinked files during one migration. Dropping this removes
 /// them.
 pub(super) struct Aliases {
@@ -97,30 +123,6 @@ impl Aliases {
             target: Arc::clone(target),
             ids: Mutex::default(),
         }
-    }
-
-    /// Makes a migrating process's unlinked executable and libraries available to the target node. The
-    /// process must be stopped at home.
-    pub(super) fn carry_removed_code(&self, pid: u32, image: &mut Image) -> Result<(), String> {
-        if let Some(file) = image
-            .files
-            .get_mut(image.executable as usize)
-            .filter(|file| file.deleted && !file.memory)
-        {
-            let executable = open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?;
-            file.path = self
-                .path_to(executable)
-                .map_err(|why| format!("it executes {why}"))?;
-        }
-        // A copy would not reflect what the process writes through a descriptor.
-        for file in image.files.iter_mut().filter(|file| file.deleted && !file.memory) {
-            if let Some(path) = find_open(pid, file).and_then(|open| self.path_to(open).ok()) {
-                (file.path, file.deleted) = (path, false);
-            }
-        }
-        image
-            .copy_removed_files(pid as i32)
-            .map_err(|error| error.to_string())
     }
 
     /// Returns the inode number that the target node must see for a file. It differs from home's if the node

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::Writer;
 use crate::error::{Context, Error};
 use crate::state::{SavedFile, shown, writes};
+use crate::{Writer, tree};
 
 /// Files that are mapped for writing are copied up to this size. Such files, like the JVM's performance
 /// counters, are often removed at exit or at boot.
@@ -88,6 +88,16 @@ impl Files {
         saved.is_mapped = true;
         saved.is_written |= is_writable;
         Ok(index)
+    }
+
+    /// Marks the files to which the ancestors of process `root` print too, such as the log of a script.
+    pub fn find_sharers(&mut self, root: u32) {
+        for pid in std::iter::successors(tree::parent(root), |pid| tree::parent(*pid)) {
+            for index in tree::outputs(pid).filter_map(|identity| self.by_inode.get(&identity)) {
+                self.entries[*index].0.sharer =
+                    afield_home_sys::proc::start_time(pid).map(|time| (pid, time));
+            }
+        }
     }
 
     /// Copies the files that may not outlive the processes into the checkpoint.

@@ -173,6 +173,7 @@ impl Recorder {
             self.state.root = parent;
         }
         self.describe_open_files()?;
+        self.files.find_sharers(self.state.root);
         self.files.copy_volatile(writer)
     }
 

@@ -169,8 +169,9 @@ impl Opener<'_> {
         let file = match (kind, survivor) {
             (&Kind::File { file, offset }, survivor) => {
                 let (path, saved) = (item(&self.files.paths, file)?, item(&self.state.files, file)?);
+                let is_stream = !saved.is_regular() || self.files.writers.logs.contains(&file);
                 let opened = match survivor {
-                    Some(survivor) if saved.is_regular() => {
+                    Some(survivor) if !is_stream => {
                         self.files.check_length(file, &survivor, flags)?;
                         // The shell that redirected to this file shares the offset.
                         rustix::fs::seek(&survivor, SeekFrom::Start(offset as u64))
@@ -178,7 +179,7 @@ impl Opener<'_> {
                         survivor
                     }
                     Some(survivor) => survivor,
-                    None if stream.is_some() && !saved.is_regular() => return Ok(None),
+                    None if stream.is_some() && is_stream => return Ok(None),
                     None if stream > Some(0) && (saved.is_unlinked || !path.exists()) => {
                         super::notify(&format!(
                             "{} no longer exists, so further output appears here",

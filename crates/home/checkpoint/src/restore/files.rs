@@ -6,15 +6,56 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use afield_home_sys::proc;
 use rustix::fs::{Mode, OFlags, SeekFrom};
 
 use super::notify;
 use crate::container::temporary_name;
 use crate::error::{Context, Error, item};
 use crate::record::digest;
-use crate::state::{SavedFile, as_path, shown, writes};
+use crate::state::{Kind, SavedFile, State, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
+
+/// Other processes that still write to a checkpoint's files. They are invisible from a new pid namespace.
+pub(super) struct Writers {
+    /// A saved process whose original is still running.
+    original: Option<u32>,
+    /// The indices of the files that are the log of an enclosing script. They are treated like a terminal, because
+    /// cutting them back would remove the script's own output.
+    pub logs: Vec<usize>,
+}
+
+impl Writers {
+    pub fn find(state: &State, is_resumed: bool) -> Self {
+        let logs = state
+            .descriptions
+            .iter()
+            .enumerate()
+            .filter_map(|(index, description)| {
+                let Kind::File { file, .. } = description.kind else {
+                    return None;
+                };
+                let (sharer, stream) = (state.files.get(file)?.sharer?, state.standard_stream(index, 2)?);
+                let is_log = match is_resumed {
+                    // The sharer may be a wrapper such as `time`, so standard output alone counts as data.
+                    true => stream == 2,
+                    false => {
+                        stream > 0
+                            && (tree::is_alive(sharer)
+                                || tree::outputs(std::process::id()).any(|own| own == description.identity))
+                    }
+                };
+                is_log.then_some(file)
+            });
+        let original = state
+            .processes
+            .iter()
+            .find(|process| !is_resumed && tree::is_alive((process.pid, process.start_time)));
+        Self {
+            original: original.map(|process| process.pid),
+            logs: logs.collect(),
+        }
+    }
+}
 
 /// The files of a checkpoint that is being restored. Dropping this unlinks those that had no name.
 pub(super) struct Files<'a> {
@@ -22,13 +63,15 @@ pub(super) struct Files<'a> {
     /// The path by which to open each file.
     pub paths: Vec<PathBuf>,
     keeps_lengths: bool,
+    pub writers: Writers,
 }
 
 impl<'a> Files<'a> {
-    pub fn locate(checkpoint: &'a Checkpoint, keeps_lengths: bool) -> Result<Self, Error> {
+    pub fn locate(checkpoint: &'a Checkpoint, keeps_lengths: bool, writers: Writers) -> Result<Self, Error> {
         let mut files = Self {
             saved: &checkpoint.state.files,
             paths: Vec::new(),
+            writers,
             keeps_lengths,
         };
         for saved in files.saved {
@@ -108,16 +151,10 @@ impl<'a> Files<'a> {
         if self.keeps_lengths {
             return Ok(());
         }
-        let original = checkpoint.state.processes.iter().find(|process| {
-            effects.is_none()
-                && proc::start_time(process.pid) == Some(process.start_time)
-                && !tree::has_exited(process.pid)
-        });
-        let check_unused = |path: &[u8]| match original {
+        let check_unused = |path: &[u8]| match self.writers.original {
             None => Ok(()),
-            Some(process) => Err(Error::Refused(format!(
-                "the original process {} is still running and writes to {}; end it, or restore with --keep-files",
-                process.pid,
+            Some(pid) => Err(Error::Refused(format!(
+                "the original process {pid} is still running and writes to {}; end it, or restore with --keep-files",
                 shown(path)
             ))),
         };
@@ -134,7 +171,13 @@ impl<'a> Files<'a> {
             .flat_map(|effects| &effects.appended)
             .map(|(path, size)| (path, *size));
         let mut notices = Vec::new();
-        for (path, size) in appended.chain(later) {
+        let is_log = |path: &[u8]| {
+            self.writers
+                .logs
+                .iter()
+                .any(|index| self.saved[*index].path == path)
+        };
+        for (path, size) in appended.chain(later).filter(|(path, _)| !is_log(path)) {
             if let Ok(found) = fs::symlink_metadata(as_path(path))
                 && found.is_file()
                 && found.len() > size

@@ -28,7 +28,7 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 
-use self::files::Files;
+use self::files::{Files, Writers};
 use self::ids::{Layout, ThreadIds};
 use self::loader::Loader;
 pub use self::parent::enter;
@@ -73,6 +73,7 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
         .map(|process| ThreadIds::find(checkpoint, process));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
     let layout = Layout::choose(state, &ids, &options);
+    let writers = Writers::find(state, options.resumption.is_some());
     let mut credentials = Credentials::own()?;
     signals::set_disposition(libc::SIGCHLD, signals::Disposition::Default, 0).context("SIGCHLD")?;
     let (mut report, mut has_user_namespace) = (None, false);
@@ -90,7 +91,7 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
     std::env::set_current_dir(directory)
         .context(format_args!("working directory {}", directory.display()))?;
     let mut resumption = options.resumption.take();
-    let files = Files::locate(checkpoint, options.keep_files)?;
+    let files = Files::locate(checkpoint, options.keep_files, writers)?;
     let tables = descriptors::open_all(state, &files, options.nodes.is_empty(), resumption.as_mut())?;
     files.rewind(
         checkpoint,
@@ -104,12 +105,15 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
         options.nodes.is_empty(),
         has_user_namespace,
     )?;
-    let mask = signals::set_blocked(signals::ALL);
+    signals::set_blocked(signals::ALL);
     if layout == Layout::InPlace && !fork_orphan()? {
         skeletons.become_process(state.root);
     }
     skeletons.fork_eldest(layout != Layout::InPlace)?;
-    signals::set_blocked(mask | signals::only(libc::SIGPIPE));
+    if report.is_none() {
+        // Ctrl-C ends the loader, and thereby the restore.
+        signals::set_blocked(signals::only(libc::SIGPIPE));
+    }
     let loader = Loader {
         checkpoint,
         options: &options,

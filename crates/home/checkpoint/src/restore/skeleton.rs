@@ -130,6 +130,8 @@ impl<'a> Skeletons<'a> {
             if sys::fork_as(zombie.pid).context(format_args!("creating process {}", zombie.pid))?
                 == Forked::Child
             {
+                // `/proc` hides the exit status of a process with more capabilities than the reader.
+                let _ = namespaces::limit_capabilities(CapabilitySet::empty());
                 super::parent::die(zombie.status);
             }
         }

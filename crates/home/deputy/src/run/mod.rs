@@ -572,6 +572,7 @@ impl RootDeputySetup {
         let mut lead = MainLoop::new(self.incoming);
         lead.set_title(&deputy, &self.title.name, &self.title.arguments);
         let loss = lead.serve(deputy);
+        loss.resume_from_checkpoint();
         Ok(loss)
     }
 }

@@ -96,6 +96,13 @@ impl Scheduled {
             match series.take(RetryPolicy::none(), &mut |_| Ok(())) {
                 Ok(saved) => {
                     tracing::debug!(pid, saved.memory_bytes, ?saved.pause, "checkpoint taken");
+                    if let Some(journal) = guest
+                        .as_ref()
+                        .and_then(|(deputy, _)| deputy.job_record.recovery.journal())
+                    {
+                        // The job no longer needs the record from which it could start afresh.
+                        journal.rule_out(afield_rerun::Severity::Final, "it has a checkpoint");
+                    }
                     // Standard input stays the same pipe when the job resumes.
                     for loss in saved
                         .losses

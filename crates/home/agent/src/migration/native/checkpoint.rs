@@ -20,7 +20,7 @@ use crate::Agent;
 use crate::migration::checkpoint::{Resolver, duplicate};
 use crate::migration::driver::{Sink, Snapshot};
 use crate::migration::group::all_pids;
-use crate::migration::removed::{as_path, open_path};
+use crate::migration::removed::{as_path, carry_removed_code, open_path};
 
 /// Open files that stand in a description under made-up names, because they may have no path.
 #[derive(Default)]
@@ -120,16 +120,7 @@ impl Native {
             capture(self.stopped.as_ref().ok_or("it is not stopped")?)?,
         );
         shared.locate(&mut image);
-        if let Some(file) = image
-            .files
-            .get_mut(image.executable as usize)
-            .filter(|file| file.deleted && !file.memory)
-        {
-            file.path = pinned.add(open_path(format!("/proc/{pid}/exe")).ok_or("it has ended")?);
-        }
-        image
-            .copy_removed_files(pid as i32)
-            .map_err(|error| error.to_string())?;
+        carry_removed_code(pid, &mut image, |file| Ok(pinned.add(file)))?;
         let carried = shared.descriptors(pid)?;
         let open = Open::of(pid, &carried.descriptors, &mut image)?;
         let inventory =

@@ -37,7 +37,7 @@ use self::process::{Process, refuse_foreign};
 use self::sharing::{SharedObjects, find_by_name};
 use super::driver::{Failure, Sink, Snapshot, Source};
 use super::group::all_pids;
-use super::removed::Aliases;
+use super::removed::{Aliases, carry_removed_code};
 use super::{HOME, stopped};
 use crate::Agent;
 use crate::placement::returning::MonitoredJob;
@@ -98,7 +98,7 @@ impl<'a> Natives<'a> {
             is_temporary: error.is_temporary(),
         })?;
         shared.locate(&mut image);
-        self.aliases.carry_removed_code(pid, &mut image)?;
+        carry_removed_code(pid, &mut image, |file| self.aliases.path_to(file))?;
         let carried = shared.descriptors(pid)?;
         let open = Open::of(pid, &carried.descriptors, &mut image)?;
         open.refuse_renumbering(|device, inode| target.files.inode_shown(device, inode))?;

@@ -88,6 +88,13 @@ impl Promotion {
         else {
             return self.fail(supervisor, call, Refusal::Failed(libc::EBADF));
         };
+        // `O_TMPFILE` includes `O_DIRECTORY`, with which the file could not be opened again.
+        const TMPFILE: u32 = libc::O_TMPFILE as u32;
+        let flags = if flags & TMPFILE == TMPFILE {
+            flags & !TMPFILE
+        } else {
+            flags
+        };
         let offset = descriptor.offset;
         let then = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
             /// File type code for a regular file in home's reply.

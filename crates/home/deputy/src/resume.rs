@@ -1,0 +1,50 @@
+//! Hands a job with periodic checkpoints to the resume command when it has lost its node or the agent.
+
+use std::ffi::CString;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+
+use afield_home_sys::process;
+use afield_home_sys::thread::lock;
+use afield_proto::checkpoint::{RESUME_SUBCOMMAND, resume_file};
+use afield_proto::runtime::RuntimeDir;
+
+use crate::loss::Loss;
+
+impl Loss {
+    /// Executes afield in this process to resume the job from its last checkpoint, with the deputy's files
+    /// open. Returns if the job has no checkpoint, or if the user has stopped the agent.
+    pub(crate) fn resume_from_checkpoint(&self) {
+        let deputy = &self.deputy;
+        let runtime = RuntimeDir::at(&**deputy.dump_directory);
+        let path = resume_file(&runtime, deputy.pid);
+        if self.why.ends_with("the agent was stopped") {
+            // The agent then leaves the checkpoint to the user.
+            let _ = std::fs::remove_file(&path);
+        }
+        if !path.exists() {
+            return;
+        }
+        deputy.release_terminal();
+        let mut stderr = -1;
+        for (handle, open) in lock(&deputy.handles).all() {
+            process::clear_cloexec(&open.file);
+            if deputy
+                .root
+                .as_ref()
+                .is_some_and(|root| root.stderr == Some(handle))
+            {
+                stderr = open.file.as_raw_fd();
+            }
+        }
+        let words = [
+            b"afield".to_vec(),
+            RESUME_SUBCOMMAND.into(),
+            [b"--runtime-dir=", runtime.path().as_os_str().as_bytes()].concat(),
+            format!("--stderr={stderr}").into(),
+            format!("--reason={}", self.why).into(),
+        ];
+        let words = words.map(|word| CString::new(word).unwrap_or_default());
+        process::execute(c"/proc/self/exe", &words, &process::environment());
+    }
+}
