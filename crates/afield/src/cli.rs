@@ -8,8 +8,10 @@ use clap::{Args, Parser, Subcommand};
 pub mod checkpoint;
 mod coordination;
 pub mod nodes;
+mod storage;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
+pub use storage::{Changes, StorageOptions};
 pub use view::ViewOptions;
 
 /// Run an unmodified program's computing on another machine
@@ -63,6 +65,8 @@ pub enum Command {
     },
     /// Show why a process waits for home, or a program goes to a node
     Explain(Explain),
+    /// List, keep or discard the file changes of `run --scratch`
+    Changes(Changes),
     /// Run a command while it holds a lock
     Lock(Lock),
     /// List locks, their holders and waiters

@@ -24,4 +24,6 @@ pub struct ViewOptions {
     /// List the files that the job uses in FILE, as JSON lines
     #[arg(long, value_name = "FILE", help_heading = "Layers")]
     pub audit: Option<PathBuf>,
+    #[command(flatten)]
+    pub storage: super::StorageOptions,
 }

@@ -3,6 +3,7 @@
 mod agent;
 mod apparmor;
 mod bench;
+mod changes;
 mod checkpoint;
 mod coordination;
 mod explain;
@@ -19,6 +20,7 @@ mod name;
 mod node;
 mod node_list;
 mod nodes;
+mod password;
 mod programs;
 mod ps;
 mod queue;
@@ -26,6 +28,7 @@ mod registries;
 mod retry;
 mod run;
 mod setup;
+mod storage;
 mod syscalls;
 mod top;
 mod trust;
@@ -131,6 +134,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 None => programs::programs(&settings, choice.json),
             }
         }
+        Command::Changes(choice) => changes::changes(&choice, &Settings::load(&options)?),
         Command::Lock(choice) => lock::lock(choice, &options),
         Command::Locks(choice) => lock::locks(&choice, &options),
         Command::Mail(choice) => mail::mail(choice.command, &Authority::new(&options, choice.at)),

@@ -7,6 +7,7 @@ use afield_confine::paths::{protection, resolve, visibility};
 use afield_proto::place::Place;
 use afield_view::{Access, CONFINED_VARIABLE, View};
 
+use super::storage;
 use crate::cli::ViewOptions;
 use crate::config::views::ConfiguredPath;
 use crate::config::{Options, Settings};
@@ -43,6 +44,7 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         }
         view.rules.push(rules);
     }
+    storage::describe(&mut view, &options.storage, settings)?;
     if settings.spread.value && (!view.is_plain() || *options != ViewOptions::default()) {
         return Err(Failure::internal(
             "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
@@ -54,6 +56,7 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
             Failure::internal(format!("--audit {}: {}", audit.display(), error_text(&error)))
         })?;
     }
+    storage::prepare(&mut view, &options.storage, settings)?;
     if view.confines() {
         view.rules.push(settings.protected());
         view.rules

@@ -38,6 +38,12 @@ pub struct Layers {
     pub no_network: bool,
     pub private_tmp: bool,
     pub audit: Option<ConfiguredPath>,
+    pub scratch: Vec<ConfiguredPath>,
+    pub scratch_dir: Option<ConfiguredPath>,
+    pub scratch_writable: Option<Vec<ConfiguredPath>>,
+    pub encrypt: Vec<ConfiguredPath>,
+    pub password_file: Option<ConfiguredPath>,
+    pub password_command: Option<String>,
 }
 
 /// The keys of a `[node.NAME]` table that say what a restricted node may do beyond the preset.

@@ -68,7 +68,11 @@ impl Files<'_> {
                 file if self.guard.access(&layers.path(&file)?) < Access::Read => Err(Errno::NODATA),
                 file => checked(file, Access::Read),
             },
-            Purpose::Watch => checked(file()?, Access::Read),
+            Purpose::Watch => {
+                let file = file()?;
+                self.check(&layers.path(&file)?, Access::Read)?;
+                layers.watchable(&file)
+            }
             Purpose::Connect => checked(file()?, Access::Write),
             Purpose::ChangeAttribute => self.expose(&file()?, Intent::Change),
             Purpose::Open(flags) => {

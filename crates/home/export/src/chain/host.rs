@@ -185,6 +185,10 @@ impl Layer for Host {
         rustix::io::fcntl_dupfd_cloexec(file, 0)
     }
 
+    fn watchable(&self, next: Next<'_>, file: &File) -> Result<OwnedFd> {
+        self.expose(next, file, Intent::Inspect)
+    }
+
     fn executed(&self, _: Next<'_>, _: &[u8]) {}
 
     fn exited(&self, _: Next<'_>) {}

@@ -192,6 +192,11 @@ operations! {
         next.expose(&*self.lower(next, file, intent)?, intent)
     }
 
+    /// Returns an `O_PATH` descriptor on which inotify will report the changes that guests make to a file.
+    fn watchable(&self, next, file: &File) -> Result<OwnedFd> {
+        next.watchable(&*self.lower(next, file, Intent::Inspect)?)
+    }
+
     /// Announces that the calling guest has executed a program. `arguments` are separated by NUL bytes.
     fn executed(&self, next, arguments: &[u8]) {
         next.executed(arguments);

@@ -296,6 +296,17 @@ impl Layer for Scratch {
         next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
     }
 
+    /// Copies a writable file or directory first, because guests will change only the copy.
+    fn watchable(&self, next: Next<'_>, file: &File) -> Result<OwnedFd> {
+        if let Some(inode) = covered(file)
+            && matches!(inode.file_type, FileType::RegularFile | FileType::Directory)
+            && self.check_write(next, &inode).is_ok()
+        {
+            self.copy_up(next, &inode, true)?;
+        }
+        next.watchable(&*self.lower(next, file, Intent::Inspect)?)
+    }
+
     fn expose(&self, next: Next<'_>, file: &File, intent: Intent) -> Result<OwnedFd> {
         // Writing to a FIFO, socket or device changes no file, and a copy would not reach the other end.
         let is_channel = covered(file).is_some_and(|inode| {

@@ -1,0 +1,63 @@
+//! The options for the scratch and encryption layers, and those of `afield changes`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::Args;
+
+#[derive(Debug, Default, Clone, PartialEq, Args)]
+pub struct StorageOptions {
+    /// Hold back all file changes, or those below PATH; see `afield changes`
+    #[arg(long, value_name = "PATH", help_heading = "Layers")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "/")]
+    pub scratch: Vec<PathBuf>,
+    /// Store the held-back changes in DIR; implies --scratch
+    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    pub scratch_dir: Option<PathBuf>,
+    /// Allow held-back changes to other users' files in DIR; implies --scratch
+    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    pub scratch_writable: Vec<PathBuf>,
+    /// Store the files below DIR encrypted, in gocryptfs's format
+    #[arg(long, value_name = "DIR", help_heading = "Layers")]
+    pub encrypt: Vec<PathBuf>,
+    /// Read the password for --encrypt from the first line of FILE
+    #[arg(long, value_name = "FILE", help_heading = "Layers", alias = "passfile")]
+    pub password_file: Option<PathBuf>,
+    /// Read the password for --encrypt from a shell command's output
+    #[arg(
+        long,
+        value_name = "CMD",
+        help_heading = "Layers",
+        conflicts_with = "password_file"
+    )]
+    pub password_command: Option<OsString>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The changes of all `afield run --scratch` jobs accumulate until they are kept or discarded.\n\
+                  Exit status: 1 if --keep applied nothing because of conflicts or permissions."
+)]
+pub struct Changes {
+    /// Only the changes at or below these paths
+    #[arg(value_name = "PATH")]
+    pub paths: Vec<PathBuf>,
+    /// Show the changes as a unified diff
+    #[arg(long, group = "action")]
+    pub diff: bool,
+    /// Apply the changes, unless the same files have changed at home
+    #[arg(long, group = "action")]
+    pub keep: bool,
+    /// Drop the changes
+    #[arg(long, group = "action")]
+    pub discard: bool,
+    /// Print a JSON array
+    #[arg(long, group = "action")]
+    pub json: bool,
+    /// With --keep, overwrite what has changed at home
+    #[arg(long, requires = "keep")]
+    pub force: bool,
+    /// The directory that stores the changes, as given to `afield run`
+    #[arg(long, value_name = "DIR")]
+    pub scratch_dir: Option<PathBuf>,
+}
