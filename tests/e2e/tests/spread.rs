@@ -253,12 +253,13 @@ cd .."#;
     compare(mode, &build);
 }
 
-/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield.
+/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield. They
+/// append to a file first, so they cannot run again.
 fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
     // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.
     format!(
-        "A={}; until $A ps | grep -q '{node}  *running .* [s]leep 1000$'; do sleep 1000 & done; ",
+        "A={}; until $A ps | grep -q '{node}  *running .* [s]leep 1000$'; do dash -c ': >> log; exec sleep 1000' & done; ",
         afield.display()
     )
 }
@@ -278,7 +279,8 @@ fn node_killed(mode: Mode) {
     arena.start_more_nodes(2);
     let script = sleep_until_on(&arena, "node3")
         + "echo up; wait -n; echo first $?; kill $(jobs -p); wait; true; echo again $?";
-    let mut job = spread_script(&arena, "sleep", &script);
+    let mut job = spread_script(&arena, "dash", &script);
+    job.environment.push(("AFIELD_STAY".into(), "sleep".into()));
     job.arguments[4] = "bash".into();
     let mut job = arena.start(&job);
     job.until_output("up");
@@ -304,36 +306,7 @@ const TCP: Mode = Mode {
     user: false,
 };
 
-/// When a node dies during a build, the build either succeeds or fails naming the node, and can be resumed.
-#[test]
-#[ignore = "long run"]
-fn a_node_dies_in_a_build() {
-    let mut arena = Arena::new(TCP);
-    arena.start_node();
-    arena.start_more_nodes(2);
-    arena.prepare(
-        r#"mkdir b
-{ printf 'all: '; seq -s ' ' 16; printf '.PHONY: all\n.DELETE_ON_ERROR:\n%%:\n\tawk "BEGIN { for (i = 0; i < 8000000; i++) x += i %% $@; print x }" > $@\n'; } > b/Makefile
-cp -r b native; make -s -C native -j2"#,
-    );
-    let afield = arena.bin().join("afield");
-    let script = format!(
-        "(until {} ps | grep -q 'node3 .*[a]wk'; do :; done; echo up) & make -s -C b -j6; echo first $?; wait; make -s -C b -j6 && diff -r b native; echo again $?",
-        afield.display()
-    );
-    let mut job = arena.start(&spread_script(&arena, "awk", &script));
-    job.until_output("up");
-    kill_node(&arena, 2);
-    let outcome = job.wait();
-    outcome.expect_exit(0);
-    let (output, message) = (outcome.output(), outcome.message());
-    let named = output.contains("first 2\n") && message.contains("node3 is gone");
-    assert!(output.contains("first 0\n") || named, "{output}\n{message}");
-    assert!(output.ends_with("again 0\n"), "{output}\n{message}");
-    arena.expect_clean();
-}
-
-/// A `--spread` job abandons a program on an unreachable node after a minute, long before the link's
+/// A `--spread` job abandons a program that cannot run again on an unreachable node after a minute, long before the link's
 /// reconnection timeout expires.
 #[test]
 #[ignore = "long run"]
@@ -346,7 +319,8 @@ fn a_silent_node_is_given_up() {
     arena.prepare("mkfifo go");
     let rest = "echo up; wait -n; echo first $?; kill $(jobs -p); wait; echo ended; read x < go";
     let script = sleep_until_on(&arena, "node") + begun + rest;
-    let mut job = spread_script(&arena, "sleep", &script);
+    let mut job = spread_script(&arena, "dash", &script);
+    job.environment.push(("AFIELD_STAY".into(), "sleep".into()));
     job.arguments[4] = "bash".into();
     job.timeout = BUILD_BOUND;
     let mut job = arena.start(&job);
@@ -442,7 +416,7 @@ fn interrupted(mode: Mode) {
     arena.start_node();
     arena.start_more_nodes(2);
     let script = sleep_until_on(&arena, "node3") + "echo up $((1)); wait";
-    let terminal = arena.open_terminal(&spread_script(&arena, "sleep", &script), &arena.work(), (24, 80));
+    let terminal = arena.open_terminal(&spread_script(&arena, "dash", &script), &arena.work(), (24, 80));
     terminal.until("up 1");
     terminal.keys("\x03");
     let (ended, trouble) = terminal.wait();

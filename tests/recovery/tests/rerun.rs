@@ -1,1 +1,353 @@
 //! Running the programs of a lost node again.
+
+mod builds;
+
+use std::time::{Duration, Instant};
+
+use afield_e2e::{Arena, Backoff, Job, Mode, Outcome, Place, Process};
+use rustix::process::{Pid, Signal, kill_process};
+
+const BOUND: Duration = Duration::from_secs(120);
+
+/// Shell functions for the program under test. `pause` waits until the test has injected its fault.
+const PRELUDE: &str = "pause() { echo $$ > paused; until [ -e go ]; do sleep 0.05; done; }";
+
+/// A way to lose a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    KillSession,
+    /// Stops the node's session process, so that the node is silent.
+    Silence,
+    KillAgent,
+}
+
+fn cluster(nodes: u16) -> Arena {
+    let mut arena = Arena::new(Mode {
+        place: Place::Tcp,
+        user: false,
+    });
+    arena.set_grace("600");
+    arena.start_node();
+    arena.start_more_nodes(nodes - 1);
+    arena
+}
+
+#[track_caller]
+fn until<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let (deadline, mut pace) = (Instant::now() + BOUND, Backoff::new());
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        pace.pause();
+    }
+}
+
+fn read(arena: &Arena, name: &str) -> String {
+    std::fs::read_to_string(arena.work().join(name)).unwrap_or_default()
+}
+
+/// Builds a job that runs a bash script at home, with `$A` set to afield.
+fn script(arena: &Arena, text: &str) -> Job {
+    let mut job = Job::new(2 * BOUND);
+    job.arguments = ["bash", "-c", text].map(Into::into).to_vec();
+    job.environment
+        .push(("A".into(), arena.bin().join("afield").into()));
+    job
+}
+
+fn signal(pid: i32, signal: Signal) {
+    // The process may have ended by itself.
+    let _ = kill_process(Pid::from_raw(pid).unwrap(), signal);
+}
+
+/// Returns the pid of a node's session process that has a guest for which `is_wanted` holds.
+fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i32> {
+    let guest = arena
+        .watch()
+        .all()
+        .into_iter()
+        .find(|process| process.is_guest() && is_wanted(process));
+    let mut ancestors = std::iter::successors(guest, |process| Process::read(process.parent));
+    Some(
+        ancestors
+            .find(|process| arena.node_pids().contains(&process.parent))?
+            .pid,
+    )
+}
+
+/// Injects a fault. Returns the pid of the session if it was stopped.
+fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
+    match fault {
+        Fault::KillSession => signal(session, Signal::KILL),
+        Fault::Silence => signal(session, Signal::STOP),
+        Fault::KillAgent => arena.agent().iter().for_each(Process::kill),
+    }
+    (fault == Fault::Silence).then_some(session)
+}
+
+/// Writes the scripts `program` and `spread`. The latter runs its argument under `--spread`, once `program`
+/// is sent to a node.
+fn install(arena: &Arena, program: &str) {
+    let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
+    let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
+    std::fs::write(arena.work().join("program"), program).unwrap();
+    std::fs::write(arena.work().join("spread"), spread).unwrap();
+    arena.prepare("chmod +x program spread; rm -f go paused done");
+}
+
+/// Waits until the program has paused, and returns its pid and that of its node's session.
+fn until_paused(arena: &Arena) -> (i32, i32) {
+    let pid = until("the program", || read(arena, "paused").trim().parse().ok());
+    (
+        pid,
+        session_with(arena, |guest| guest.inner_pid == Some(pid)).expect("it runs on a node"),
+    )
+}
+
+/// Runs `command`, and loses the node of `program` while that pauses.
+fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
+    install(arena, program);
+    let job = arena.start(&script(arena, &format!("trap 'touch done' EXIT; {command}")));
+    let (pid, session) = until_paused(arena);
+    let stopped = inject(arena, fault, session);
+    arena.prepare("touch go");
+    until("the job", || arena.work().join("done").exists().then_some(()));
+    stopped
+        .into_iter()
+        .for_each(|session| signal(session, Signal::CONT));
+    let outcome = job.wait();
+    assert_eq!(read(arena, "paused"), format!("{pid}\n"), "{}", outcome.message());
+    outcome
+}
+
+/// Every step of this program has another result if it is simply repeated.
+fn effects_happen_once(fault: Fault, nodes: u16) {
+    let mut arena = cluster(nodes);
+    arena.prepare("echo 1 > counter; echo x > edited; echo old > removed; seq 2 > file");
+    let program = "set -e; mkdir new; n=$(cat counter); echo $((n + 1)) > counter; sed s/x/xx/ edited > new/x
+        mv new/x edited; cat removed; rm removed; read first <&3; cd new; umask 77; cd ..
+        for i in $(seq 40); do read line; echo $line; done; echo warning >&2; pause; cat; echo $first";
+    let outcome = lose(
+        &arena,
+        fault,
+        program,
+        "./spread 'seq 50 | ./program 3< file' && cat counter edited",
+    );
+    outcome.expect_exit(0);
+    let lines: String = (1..=50).map(|number| format!("{number}\n")).collect();
+    let message = outcome.message();
+    assert_eq!(outcome.output(), format!("old\n{lines}1\n2\nxx\n"), "{message}");
+    assert!(
+        message.starts_with("warning\nafield: ") && message.contains(" again"),
+        "{message}"
+    );
+    assert_eq!(message.lines().count(), 2, "{message}");
+    arena.expect_clean();
+}
+
+#[test]
+fn a_killed_node_goes_unnoticed() {
+    effects_happen_once(Fault::KillSession, 2);
+}
+
+#[test]
+fn the_silence_of_the_only_node_goes_unnoticed() {
+    effects_happen_once(Fault::Silence, 1);
+}
+
+#[test]
+fn a_killed_agent_goes_unnoticed() {
+    let mut arena = cluster(1);
+    let program = "set -e; mkdir new; echo one; echo two; pause; echo three";
+    // The node keeps the killed agent's guests until it hears from the next one.
+    let outcome = lose(
+        &arena,
+        Fault::KillAgent,
+        program,
+        "./spread './program; echo $?'; $A run --on node true",
+    );
+    assert_eq!(outcome.output(), "one\ntwo\nthree\n0\n", "{}", outcome.message());
+    assert!(
+        outcome.message().contains("the agent is gone"),
+        "{}",
+        outcome.message()
+    );
+    arena.expect_clean();
+}
+
+#[test]
+fn job_server_tokens_are_returned() {
+    let mut arena = cluster(1);
+    let command =
+        "mkfifo tokens; exec 7<> tokens; printf ++ >&7; export MAKEFLAGS=--jobserver-auth=fifo:$PWD/tokens
+        ./spread './program; true'; echo >&7; head -n1 <&7";
+    let program = "t=$(dd if=tokens bs=1 count=1 status=none); pause; printf $t > tokens";
+    let outcome = lose(&arena, Fault::KillSession, program, command);
+    assert_eq!(outcome.output(), "++\n", "{}", outcome.message());
+    arena.expect_clean();
+}
+
+#[test]
+fn a_program_that_cannot_run_again_fails_with_the_reason() {
+    let mut arena = cluster(1);
+    for (program, reason) in [
+        ("echo x >> log; pause", "cannot run again: it has appended to "),
+        (
+            "kill -WINCH $PPID; pause",
+            "cannot run again: it has sent a signal",
+        ),
+        ("date +%N; pause", "its output differs"),
+    ] {
+        let outcome = lose(&arena, Fault::KillSession, program, "./spread './program; exit'");
+        outcome.expect_exit(125);
+        assert!(outcome.message().contains(reason), "{}", outcome.message());
+    }
+    assert_eq!(read(&arena, "log"), "x\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn retry_accepts_repeated_effects() {
+    let mut arena = cluster(2);
+    for (fault, command) in [
+        (Fault::KillSession, "$A run --retry 1 --on node ./program"),
+        (Fault::KillAgent, "$A run --retry 1 --on node ./program"),
+        (Fault::KillSession, "./spread './program; exit' --retry=1"),
+    ] {
+        arena.prepare("rm -f log");
+        let outcome = lose(&arena, fault, "echo once; echo x >> log; pause; exit 3", command);
+        outcome.expect_exit(3);
+        assert_eq!(outcome.output() + &read(&arena, "log"), "once\nx\nx\n");
+        assert!(outcome.message().contains("not undone"), "{}", outcome.message());
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn a_rerun_keeps_its_view() {
+    let mut arena = cluster(1);
+    arena.prepare("echo secret > hidden");
+    for fault in [Fault::KillSession, Fault::KillAgent] {
+        let command = "$A run --retry 1 --on node --hide hidden ./program";
+        let outcome = lose(
+            &arena,
+            fault,
+            "mkdir d || exit; pause; rmdir d; cat hidden || echo denied",
+            command,
+        );
+        assert_eq!(outcome.output(), "denied\n", "{}", outcome.message());
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn a_program_that_is_killed_on_a_live_node_stays_dead() {
+    let mut arena = cluster(1);
+    install(&arena, "pause");
+    let job = arena.start(&script(&arena, "exec $A run --retry 1 --on node ./program"));
+    let (pid, _) = until_paused(&arena);
+    arena
+        .watch()
+        .all()
+        .iter()
+        .filter(|guest| guest.inner_pid == Some(pid))
+        .for_each(Process::kill);
+    job.wait().expect_signal(libc::SIGKILL);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_closed_pipe_reaches_its_end() {
+    let mut arena = cluster(1);
+    install(&arena, "echo all; exec > /dev/null; pause");
+    let outcome = arena.run(&script(
+        &arena,
+        "$A run --retry 1 --on node ./program | { cat; touch go; }",
+    ));
+    assert_eq!(outcome.output(), "all\n");
+    arena.expect_clean();
+}
+
+#[test]
+fn retries_are_limited() {
+    let mut arena = cluster(1);
+    install(&arena, "echo x >> log; pause");
+    let job = arena.start(&script(&arena, "$A run --retry 1 --on node ./program"));
+    for log in ["x\n", "x\nx\n"] {
+        until("a run", || (read(&arena, "log") == log).then_some(()));
+        inject(&arena, Fault::KillSession, until_paused(&arena).1);
+    }
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    assert!(
+        outcome.message().contains("used up `--retry 1`"),
+        "{}",
+        outcome.message()
+    );
+    arena.expect_clean();
+}
+
+/// Three jobs write while their node is cut off. One runs again at home, one loses its lock, and one waits.
+#[test]
+fn an_outage_fences_only_what_home_has_given_up() {
+    let mut arena = cluster(1);
+    let writes = |to: &str| format!("until [ -e go ]; do echo old; sleep 0.05; done {to}; echo new");
+    install(&arena, &writes("> rerun"));
+    let start = |text: String| arena.start(&script(&arena, &text));
+    let rerun = start("$A run --retry 1 --on node ./program".to_owned());
+    let waiter = start(format!(
+        "$A run --stay --on node sh -c '{}' 2> notices",
+        writes(">> waited")
+    ));
+    let holder = start(format!(
+        "$A run --stay --on node $A lock --lease 3 L -- sh -c 'while :; do {}; done' >> inherited",
+        writes("| tee -a ledger")
+    ));
+    for file in ["rerun", "waited", "ledger", "inherited"] {
+        until(file, || (read(&arena, file).lines().count() > 5).then_some(()));
+    }
+    arena.set_network_up(false);
+    start("touch go; $A lock L -- sh -c 'echo next | tee -a ledger >> inherited'".to_owned())
+        .wait()
+        .expect_exit(0);
+    assert_eq!(rerun.wait().output(), "new\n");
+    assert!(read(&arena, "notices").contains("no contact for"));
+    arena.set_network_up(true);
+    assert_eq!(waiter.wait().output(), "new\n");
+    let outcome = holder.wait();
+    assert!(
+        outcome.message().contains("lock L is lost"),
+        "{}",
+        outcome.message()
+    );
+    assert!(arena.watch().until_none(BOUND, Process::is_guest).is_empty());
+    assert_eq!(read(&arena, "rerun"), "");
+    for file in ["ledger", "inherited"] {
+        assert!(
+            read(&arena, file).ends_with("old\nnext\n"),
+            "{file}: {}",
+            read(&arena, file)
+        );
+    }
+    arena.expect_clean();
+}
+
+#[test]
+#[ignore = "long run"]
+fn a_job_does_not_wait_for_a_node_whose_port_refuses() {
+    let mut arena = cluster(1);
+    install(&arena, "pause");
+    let job = arena.start(&script(&arena, "$A run --stay --on node ./program"));
+    until_paused(&arena);
+    signal(arena.node_pids()[0], Signal::KILL);
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    assert!(
+        outcome.message().contains("is gone: nothing is listening"),
+        "{}",
+        outcome.message()
+    );
+    arena.expect_clean();
+}

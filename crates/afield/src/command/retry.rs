@@ -1,13 +1,14 @@
 //! `afield run --retry`: chooses where a job runs again after its node or the agent was lost.
 
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
 use afield_link::control::Availability;
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::{client, start};
 
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
@@ -15,20 +16,26 @@ use crate::failure::Failure;
 /// Maximum time to wait for the nodes' load reports.
 const ASK_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the configured nodes on which a lost job may run again. Call before the job starts, because a
-/// confined deputy cannot read the configuration.
-pub fn candidates(options: &Options) -> Result<Vec<(Place, String)>, Failure> {
-    match options.retry {
-        0 => Ok(Vec::new()),
-        _ => {
-            let mut settings = Settings::load(options)?;
-            let named = settings.on.value.clone();
-            let mut nodes = super::nodes::places(&mut settings, &[])?;
-            // The job might fail for lack of rights on a restricted node that the user has not chosen.
-            nodes.retain(|(place, name)| *name == named || settings.grant(place).is_none());
-            Ok(nodes)
-        }
+/// Maximum time to wait for a new agent.
+const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Number of losses allowed in addition to `--retry`, which does not count those before the program starts.
+const FAILED_STARTS_MAX: u32 = 8;
+
+/// Does what the deputy of `job` can no longer do once it is confined: reads the configuration, and provides
+/// for restarting the agent. Returns the nodes on which the job may run again.
+pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
+    if job.rerun.is_none() {
+        return Ok(Vec::new());
     }
+    let mut settings = Settings::load(options)?;
+    if !job.view.is_plain() || settings.grant(&job.place).is_some() {
+        rerun::keep_agent_running(job).map_err(|error| Failure::internal(format!("--retry: {error}")))?;
+    }
+    let mut nodes = super::nodes::places(&mut settings, &[])?;
+    // The job might fail for lack of rights on a restricted node that the user has not chosen.
+    nodes.retain(|(place, _)| *place == job.place || settings.grant(place).is_none());
+    Ok(nodes)
 }
 
 /// Runs a lost job again until it exits: on the node with the most free CPUs, or else at home. `why` says
@@ -46,7 +53,8 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
         .first()
         .map(|name| name.display().to_string())
         .unwrap_or_default();
-    'lost: loop {
+    let retries = job.rerun.map_or(0, |policy| policy.retries);
+    'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
         let announce = |why: &str, place: &str| {
@@ -74,14 +82,19 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
         }
         rerun::give_up(&why, &name, "it needs a node, and none is usable");
     }
+    rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
 /// Returns the nodes that accept jobs, the one with the most free CPUs first. That includes the job's last
 /// node if it has been restarted, or if a command can provide a new one.
 fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
-    // If no agent starts, the query below fails too.
-    if let Some(arguments) = &job.agent_arguments {
-        let _ = run::start_agent(&job.runtime, arguments);
+    let deadline = Instant::now() + AGENT_TIME_MAX;
+    // A killed agent's socket accepts connections for another moment, so wait for an answer.
+    while Instant::now() < deadline
+        && (start::connect(&job.runtime, job.agent_arguments.as_deref()).is_err()
+            || !matches!(client::status(&job.runtime), Ok(Some(_))))
+    {
+        std::thread::sleep(Duration::from_millis(100));
     }
     rank(&job.runtime, Some(&job.place), candidates)
 }
@@ -98,7 +111,7 @@ pub fn rank(
         .iter()
         .cloned()
         .partition(|(place, _)| matches!(place, Place::Shell(_)));
-    let states = afield_proto::client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
+    let states = client::nodes(runtime, nodes.clone(), ASK_TIME_MAX).unwrap_or_default();
     let mut ranked: Vec<_> = std::iter::zip(nodes, states)
         .filter_map(|(node, state)| {
             let load = state

@@ -72,7 +72,7 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
         runtime: settings.runtime(),
         agent_arguments: Some(agent_arguments.clone()),
     };
-    let candidates = super::retry::candidates(options)?;
+    let candidates = super::retry::prepare(&job, options)?;
     loop {
         // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_deputy::run::run(&job) {

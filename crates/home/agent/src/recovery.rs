@@ -16,6 +16,7 @@ use afield_proto::messages::ToDeputy;
 use afield_rerun::fence::Fence;
 use afield_rerun::files::{Recorder, RecordingLayer};
 use afield_rerun::{Journal, Severity};
+use afield_streams::table::Exit;
 use afield_view::View;
 
 use crate::process::deputies::DeputyEntry;
@@ -30,6 +31,9 @@ const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time for which a program that has closed an inherited descriptor is assumed to be exiting.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
+/// Time for which a node must outlive a program that was killed there before the death counts as its own.
+const KILL_TIME: Duration = Duration::from_secs(1);
+
 /// What the agent keeps for recovering one job.
 #[derive(Debug, Default)]
 pub struct JobRecovery {
@@ -40,6 +44,8 @@ pub struct JobRecovery {
     pids: Mutex<HashSet<u32>>,
     /// When the first deputy was found to hold descriptors that its guest has closed.
     closed: Mutex<Option<Instant>>,
+    /// The death of the first process by `SIGKILL` on its node, and when to check that the node is still there.
+    killed: Mutex<Option<(Exit, Instant)>>,
 }
 
 impl JobRecovery {
@@ -60,6 +66,8 @@ impl JobRecovery {
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
+    /// The guests whose deputies were killed recently. The node may not have learned of it.
+    orphans: Mutex<Vec<(u32, Instant)>>,
     /// The recorder of each guest that has one. Entries expire with their job.
     recorders: Arc<Mutex<HashMap<u32, Weak<Recorder>>>>,
 }
@@ -126,9 +134,11 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
 
 /// Evicts the jobs that should not wait for a node without contact. Call periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
+    fence_orphans(session);
     let Some(silent) = session.without_contact() else {
         for job in jobs(session) {
             confirm_closes(session, &job);
+            confirm_kill(session, &job);
         }
         confirm_evictions(session);
         return Ok(());
@@ -149,9 +159,7 @@ pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
 pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     for job in jobs(session) {
         match job.recovery.journal() {
-            Some(journal) if is_stopped => {
-                journal.rule_out(Severity::Final, "the agent was stopped on request")
-            }
+            Some(journal) if is_stopped => journal.rule_out(Severity::Final, "it was ended on request"),
             _ if !is_stopped && is_recoverable(session, &job) => {
                 evict_everywhere(session, &job, &session.close_message())
             }
@@ -268,6 +276,75 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
     if is_due && !ask_guests(session, release) {
         journal.note_closed();
     }
+}
+
+/// Holds back the exit of a recoverable program that was killed on its node, and returns whether it did. A
+/// node that is shut down or killed as a whole may still report that.
+pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
+    let first = session
+        .deputy(exit.pid)
+        .filter(|deputy| exit.status == libc::SIGKILL && deputy.job == exit.pid);
+    first.is_some_and(|first| {
+        is_recoverable(session, &first.job_record)
+            && lock(&first.job_record.recovery.killed)
+                .replace((exit, Instant::now() + KILL_TIME))
+                .is_none()
+    })
+}
+
+/// Completes an exit that was held back, once the node has proved to be alive.
+fn confirm_kill(session: &Arc<Session>, job: &Job) {
+    let exit = match &mut *lock(&job.recovery.killed) {
+        Some((exit, due)) if *due <= Instant::now() => {
+            *due = Instant::now() + KILL_TIME;
+            *exit
+        }
+        _ => return,
+    };
+    ask_guests(session, move |session, guests| {
+        if guests.is_some()
+            && let Err(error) = session.exit(exit)
+        {
+            session.end(&error);
+        }
+    });
+}
+
+/// Notes that the deputy of the guest `pid` was killed. That has freed its locks, so the guest is fenced if
+/// its node turns out to be cut off.
+pub(crate) fn deputy_killed(session: &Session, pid: u32) {
+    lock(&session.recovery.orphans).push((pid, Instant::now()));
+    fence_orphans(session);
+}
+
+fn fence_orphans(session: &Session) {
+    let silent = session
+        .writer
+        .status()
+        .map_or(Duration::ZERO, |status| status.silent);
+    let is_connected = session.is_connected();
+    let mut orphans = lock(&session.recovery.orphans);
+    if !is_connected {
+        orphans
+            .drain(..)
+            .for_each(|(pid, _)| session.recovery.fence.exclude(pid));
+    }
+    orphans.retain(|(_, killed)| killed.elapsed() <= silent);
+}
+
+/// Rules out a rerun, because a guest is about to be restored into its deputy's process at home. Returns
+/// `false` if the guest is gone, in which case the deputy may be starting the program again.
+pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
+    let is_present = || !session.is_over() && session.deputies.contains(deputy);
+    if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {
+        let severity = if deputy.pid == deputy.job {
+            Severity::Final
+        } else {
+            Severity::Noticeable
+        };
+        journal.rule_out(severity, "one of its processes has moved home");
+    }
+    is_present()
 }
 
 /// Returns why the job `pid` should not start on a session's node now.

@@ -80,7 +80,7 @@ impl MainLoop {
                 Err(error) => {
                     let text = self.close_reason(&deputy).unwrap_or_else(|| {
                         let why = match error {
-                            ChannelError::Closed => "the agent died".to_owned(),
+                            ChannelError::Closed => rerun::AGENT_DIED.to_owned(),
                             error => error.to_string(),
                         };
                         let name = deputy.root.as_ref().map_or("job", |root| &root.name);
@@ -304,7 +304,6 @@ impl MainLoop {
             }
             ToDeputy::AbortRestore => std::mem::take(&mut self.restore).end_trial(),
             ToDeputy::CommitRestore => {
-                effects::irreversible("one of its processes has moved home");
                 std::mem::take(&mut self.restore).exec();
                 process::exit(EXIT_OWN_FAILURE.into());
             }
@@ -312,7 +311,10 @@ impl MainLoop {
             ToDeputy::CloseRetained => deputy.retained.release(),
             ToDeputy::Notice(text) => deputy.print_to_user(&text),
             ToDeputy::TerminalNotice(text) => terminal::print(&text),
-            ToDeputy::SessionEnded(text) => return Ok(Next::Lost(text)),
+            ToDeputy::SessionEnded(text) => {
+                std::mem::take(&mut self.restore).end_trial();
+                return Ok(Next::Lost(text));
+            }
             ToDeputy::Begin
             | ToDeputy::Copying { .. }
             | ToDeputy::Accepted { .. }

@@ -224,7 +224,7 @@ impl Deputy {
             payload,
         };
         if let Some(replayed) = effects::before(&mut operation) {
-            self.answer_operation(id, replayed.result, &replayed.data);
+            self.answer_replayed(id, &operation, &replayed);
             return Ok(());
         }
         match op {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
+use rustix::io::Errno;
+
 use crate::journal::{STREAMS_START, Word};
 use crate::{Journal, Severity};
 
@@ -91,7 +93,7 @@ impl Journal {
     }
 
     /// Returns whether the current run has yet to catch up with the input or output of a lost one. Until
-    /// then it cannot run natively, because only deputies replay.
+    /// then it cannot run natively, because nothing would replay them.
     pub fn is_replaying(&self) -> bool {
         self.streams().any(|stream| stream.outstanding() > 0)
     }
@@ -217,6 +219,27 @@ impl Tap {
             journal.rule_out(Severity::Noticeable, "it has used a connection or pipe");
         }
         Self(stream.map(|stream| (Arc::clone(journal), stream.index)))
+    }
+
+    /// Writes `data` with `write`, except for what a lost run has delivered. Returns how many bytes are done.
+    pub fn write(
+        &self,
+        data: &[u8],
+        write: impl FnOnce(&[u8]) -> Result<usize, Errno>,
+    ) -> Result<usize, Errno> {
+        let delivered = match &self.0 {
+            Some((journal, index)) => Stream {
+                journal,
+                index: *index,
+            }
+            .skip_delivered(data)
+            .ok_or(Errno::IO)?,
+            None => 0,
+        };
+        match delivered {
+            0 => self.pass(data, |data| write(data)),
+            count => Ok(count),
+        }
     }
 
     /// Runs `transfer`, which reads into or writes from `buffer`, and records as many bytes as it returns.

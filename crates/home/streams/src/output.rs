@@ -147,9 +147,8 @@ impl Output {
         let began = (self.sort == OutputKind::File).then(WriteTimer::now);
         let mut written = 0;
         while written < data.len() {
-            let write =
-                |part: &mut &[u8]| rustix::io::pwritev2(file, &[IoSlice::new(part)], u64::MAX, self.flags);
-            match self.tap.pass(&data[written..], write) {
+            let write = |part: &[u8]| rustix::io::pwritev2(file, &[IoSlice::new(part)], u64::MAX, self.flags);
+            match self.tap.write(&data[written..], write) {
                 Ok(0) if written == 0 => return Err(libc::EAGAIN),
                 Ok(0) => break,
                 Ok(count) => written += count,

@@ -639,10 +639,7 @@ impl Session {
             let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
         }
         if !lock(&entry.status).ending {
-            if !self.is_connected() {
-                // The deputy's locks are free now, long before the node learns of its death.
-                self.recovery.fence.exclude(entry.pid);
-            }
+            recovery::deputy_killed(self, entry.pid);
             self.node.kill(entry.pid)?;
         }
         for (id, what) in self.pending.remove_all_of(entry) {

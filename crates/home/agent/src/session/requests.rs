@@ -548,7 +548,7 @@ impl Session {
     }
 
     pub(crate) fn exit(&self, exit: Exit) -> Result<(), SessionError> {
-        if self.streams.defer_exit(exit) {
+        if self.streams.defer_exit(exit) || recovery::defers_exit(self, exit) {
             return Ok(());
         }
         let Exit { pid, status, usage } = exit;

@@ -5,6 +5,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use afield_home_sys::proc;
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
 use afield_link::wire::HandleOp;
+use afield_proto::messages::FromDeputy;
 use afield_rerun::streams::file_id;
 use afield_rerun::{Journal, Severity, calls};
 
@@ -20,10 +21,10 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
 }
 
 /// Returns whether all I/O on an inherited file must go through deputies. The agent neither counts job-server
-/// tokens nor replays.
+/// tokens nor replays input.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
-    let outstanding = |is_input| Some(journal()?.stream(file_id(file)?, is_input)?.outstanding());
-    is_job_server(file) || outstanding(true) > Some(0) || outstanding(false) > Some(0)
+    let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
+    is_job_server(file) || outstanding() > Some(0)
 }
 
 /// Records an effect that would happen twice if the program ran again.
@@ -142,6 +143,25 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
+    /// Replies to an operation that repeats one of a lost run. After the last such read, offers the pipe for
+    /// read-ahead, unless children that the agent would not know about may share it.
+    pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
+        if operation.op == HandleOp::Read
+            && self.root.is_some()
+            && self.children.pids().is_empty()
+            && !needs_deputy(operation.file())
+            && operation.handle.is_streamable()
+        {
+            self.send_message(
+                0,
+                &FromDeputy::Inherited {
+                    handle: operation.number(),
+                },
+            );
+        }
+        self.answer_operation(id, outcome.result, &outcome.data);
+    }
+
     /// Exits with 125 instead of the wait status `status` if the program's reader has received output from a
     /// lost run that this run did not repeat.
     pub(crate) fn fail_if_diverged(&self, status: i32) {

@@ -4,6 +4,7 @@
 //! started, and returns to the caller of [`run`](crate::run::run), which chooses the next machine. Its idle
 //! worker threads remain, with all signals blocked.
 
+mod agent_starter;
 pub(crate) mod effects;
 pub(crate) mod initial;
 
@@ -21,7 +22,11 @@ use afield_rerun::{Journal, Severity, files};
 use rustix::fs::FileType;
 
 use crate::{Loss, move_to_high_fd};
+pub use agent_starter::keep_agent_running;
 use initial::InitialState;
+
+/// The start of the reason for a loss if the agent is gone, rather than a node.
+pub const AGENT_DIED: &str = "the agent died";
 
 /// Time that a child deputy has to finish its calls and exit before it is killed.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,9 +3,12 @@
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use afield_deputy::rerun::AGENT_DIED;
 use afield_sched::Program;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::Supervisor;
+use crate::agent::Connection;
 use crate::caller;
 use crate::rerun::{ANSWER_BYTES, Question};
 use crate::sys::{self, Notification};
@@ -27,9 +30,19 @@ impl Supervisor {
     ) {
         self.handle_agent_messages();
         let lost = self.running.get(call.thread).and_then(|running| running.node);
-        // The loss of the agent has been reported already, and says nothing about the node.
-        if let (Some(node), Some(_)) = (lost, &self.agent) {
-            let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
+        let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
+        if why.starts_with(AGENT_DIED.as_bytes()) {
+            // The kernel closes a killed process's sockets one by one, so the deputy may have noticed first.
+            if lost.is_some()
+                && self
+                    .agent
+                    .as_ref()
+                    .and_then(Connection::agent)
+                    .is_some_and(is_exiting)
+            {
+                self.without_agent(AGENT_DIED);
+            }
+        } else if let (Some(node), Some(_)) = (lost, &self.agent) {
             self.placing.refused(node);
             if self
                 .nodes
@@ -63,4 +76,10 @@ impl Supervisor {
             self.placing.forget(ticket);
         }
     }
+}
+
+/// Returns whether a process has been killed or has exited, even if the kernel is still tearing it down.
+fn is_exiting(pid: u32) -> bool {
+    let end = Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    end.is_none_or(|end| afield_home_sys::process::ends_within(end, Duration::from_millis(500)))
 }

@@ -38,7 +38,7 @@ impl Supervisor {
         }
     }
 
-    fn without_agent(&mut self, why: &str) {
+    pub(super) fn without_agent(&mut self, why: &str) {
         self.agent = None;
         self.agent_next = Some(Instant::now() + AGENT_PAUSE);
         for node in 0..self.nodes.len() {

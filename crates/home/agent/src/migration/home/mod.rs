@@ -167,9 +167,7 @@ impl Target for Home<'_, '_> {
             watcher(Progress::Waiting(notice))?;
         }
         let mut members = self.group.completed.values();
-        match self.session.is_over()
-            || members.any(|(member, _)| !self.session.deputies.contains(&member.deputy))
-        {
+        match members.any(|(member, _)| !crate::recovery::may_come_home(self.session, &member.deputy)) {
             true => Err("it has ended meanwhile".to_owned()),
             false => Ok(()),
         }

@@ -1,0 +1,137 @@
+//! Spreads builds over three nodes, loses nodes at random moments, and compares the files with a native build.
+
+use std::time::Duration;
+
+use afield_e2e::{Backoff, Random, need, report_skip, rounds};
+use rustix::process::Signal;
+
+use super::{Fault, cluster, inject, read, script, session_with, signal};
+
+/// Generates a C or C++ project in which every file causes a warning.
+const MAKE_PROJECT: &str = r#"mkdir p; cd p
+for f in a b c d; do
+    echo \#warning $f > $f.$SUFFIX
+    for i in $(seq 40); do echo "int $f$i(int n) { int s = 0; for (int i = 0; i < n; i++) s += i * i % ($i + n); return s; }"; done >> $f.$SUFFIX
+done
+echo 'int main() {}' > main.$SUFFIX
+printf 'out/program: out/a.o out/b.o out/c.o out/d.o out/main.o\n\t$(CC) -o $@ $^\n' > Makefile
+printf 'out/%%.o: %%.%s\n\t$(CC) -O2 -MD $(PIPE) -c -o $@ $<\nout/a.o: PIPE = -pipe\n' $SUFFIX >> Makefile"#;
+
+/// Generates a chain of crates, each of which cargo starts while the previous one is still being compiled.
+const CARGO_PROJECT: &str = r#"mkdir p; cd p; previous=
+for c in a b c .; do
+    mkdir -p $c/src
+    printf '[package]\nname = "%s"\nedition = "2021"\n[dependencies]\n%s\n' ${c/./program} "$previous" > $c/Cargo.toml
+    for i in $(seq 12); do echo "pub fn f$i(n: u64) -> Vec<u64> { (0..n).map(|x| x * $i).collect() }"; done > $c/src/lib.rs
+    [ -z "$previous" ] || echo "pub use ${previous%% *}::f1 as g;" >> $c/src/lib.rs
+    previous="$c = { path = \"$PWD/$c\" }"
+done
+rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; echo '[workspace]' >> Cargo.toml"#;
+
+/// Repeats `build` until enough faults have hit programs on nodes. Each round sends the programs in one
+/// element of `sent` there. `files` are the results, relative to the project.
+fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
+    let mut arena = cluster(3);
+    let mut random = Random::seeded(test);
+    arena.prepare(setup);
+    let command = |prefix: &str| {
+        format!(
+            "cd p; rm -rf out; mkdir out; {prefix} {build} 2> ../log; echo $?; md5sum {files}; grep -o 'warning: #warning .' ../log | sort; touch ../done"
+        )
+    };
+    let native = arena.run(&script(&arena, &command(""))).output();
+    assert!(native.starts_with("0\n"), "{native}{}", read(&arena, "log"));
+    let mut hits = 0;
+    for round in 0.. {
+        if hits >= rounds(1, 34) {
+            break;
+        }
+        assert!(round < rounds(20, 400), "only {hits} programs were lost");
+        arena.prepare("rm done");
+        arena.run(&arena.afield(&["nodes"]));
+        let prefix = format!("AFIELD_GO={} $A run --spread", random.choose(sent).unwrap());
+        let job = arena.start(&script(&arena, &command(&prefix)));
+        let (mut faults, mut stopped, mut pace) = (Vec::new(), Vec::new(), Backoff::new());
+        while faults.len() < 2 && !arena.work().join("done").exists() {
+            let is_running =
+                |guest: &afield_e2e::Process| !stopped.iter().any(|&session| guest.is_below(session));
+            let Some(session) = session_with(&arena, is_running) else {
+                pace.pause();
+                continue;
+            };
+            let scale = 50 << random.below(5);
+            std::thread::sleep(Duration::from_millis(random.below(scale)));
+            let kinds = [
+                Fault::KillSession,
+                Fault::KillSession,
+                Fault::Silence,
+                Fault::KillAgent,
+            ];
+            let fault = *random.choose(&kinds).unwrap();
+            stopped.extend(inject(&arena, fault, session));
+            faults.push(fault);
+        }
+        super::until("the build", || arena.work().join("done").exists().then_some(()));
+        stopped
+            .into_iter()
+            .for_each(|session| signal(session, Signal::CONT));
+        let outcome = job.wait();
+        let log = read(&arena, "log");
+        assert_eq!(
+            outcome.output(),
+            native,
+            "round {round}, {prefix}, {faults:?}:\n{log}"
+        );
+        hits += log.matches(" again").count();
+    }
+    // A node keeps a killed agent's guests until it hears from the next one.
+    arena.run(&arena.afield(&["nodes"]));
+    arena.expect_clean();
+}
+
+#[test]
+fn c() {
+    if need("builds::c", "make") {
+        let setup = format!("SUFFIX=c; {MAKE_PROJECT}");
+        survives(
+            "builds::c",
+            &setup,
+            "make -s -j4 CC=gcc",
+            &["cc1", "cc1,as,ld", "gcc"],
+            "out/*",
+        );
+    }
+}
+
+#[test]
+fn c_plus_plus() {
+    if need("builds::c_plus_plus", "g++") {
+        let setup = format!("SUFFIX=cc; {MAKE_PROJECT}; sed -i '1i #include <vector>' a.cc main.cc");
+        let sent = ["g++", "cc1plus,as,collect2"];
+        survives(
+            "builds::c_plus_plus",
+            &setup,
+            "make -s -j4 CC=g++",
+            &sent,
+            "out/*",
+        );
+    }
+}
+
+#[test]
+fn cargo() {
+    let Some(home) = std::env::home_dir().filter(|home| home.join(".cargo/bin/cargo").exists()) else {
+        return report_skip("builds::cargo", "cargo is not in ~/.cargo");
+    };
+    let build = format!(
+        "env PATH={0}/.cargo/bin:$PATH CARGO_HOME=$PWD/cargo RUSTUP_HOME={0}/.rustup cargo build --release --offline -q -j4 --target-dir out",
+        home.display()
+    );
+    survives(
+        "builds::cargo",
+        CARGO_PROJECT,
+        &build,
+        &["rustc"],
+        "out/release/deps/* 2>&1",
+    );
+}
