@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use afield_agent::Options as AgentOptions;
 use afield_agent::migration::vacate::KnownNodes;
+use afield_dial::trust::TrustedNodes;
 use afield_export::files::prefetch::PrefetchBudget;
 use afield_home_sys::thread::lock;
 use afield_proto::agents::{self, Management};
@@ -13,7 +14,7 @@ use afield_proto::place::Place;
 use afield_proto::reports::Status;
 use afield_text::printable;
 use serde_json::json;
-use tracing::warn;
+use tracing::debug;
 
 use super::nodes::places;
 use super::{become_daemon, output};
@@ -31,6 +32,9 @@ pub fn run(settings: &Settings, options: &Options) -> Result<u8, Failure> {
         log_filter
             .reload(settings.log_filter()?)
             .map_err(|error| error.to_string())?;
+        TrustedNodes::load(&settings.trusted_nodes()).map_err(|error| error.to_string())?;
+        // Refresh the last valid list of nodes.
+        (nodes.0)();
         Ok(agent_options(&settings, &options, nodes.clone()))
     };
     afield_agent::serve(first, Box::new(reload))?;
@@ -85,15 +89,21 @@ fn grants(options: &Options) -> afield_agent::Grants {
 /// a mistake, it returns the last valid list, so that guests can still leave a draining node.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
-    let load = move || places(&mut Settings::load(&options)?, &[]);
-    let last = Mutex::new(load().unwrap_or_default());
+    let last_valid = Mutex::new(Vec::new());
     move || {
-        let mut last = lock(&last);
-        match load() {
-            Ok(nodes) => *last = nodes,
-            Err(failure) => warn!("{failure}"),
-        }
-        last.clone()
+        let loaded = Settings::load(&options)
+            .map_err(Failure::from)
+            .and_then(|mut settings| {
+                let nodes = places(&mut settings, &[])?;
+                // A node's restrictions could not be read from the damaged file either.
+                let unrestricted = nodes.iter().filter(|(place, _)| settings.grant(place).is_none());
+                *lock(&last_valid) = unrestricted.cloned().collect();
+                Ok(nodes)
+            });
+        loaded.unwrap_or_else(|failure| {
+            debug!("{failure}");
+            lock(&last_valid).clone()
+        })
     }
 }
 

@@ -36,8 +36,11 @@ pub fn pages(mut root: clap::Command) -> io::Result<Vec<(String, String)>> {
 fn page(command: &clap::Command, words: &str) -> io::Result<String> {
     let mut generated = Vec::new();
     let title = words.replace(' ', "-").to_uppercase();
+    // An empty date would be omitted, which shifts the following fields.
     clap_mangen::Man::new(command.clone())
         .title(title)
+        .date("\\&")
+        .source(SOURCE)
         .render(&mut generated)?;
     let mut page = String::from_utf8_lossy(&generated).replace(".SH EXTRA", ".SH NOTES");
     let top_level = words.split(' ').nth(1);

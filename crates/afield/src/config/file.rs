@@ -114,7 +114,10 @@ pub fn parse(path: &Path, text: &str) -> Result<File, ConfigError> {
             error.message().trim_end().replace('\n', ", "),
         )
     };
-    let mut table = DeTable::parse(text).map_err(invalid).map_err(located)?;
+    let mut table = DeTable::parse(text)
+        .map_err(invalid)
+        .map_err(|invalid| spelling::name_pasted_character(text, invalid))
+        .map_err(located)?;
     spelling::fold_case(table.get_mut(), false).map_err(located)?;
     let file = File::deserialize(Deserializer::from(table.clone())).map_err(invalid);
     file.and_then(|file| file.validate(text))
@@ -347,6 +350,8 @@ mod tests {
                 "2: `contents.bytes_max`: 8 without a unit",
             ),
             ("ON = 'a'\non = 'b'", "2: `on` is given twice"),
+            ("on =\u{a0}'a'", "1: the line contains a no-break space"),
+            ("\non = “a”", "2: the line contains a typographic"),
             ("stay = 'ld'", "1: `stay`: invalid type"),
             ("stay = ['ld',\n3]", "2: `stay`: invalid type"),
             ("[node.a]", "1: `node.a`: set exactly one"),

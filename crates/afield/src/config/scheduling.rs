@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::environment::{choose, number};
+use super::environment::{choose, number, size};
 use super::file::with_line;
 use super::{ConfigError, Environment, Setting, line};
 
@@ -15,6 +15,7 @@ use super::{ConfigError, Environment, Setting, line};
 pub struct Table {
     drain_seconds: Option<Spanned<u64>>,
     slice_seconds: Option<Spanned<u64>>,
+    #[serde(deserialize_with = "super::spelling::size")]
     reserve_bytes: Option<Spanned<u64>>,
 }
 
@@ -39,11 +40,17 @@ impl Scheduling {
             number(environment, variable)
                 .map(|value| choose(("", None), (variable, value), with_line(source, entry), default))
         };
+        let reserve = "AFIELD_SCHEDULING_RESERVE_BYTES";
         let drain = afield_daemon::listener::DRAIN_TIME_DEFAULT.as_secs();
         Ok(Self {
             drain_seconds: setting("AFIELD_SCHEDULING_DRAIN_SECONDS", table.drain_seconds, drain)?,
             slice_seconds: setting("AFIELD_SCHEDULING_SLICE_SECONDS", table.slice_seconds, 0)?,
-            reserve_bytes: setting("AFIELD_SCHEDULING_RESERVE_BYTES", table.reserve_bytes, 0)?,
+            reserve_bytes: choose(
+                ("", None),
+                (reserve, size(environment, reserve)?),
+                with_line(source, table.reserve_bytes),
+                0,
+            ),
         })
     }
 }

@@ -51,7 +51,7 @@ pub fn quote_sizes(text: &str) -> String {
     let quoted = |line: &str| {
         let (key, value) = line.split('#').next()?.split_once('=')?;
         let value = value.trim();
-        let is_size = key.trim_end().to_ascii_lowercase().ends_with("bytes_max")
+        let is_size = key.to_ascii_lowercase().contains("bytes")
             && value.ends_with(char::is_alphabetic)
             && afield_text::size::parse(value, 0).is_ok();
         is_size.then(|| format!("{key}= \"{value}\"\n"))
@@ -68,4 +68,25 @@ pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entry<u64>, D:
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let bytes = afield_text::size::parse(&text, BARE_SIZE_MIN).map_err(D::Error::custom)?;
     Ok(Some(Spanned::new(written.span(), bytes)))
+}
+
+/// Explains a syntax error in a line with a character from a web page or word processor, which looks like valid
+/// TOML.
+pub fn name_pasted_character(text: &str, (span, message): Invalid) -> Invalid {
+    let start = text
+        .get(..span.start)
+        .and_then(|before| before.rfind('\n'))
+        .map_or(0, |end| end + 1);
+    let line = text[start..].split(['\n', '#']).next().unwrap_or_default();
+    let what = if line.contains(['\u{a0}', '\u{202f}']) {
+        "a no-break space"
+    } else if line.contains(['“', '”', '„', '‘', '’']) {
+        "a typographic quotation mark"
+    } else {
+        return (span, message);
+    };
+    (
+        span,
+        format!("the line contains {what}; replace it with a plain one ({message})"),
+    )
 }
