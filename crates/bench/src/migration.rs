@@ -38,10 +38,8 @@ struct Figure {
 pub fn hold(mebibytes: u32, writes: bool) -> io::Result<()> {
     let mut memory = vec![0u8; (mebibytes as usize) << 20];
     let pages = memory.len() / PAGE_BYTES;
-    // Make every page distinct and non-zero.
-    for (number, page) in memory.chunks_exact_mut(PAGE_BYTES).enumerate() {
-        page[..8].copy_from_slice(&(number as u64 + 1).to_ne_bytes());
-    }
+    // Random contents, so that compression on the link does not flatter the result.
+    io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut memory)?;
     println!("there");
     let mut next = 0;
     loop {

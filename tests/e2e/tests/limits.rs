@@ -223,3 +223,18 @@ fn a_guest_drops_capabilities_in_a_rootless_home() {
     assert_eq!(output(&arena, script), "contents\n");
     arena.expect_clean();
 }
+
+#[test]
+fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
+    let Some(memory) = Limit::memory("full", 600 << 20) else {
+        return report_skip("limits", "control groups cannot be created");
+    };
+    let Some(mut arena) = arena(false) else { return };
+    arena.install_program("holder");
+    fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
+    let script = "afield run --on node holder big 545 &
+        while kill -0 $! && ! afield log | grep 'short of memory'; do sleep 0.1; done
+        touch big.end; wait $!";
+    assert!(output(&arena, script).contains("has moved to home"));
+    arena.expect_clean();
+}

@@ -48,7 +48,11 @@ pub(crate) fn evict(session: &Arc<Session>, pid: u32, bytes: u64, answer: Answer
                 session.name,
                 bytes >> 20
             );
-            agent.notify_job(deputy.job, &text);
+            // A job that makes no progress must say why even if it has no terminal.
+            match swap::file_of(&deputy).and(session.deputy(deputy.job)) {
+                Some(_) => drop(session.notice_once(pid, text.clone())),
+                None => agent.notify_job(deputy.job, &text),
+            }
             session.journal.record(events::Kind::Move, pid, text);
         };
         match Refuges::find(&agent, &session).move_anywhere(pid, bytes, false, || reply(Ok(()))) {

@@ -54,6 +54,8 @@ struct Run {
     process: OwnedFd,
     state: State,
     can_freeze: bool,
+    /// The last message to the job's user, which is not repeated for every time slice.
+    notice: String,
 }
 
 impl Run {
@@ -75,7 +77,10 @@ impl Run {
             Ok(_) => format!("job {pid} is frozen and queued again: {why}"),
             Err(error) => format!("job {pid} cannot give way to other queued jobs: {error}"),
         };
-        queue.cluster.notify(pid, &text);
+        if self.notice != text {
+            queue.cluster.notify(pid, &text);
+            self.notice = text;
+        }
         self.can_freeze
     }
 }
@@ -258,6 +263,7 @@ impl<'a> Machine<'a> {
             process,
             state,
             can_freeze: true,
+            notice: String::new(),
         });
         true
     }
