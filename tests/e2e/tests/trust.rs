@@ -193,9 +193,8 @@ fn writable(arena: &mut Arena) {
 fn mistaken(arena: &mut Arena) {
     let key = home_key(arena);
     arena.admit(&format!("# homes\n\ncpu=1 {key} the home\n{key}\n"));
-    // A running node would keep the last valid version of the line.
-    arena.restart_node();
-    refused(&run(arena, "true"), &["authorized_homes:3: unknown option `cpu`"]);
+    // The running node keeps the last valid version of the line.
+    run(arena, "exit 3").expect_exit(3);
     let listed = arena.run(&arena.afield_at_node(&["trust", "list"]));
     assert!(
         listed

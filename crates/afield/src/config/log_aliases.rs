@@ -61,12 +61,7 @@ mod tests {
             ("afield_home=debug", "afield_home_sys::process", true),
             ("afield_home=debug", "afield_export::files", false),
             ("afield_home::agent=off,afield_home=debug", "afield_agent", false),
-            (
-                "afield_dial=off,afield_home=debug",
-                "afield_dial",
-                "afield_hub",
-                false,
-            ),
+            ("afield_dial=off,afield_home=debug", "afield_dial", false),
             ("debug,afield_home=off", "afield_link", true),
         ] {
             let enabled = log_filter(filter).unwrap().would_enable(target, &Level::DEBUG);

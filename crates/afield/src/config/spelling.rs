@@ -1,4 +1,4 @@
-//! What the configuration file accepts beyond strict TOML: keys in any letter case, and sizes with units.
+//! Extensions of TOML in the configuration file: keys in any letter case, and sizes with units.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

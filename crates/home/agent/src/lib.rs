@@ -231,7 +231,10 @@ pub fn serve(options: Options, reload: Loader) -> Result<(), AgentError> {
         what: "the agent's thread".to_owned(),
         source,
     };
-    daemon::with_private_fd_table(|| serve_here(options, reload)).map_err(failed)?
+    daemon::with_private_fd_table(|| {
+        serve_here(options, reload).inspect_err(afield_proto::start::report_failure)
+    })
+    .map_err(failed)?
 }
 
 fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {

@@ -260,7 +260,8 @@ fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<OwnedFd, 
     Ok(ready)
 }
 
-/// Waits for the byte that the agent writes once it is listening. End of file means that the agent died.
+/// Waits for the byte that the agent writes once it is listening, or for its error message. End of file
+/// means that the agent died.
 fn await_ready(runtime: &RuntimeDir, ready: OwnedFd, log_start: u64) -> Result<(), StartError> {
     let deadline = Instant::now() + START_TIME_MAX;
     loop {
@@ -282,9 +283,13 @@ fn await_ready(runtime: &RuntimeDir, ready: OwnedFd, log_start: u64) -> Result<(
             Err(errno) => return Err(StartError::Process(errno.into())),
         }
     }
-    let mut byte = [0];
-    match rustix::io::read(&ready, &mut byte) {
+    let mut report = [0; 4096];
+    match rustix::io::read(&ready, &mut report) {
         Ok(1) => Ok(()),
+        Ok(count @ 2..) => Err(StartError::Ended {
+            reason: String::from_utf8_lossy(&report[..count]).into_owned(),
+            log: runtime.log(),
+        }),
         _ => Err(ended(runtime, log_start)),
     }
 }
@@ -297,7 +302,7 @@ fn ended(runtime: &RuntimeDir, log_start: u64) -> StartError {
 }
 
 /// Returns the end of the agent's log as one line, ignoring everything before the offset `log_start`.
-pub fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
+fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
     const BYTES_MAX: u64 = 1024;
     let mut bytes = Vec::new();
     // An unreadable log counts as empty.
@@ -338,9 +343,19 @@ pub fn await_other(runtime: &RuntimeDir) -> bool {
 
 /// Notifies the process that started this agent that it is listening.
 pub fn report_ready() {
+    report(b"1");
+}
+
+/// Sends the reason why this agent cannot listen to the process that started it. That process could otherwise
+/// read the log before the reason is in it. Must not be called after [`report_ready`].
+pub fn report_failure(error: &impl std::fmt::Display) {
+    report(crate::text::strip_os_error_codes(&error.to_string()).as_bytes());
+}
+
+fn report(message: &[u8]) {
     let Some(number) = ready_number() else { return };
     if number > 2 {
         let ready = process::adopt(number);
-        let _ = rustix::io::write(&ready, b"1");
+        let _ = rustix::io::write(&ready, message);
     }
 }
