@@ -78,7 +78,7 @@ pub trait Configuration {
                   requests requests-recv requests-threads accept send receive ping1 ping4k ping64k, and of\n\
                   the link alone link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
-                  status grep cold-tree cold-walk print input read fill random storm), rpc, messages, move, drain, spread.\n\n\
+                  status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move, drain, spread.\n\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -172,6 +172,8 @@ pub enum Name {
     /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
     /// icecc; also syscall overhead at home (only if named)
     Spread,
+    /// `tar -x` and `cc -c` with each file-system layer, against no layers (only if named)
+    Layers,
     /// All file benchmarks (only if named)
     Files,
     /// `true` including session setup, on a node with cold caches
@@ -278,7 +280,7 @@ impl Name {
     fn is_special(self) -> bool {
         matches!(
             self,
-            Self::Rpc | Self::Messages | Self::Move | Self::Drain | Self::Spread | Self::Files
+            Self::Rpc | Self::Messages | Self::Move | Self::Drain | Self::Spread | Self::Files | Self::Layers
         ) || Self::FILES.contains(&self)
     }
 
@@ -310,7 +312,10 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     let can_be_far = names.iter().all(|name| {
         Name::FILES.contains(name)
             || name.has_sockets()
-            || matches!(name, Name::Move | Name::Drain | Name::Spread | Name::Messages)
+            || matches!(
+                name,
+                Name::Move | Name::Drain | Name::Spread | Name::Messages | Name::Layers
+            )
     });
     if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
         return Err(Failure::workload_command(
@@ -381,6 +386,10 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             if let Some(far) = far.as_ref().or(own.as_ref()) {
                 migration::bench(far, options.runs, options.json)?;
             }
+            continue;
+        }
+        if name == Name::Layers {
+            Files::new(on, far.as_ref())?.bench_layers(options)?;
             continue;
         }
         if name == Name::Rpc {

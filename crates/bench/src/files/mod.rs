@@ -5,6 +5,7 @@
 //! compared with a plain copy over a link with the same delay, which is the best achievable. If sshfs is
 //! usable, each workload also runs natively on an sshfs mount ([`sshfs`]).
 
+mod layers;
 mod sshfs;
 mod tree;
 

@@ -1,0 +1,106 @@
+//! Unpacking and compiling with each file-system layer, against the same job without layers.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::time::Instant;
+
+use serde::Serialize;
+
+use super::{Files, run};
+use crate::figure::median;
+use crate::{Bench, Failure, repeat};
+
+/// The options that select each layer. The workloads write to the directory `out`.
+const LAYERS: [(&str, &str); 7] = [
+    ("read-only", "--read-only tree"),
+    ("hide", "--hide walk"),
+    ("allow", "--allow ."),
+    ("audit", "--audit audit.jsonl"),
+    ("private-tmp", "--private-tmp"),
+    ("scratch", "--scratch --scratch-dir scratch"),
+    ("encrypt", "--encrypt out --password-file password"),
+];
+
+const WORKLOADS: [(&str, &str); 2] = [
+    ("untar", "tar -xf tree.tar -C out"),
+    ("compile", "cc -O2 -c long.c -o out/long.o"),
+];
+
+/// Medians for one workload and layer. Times are in milliseconds.
+#[derive(Debug, Serialize)]
+struct Row {
+    name: &'static str,
+    layer: &'static str,
+    without_ms: f64,
+    with_ms: f64,
+    ratio: f64,
+    /// The part of `with_ms` that a job which does nothing also takes, such as starting a session.
+    start_ms: f64,
+}
+
+impl Files<'_> {
+    /// Measures every layer and prints the results.
+    pub fn bench_layers(&self, options: &Bench) -> Result<(), Failure> {
+        let print = |line: String| writeln!(io::stdout(), "{line}").map_err(Failure::workload_command);
+        fs::write(self.tree.place().join("password"), "benchmark\n").map_err(Failure::workload_command)?;
+        if !options.json {
+            print(format!(
+                "{:<20} {:>11} {:>11} {:>6} {:>15}",
+                "", "without", "with", "ratio", "of which start"
+            ))?;
+        }
+        let mut rows = Vec::new();
+        for (name, work) in WORKLOADS {
+            self.time_job("", work)?;
+            for (layer, flags) in LAYERS {
+                self.time_job(flags, work)?;
+                let runs = repeat(options.runs, || {
+                    let (without, with) = (self.time_job("", work)?, self.time_job(flags, work)?);
+                    Ok(vec![without, with, with / without, self.time_job(flags, "true")?])
+                })?;
+                let [without_ms, with_ms, ratio, start_ms] =
+                    [0, 1, 2, 3].map(|column| median(runs.iter().map(|run| run[column]).collect()));
+                if !options.json {
+                    print(format!(
+                        "{name:<8} {layer:<11} {without_ms:>8.0} ms {with_ms:>8.0} ms {ratio:>6.2} {start_ms:>12.0} ms"
+                    ))?;
+                }
+                rows.push(Row {
+                    name,
+                    layer,
+                    without_ms,
+                    with_ms,
+                    ratio,
+                    start_ms,
+                });
+            }
+        }
+        match options.json {
+            true => print(serde_json::to_string_pretty(&rows).map_err(Failure::workload_command)?),
+            false => Ok(()),
+        }
+    }
+
+    /// Runs a job with an empty output directory, and returns its wall time in milliseconds.
+    fn time_job(&self, flags: &str, work: &str) -> Result<f64, Failure> {
+        let place = self.tree.place();
+        self.tree.empty("out").map_err(Failure::workload_command)?;
+        let afield = |words: &[&str]| {
+            let mut command = self.command(words)?;
+            command.current_dir(place);
+            Ok::<_, Failure>(command)
+        };
+        let mut command = afield(&["run", "--stay", "--on", self.on])?;
+        command
+            .args(flags.split_whitespace())
+            .arg("--")
+            .args(work.split(' '));
+        let start = Instant::now();
+        run(command)?;
+        let elapsed = start.elapsed();
+        if flags.starts_with("--scratch") {
+            run(afield(&["changes", "--discard", "--scratch-dir", "scratch"])?)?;
+        }
+        Ok(elapsed.as_secs_f64() * 1e3)
+    }
+}
