@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use afield_confine::grant::temporary_directory;
 use afield_confine::paths::{protection, resolve, visibility};
 use afield_proto::place::Place;
-use afield_view::{Access, CONFINED_VARIABLE, View};
+use afield_view::{Access, CONFINED_VARIABLE, PrivateTmp, View};
 
 use super::storage;
 use crate::cli::ViewOptions;
@@ -26,7 +26,7 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         .or(layers.audit.as_ref().map(|path| &path.0));
     let mut view = View {
         no_network: options.no_network || layers.no_network,
-        private_tmp: options.private_tmp || layers.private_tmp,
+
         audit: audit.map(|path| resolve(&super::absolute(path.clone())).path),
         ..View::default()
     };
@@ -45,7 +45,8 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         view.rules.push(rules);
     }
     storage::describe(&mut view, &options.storage, settings)?;
-    if settings.spread.value && (!view.is_plain() || *options != ViewOptions::default()) {
+    let has_private_tmp = options.private_tmp || layers.private_tmp;
+    if settings.spread.value && (has_private_tmp || !view.is_plain() || *options != ViewOptions::default()) {
         return Err(Failure::internal(
             "layers cannot be enforced with --spread, because the command and some of its programs run directly at \
              home: use `--on NODE` instead, or remove the layers from the options and from [layers] in the configuration",
@@ -62,8 +63,24 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         view.rules
             .extend(view.audit.clone().map(|audit| protection(&[audit], &[])));
     }
-    if view.audit.is_some() || view.private_tmp {
+    if view.audit.is_some() || has_private_tmp {
         view.exclusive = Some(afield_supervisor::random().map_err(Failure::internal)?);
+    }
+    if let Some(id) = view.exclusive.filter(|_| has_private_tmp) {
+        let own = [
+            std::env::current_dir().ok(),
+            std::env::home_dir(),
+            Some(settings.runtime_dir.value.clone()),
+        ];
+        let needed = own
+            .iter()
+            .flatten()
+            .chain(&allow)
+            .chain(&read_only)
+            .chain(view.scratch.iter().flat_map(|scratch| &scratch.roots))
+            .chain(view.encrypt.iter().map(|encrypted| &encrypted.directory))
+            .map(|path| resolve(&super::absolute(path.clone())).path);
+        view.private_tmp = Some(PrivateTmp::new(resolve(Path::new("/tmp")).path, id, needed));
     }
     Ok(view)
 }

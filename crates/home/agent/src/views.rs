@@ -142,6 +142,11 @@ impl Agent {
         if !request.view.is_plain() {
             (request.may_start_at_home, request.may_have_parent) = (false, false);
         }
+        if request.view.private_tmp.is_some() {
+            let environment = &mut request.spawn.environment;
+            environment.retain(|variable| !variable.starts_with(b"TMPDIR="));
+            environment.push(b"TMPDIR=/tmp".to_vec());
+        }
         if request.view.confines() {
             request
                 .spawn

@@ -55,7 +55,8 @@ pub fn restrict_self(view: &View, open: &[BorrowedFd<'_>], runtime: &Path) -> Re
             .add_rules(path_beneath_rules(
                 temporary
                     .iter()
-                    .chain(view.scratch.iter().map(|scratch| &scratch.store)),
+                    .chain(view.scratch.iter().map(|scratch| &scratch.store))
+                    .chain(view.private_tmp.iter().map(|private| &private.store)),
                 write,
             ))?
             .add_rules(path_beneath_rules(

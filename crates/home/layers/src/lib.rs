@@ -6,6 +6,7 @@
 mod audit;
 mod encrypt;
 mod hide;
+mod private_tmp;
 mod read_only;
 mod scratch;
 mod tree;
@@ -32,15 +33,23 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
     let mut in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
     in_use.retain(|(_, chain)| chain.upgrade().is_some());
-    let known = in_use.iter().find(|(other, _)| other == view);
+    // Rules are added when a job moves to a restricted node.
+    let key = View {
+        rules: Vec::new(),
+        restrictions: Vec::new(),
+        no_network: false,
+        ..view.clone()
+    };
+    let known = in_use.iter().find(|(other, _)| *other == key);
     if let Some(chain) = known.and_then(|(_, chain)| chain.upgrade()) {
         return Ok(chain);
     }
     let mut chain = Chain::default();
     audit::register(&mut chain, view)?;
+    private_tmp::register(&mut chain, view)?;
     encrypt::register(&mut chain, view);
     scratch::register(&mut chain, view)?;
-    in_use.push((view.clone(), chain.downgrade()));
+    in_use.push((key, chain.downgrade()));
     Ok(chain)
 }
 

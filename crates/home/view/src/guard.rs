@@ -47,6 +47,9 @@ impl Guard {
 
     /// Returns the access to `path` without reporting anything, for directory listings and prefetching.
     pub fn access(&self, path: &Path) -> Access {
+        if self.view.is_private(path) {
+            return Access::Write;
+        }
         let granted = self
             .view
             .restrictions
@@ -58,7 +61,7 @@ impl Guard {
     /// Checks a request that needs `wanted` access to `path`. Creating or removing a directory entry needs write
     /// access to the entry's own path, not to its parent.
     pub fn check(&self, path: &Path, wanted: Access) -> Result<(), i32> {
-        if wanted == Access::Write {
+        if wanted == Access::Write && !self.view.is_private(path) {
             self.claim_if_temporary(path);
         }
         let access = self.access(path);

@@ -6,6 +6,7 @@
 
 mod denial;
 mod guard;
+mod private_tmp;
 mod procfs;
 mod rules;
 mod temporary;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use denial::Denial;
 pub use guard::Guard;
+pub use private_tmp::PrivateTmp;
 pub use rules::{Access, Rules};
 pub use temporary::TemporaryNames;
 
@@ -36,7 +38,7 @@ pub struct View {
     /// The file to which `--audit` writes.
     pub audit: Option<PathBuf>,
     /// Gives the job its own temporary directories on the node.
-    pub private_tmp: bool,
+    pub private_tmp: Option<PrivateTmp>,
     /// The grants of the restricted nodes that may have supplied the job's code. All of them apply.
     pub restrictions: Vec<Restriction>,
     /// A random number that keeps other jobs out of the session, for layers whose state belongs to one job.
@@ -120,16 +122,24 @@ impl View {
         self.rule_sets().next().is_some()
     }
 
-    /// Returns whether the scratch or the encryption layer serves `path`, so that home's file is not the job's.
+    /// Returns whether a layer stores `path`, so that home's file is not the job's.
     pub fn is_layered(&self, path: &Path) -> bool {
-        self.scratch
-            .iter()
-            .flat_map(|scratch| &scratch.roots)
-            .any(|root| path.starts_with(root))
+        self.is_private(path)
+            || self
+                .scratch
+                .iter()
+                .flat_map(|scratch| &scratch.roots)
+                .any(|root| path.starts_with(root))
             || self
                 .encrypt
                 .iter()
                 .any(|encrypted| path.starts_with(&encrypted.directory))
+    }
+
+    fn is_private(&self, path: &Path) -> bool {
+        self.private_tmp
+            .as_ref()
+            .is_some_and(|private| private.covers(path))
     }
 
     fn rule_sets(&self) -> impl Iterator<Item = &Rules> {

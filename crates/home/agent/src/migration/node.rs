@@ -13,7 +13,7 @@ use rustix::fs::{CWD, Mode, OFlags};
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::flatten_reply;
 use super::memory::MemoryWriter;
-use super::removed::leads_to;
+use super::removed::path_for;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
@@ -55,8 +55,7 @@ impl<'a> Node<'a> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, place.as_str(), flags, Mode::empty());
         let directory = directory.map_err(|errno| format!("its working directory: {errno}"))?;
-        let path = std::fs::read_link(&place).map_err(failed("its working directory"))?;
-        let there = leads_to(&path, &directory);
+        let (path, there) = path_for(self.session, &directory);
         guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         guest.spawn.cpus = afield_image::affinity::restriction(pid as i32);

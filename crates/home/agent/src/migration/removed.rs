@@ -6,7 +6,7 @@ use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use afield_home_sys::thread::lock;
@@ -30,6 +30,16 @@ pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
         return false;
     };
     (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
+}
+
+/// Returns the path under which a session's guests see or last saw a file, and whether it still leads there.
+pub(super) fn path_for(session: &Session, file: &OwnedFd) -> (PathBuf, bool) {
+    if let Some(shown) = session.files.shown_as(file) {
+        return (shown.path, shown.is_linked);
+    }
+    let path = fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+    let is_linked = leads_to(&path, file);
+    (path, is_linked)
 }
 
 /// The nearest directory above a path that still exists, and its device number.
@@ -64,6 +74,9 @@ impl Session {
 
     /// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
     pub(super) fn mapped_file(&self, path: &[u8], inode: u64) -> Option<OwnedFd> {
+        if !self.confinement.view().is_plain() {
+            return self.files.find_mapped(as_path(path), inode);
+        }
         let is_it = |file: &OwnedFd| {
             rustix::fs::fstat(file)
                 .is_ok_and(|status| self.files.inode_shown(status.st_dev, status.st_ino) == inode)
@@ -129,6 +142,9 @@ impl Aliases {
     /// does not mount that file system separately. A directory must keep its number, because programs that
     /// walk trees compare it.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
+        if let Some(shown) = self.target.files.shown_as(file) {
+            return Ok(shown.inode);
+        }
         let status = rustix::fs::fstat(file)?;
         Ok(match status.st_mode & libc::S_IFMT {
             libc::S_IFDIR => status.st_ino,
@@ -139,14 +155,22 @@ impl Aliases {
     /// Returns a path by which the target node can open a file: its real path or, if it was unlinked, a
     /// temporary name.
     pub(super) fn path_to(&self, file: OwnedFd) -> Result<Vec<u8>, String> {
-        let mut path =
-            fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).unwrap_or_default();
-        if !leads_to(&path, &file) {
+        let (mut path, is_linked) = path_for(&self.target, &file);
+        if !is_linked {
             let nameless = || format!("{}, which has been unlinked", path.display());
             let is_regular =
                 rustix::fs::fstat(&file).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFREG);
             // In its own file system, so that the node has one inode for the alias and for any other name of the file.
-            let (directory, _) = directory_above(&path)
+            let exists = |path: &&Path| {
+                self.target
+                    .files
+                    .resolve(0, &[path.as_os_str().as_bytes(), b"/"].concat(), false)
+                    .is_ok()
+            };
+            let directory = path
+                .ancestors()
+                .skip(1)
+                .find(exists)
                 .filter(|_| is_regular)
                 .ok_or_else(nameless)?;
             let id = self.target.files.add_alias(file).map_err(|_| nameless())?;

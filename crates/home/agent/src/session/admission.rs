@@ -24,7 +24,7 @@ const PATHS_MAX: usize = 256;
 /// Returns whether a session's view limits requests, or changes what their paths lead to.
 fn is_filtered(session: &Session) -> bool {
     let view = session.confinement.view();
-    view.confines() || !view.encrypt.is_empty()
+    view.confines() || !view.encrypt.is_empty() || view.private_tmp.is_some()
 }
 
 /// Sends a deputy the view of its session, unless it already has it.

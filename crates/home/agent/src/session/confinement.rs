@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
+use afield_export::files::Occupancy;
 use afield_home_sys::thread::lock;
 use afield_proto::messages::ToDeputy;
 use afield_view::{Denial, Guard, TemporaryNames, View};
@@ -59,6 +60,7 @@ impl Confinement {
 
     /// Records the session that this part belongs to, once its threads have started.
     pub(crate) fn attach(&self, session: &Arc<Session>) {
+        session.files.set_owner(Arc::<Session>::downgrade(session));
         let _ = self
             .owner
             .set((Arc::downgrade(session), Arc::strong_count(session)));
@@ -112,4 +114,10 @@ pub(super) fn reporting<T>(
         }
     }
     Ok(result)
+}
+
+impl Occupancy for Session {
+    fn has_guests(&self) -> bool {
+        self.deputies.count() > 0
+    }
 }

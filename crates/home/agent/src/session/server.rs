@@ -75,6 +75,7 @@ impl Home for Server<'_> {
             status.executes = None;
             status.no_root
         };
+        self.session.files.layers_for(pid).executed(&arguments);
         let executed = ToDeputy::Exec {
             name,
             arguments,
@@ -125,6 +126,7 @@ impl Home for Server<'_> {
         } else {
             status & !CORE_DUMPED
         };
+        self.session.files.layers_for(pid).exited();
         self.session.exit(Exit { pid, status, usage })
     }
 

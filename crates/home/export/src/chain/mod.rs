@@ -46,6 +46,8 @@ pub enum Level {
     Visibility,
     /// Decides which files guests may change.
     Permission,
+    /// Substitutes one directory for another.
+    Redirect,
     /// Translates names and contents.
     Translate,
     /// Decides where changes are stored.
@@ -102,7 +104,7 @@ impl Chain {
 
     /// Returns true if files may be stored under other names or with other contents than guests see.
     pub(crate) fn redirects(&self) -> bool {
-        self.has(Level::Translate) || self.has(Level::Store)
+        self.has(Level::Redirect) || self.has(Level::Translate) || self.has(Level::Store)
     }
 
     /// Returns true if guests see home's files as they are, because the layers only record requests.

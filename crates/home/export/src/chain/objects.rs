@@ -26,6 +26,11 @@ pub trait Object: AsFd + Any + Debug + Send + Sync {
     fn origin(&self) -> Option<BorrowedFd<'_>> {
         None
     }
+
+    /// Returns true if only the job's own guests use the file, so that its node may keep the data.
+    fn is_private(&self) -> bool {
+        false
+    }
 }
 
 impl dyn Object {

@@ -309,6 +309,7 @@ impl FileService {
         if !self.sends_contents
             || self.guests_watch(READING)
             || file.writes()
+            || node.is_private()
             || file.handle.contents().is_some()
             || open.open_flags & kept != open_reply_flag::KEEP_CACHE
         {

@@ -29,6 +29,7 @@ impl FileService {
         let file = self.open_file(record.handle, request.header.node)?;
         let size = (record.size as usize).min(DATA_BYTES_MAX);
         check_alignment(&file, record.flags, record.offset | u64::from(record.size))?;
+        file.node.0.check_complete()?;
         let translated = file.translated(false)?;
         if record.read_flags & READ_SHARED == 0 {
             read_all(size, record.offset, |left, offset| {
@@ -97,6 +98,12 @@ impl FileService {
 
     pub(super) fn write(&self, request: &mut Request<'_>, reply: &mut Reply<'_>) -> Result<Outcome> {
         let record: WriteRequest = request.record()?;
+        if record.write_flags & write_flag::RETAINED != 0 {
+            return self.write_retained(request.header.node, &record, reply);
+        }
+        if record.write_flags & write_flag::SPILL != 0 {
+            return self.write_spilled(request, &record);
+        }
         let data = self.write_payload(request, &record)?;
         let file = self.open_file(record.handle, request.header.node)?;
         // Writeback of a mapped page must never extend the file, even if it has been truncated.

@@ -13,8 +13,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
 use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags};
@@ -25,6 +25,7 @@ use super::attributes::attributes;
 use super::credentials::Credentials;
 use super::devices::Devices;
 use super::hash::Mixing;
+use super::layered::Occupancy;
 use super::open::OpenFile;
 use crate::chain::{self, Chain, File, NameMap, Next};
 use crate::coherence::{InodeAccess, Mark};
@@ -168,6 +169,10 @@ pub struct Inode {
     unwatchable: AtomicBool,
     /// The content version whose hashes were last sent to the node; 0 if none.
     pub sent_version: AtomicU64,
+    /// The errno with which storing data that the node had kept has failed, until it is reported; otherwise 0.
+    pub spill_error: AtomicI32,
+    /// Whether data is missing from the file, because the node's last attempt to send it failed.
+    pub is_incomplete: AtomicBool,
 }
 
 impl Inode {
@@ -185,6 +190,8 @@ impl Inode {
             reader: Mutex::default(),
             unwatchable: AtomicBool::new(false),
             sent_version: AtomicU64::new(0),
+            spill_error: AtomicI32::new(0),
+            is_incomplete: AtomicBool::new(false),
         }
     }
 
@@ -224,6 +231,19 @@ impl Inode {
     /// Records that fanotify cannot watch this inode, so that nodes must not cache it.
     pub fn set_unwatchable(&self) {
         self.unwatchable.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if an open inode is a private temporary file, whose data may be on the node.
+    pub fn is_private(&self) -> bool {
+        self.resident().is_some_and(|resident| resident.file.is_private())
+    }
+
+    /// Fails with `EIO` if home could not store all of the file's data.
+    pub fn check_complete(&self) -> Result<()> {
+        match self.is_incomplete.load(Ordering::Relaxed) {
+            true => Err(Errno::IO),
+            false => Ok(()),
+        }
     }
 
     /// True for directories.
@@ -285,6 +305,8 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 pub struct InodeTable {
     /// The layers through which inodes are reached.
     pub chain: Chain,
+    /// The session that uses this table.
+    pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
     /// Inode IDs by last known parent directory. Locked after an inode's `location`.
@@ -311,6 +333,7 @@ impl InodeTable {
     pub fn new(root: File, identity: Identity, budget: usize, devices: Arc<Devices>, chain: Chain) -> Self {
         let nodes = Self {
             chain,
+            owner: OnceLock::new(),
             by_id: Default::default(),
             by_identity: Default::default(),
             by_directory: Default::default(),

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use afield_abi::fuse::ROOT_INODE;
@@ -32,7 +32,41 @@ impl Peers {
     }
 }
 
+/// Tells the file service whether a session is in use.
+pub trait Occupancy: Send + Sync {
+    /// Returns true if any guest runs on the session's node.
+    fn has_guests(&self) -> bool;
+}
+
 impl FileService {
+    /// Sets the session that this service belongs to.
+    pub fn set_owner(&self, session: Weak<dyn Occupancy>) {
+        let _ = self.inodes.owner.set(session);
+    }
+
+    /// Returns true if no other session that shares the chain has guests.
+    pub(super) fn is_alone(&self) -> bool {
+        let peers = self.inodes.chain.peers.all();
+        let others = peers.iter().filter(|table| !Arc::ptr_eq(table, &self.inodes));
+        !others
+            .filter_map(|table| table.owner.get()?.upgrade())
+            .any(|session| session.has_guests())
+    }
+
+    /// Returns an `O_PATH` descriptor of what stores a file that a guest has mapped, given the inode number that
+    /// the guest sees and its current or last path. Only files that the node has looked up can be found.
+    pub fn find_mapped(&self, path: &Path, inode: u64) -> Option<OwnedFd> {
+        path.ancestors()
+            .find_map(|path| {
+                let stat = self
+                    .layers()
+                    .stat(&self.resolve(0, path.as_os_str().as_bytes(), false).ok()?)
+                    .ok()?;
+                Some(rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor))
+            })
+            .and_then(|device| self.find_in_use(device, inode))
+    }
+
     /// Returns the top of the chain for a request of guest `pid`.
     pub fn layers_for(&self, pid: u32) -> Next<'_> {
         self.inodes.chain.enter(pid, &self.credentials)
@@ -52,7 +86,10 @@ impl FileService {
     /// Returns an `O_PATH` descriptor of an inode for the deputy of guest `pid`, if the layers allow direct
     /// access with this intent.
     pub fn expose(&self, pid: u32, node: u64, intent: Intent) -> std::result::Result<OwnedFd, i32> {
-        let expose = || self.layers_for(pid).expose(&self.descriptor(node)?.file, intent);
+        let expose = || {
+            self.inodes.get(node)?.check_complete()?;
+            self.layers_for(pid).expose(&self.descriptor(node)?.file, intent)
+        };
         let descriptor = expose().map_err(Errno::raw_os_error)?;
         if intent == Intent::Change {
             // A layer may have copied the file, and the deputy's writes to the copy must be noticed.

@@ -19,6 +19,7 @@
 //! | `devices` | several home file systems under one mount |
 //! | `credentials` | impersonation of callers |
 //! | `write_behind` | writes acknowledged before they are executed |
+//! | `retained` | private temporary files whose data is on the node |
 //! | `validity` | what nodes may cache |
 //! | `contents` | hashes and inline data in open replies |
 //! | [`prefetch`] | replies sent before they are requested |
@@ -44,6 +45,7 @@ mod names;
 mod open;
 mod post_op;
 pub mod prefetch;
+mod retained;
 pub mod rights;
 pub(crate) mod sys;
 #[cfg(test)]
@@ -78,7 +80,7 @@ use decode::{Reply, Request};
 use devices::Devices;
 pub use inodes::PathDescriptor;
 use inodes::{Identity, InodeTable};
-pub use layered::ShownFile;
+pub use layered::{Occupancy, ShownFile};
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 use open::Handles;
 use prefetch::{PrefetchBudget, PrefetchState};
@@ -385,6 +387,7 @@ impl FileService {
     pub fn transfer_locked_file(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
         let give = || {
             let file = self.open_file(handle, node)?;
+            file.node.0.check_complete()?;
             if file.handle.contents().is_some() {
                 return Err(Errno::OPNOTSUPP);
             }

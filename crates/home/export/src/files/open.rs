@@ -529,6 +529,9 @@ impl FileService {
         };
         match opened {
             Ok(mut open) => {
+                if reached.file.is_private() && self.is_alone() {
+                    open.open_flags |= open_reply_flag::RETAIN;
+                }
                 if locked && let Ok(file) = self.open_file(open.handle, node.id) {
                     open.open_flags |= open_reply_flag::LOCKED;
                     file.locks.store(true, Ordering::Relaxed);
@@ -624,9 +627,9 @@ impl FileService {
             return false;
         };
         match Opcode::from_wire(request.header.opcode) {
-            Some(Opcode::Write) => request
-                .record::<WriteRequest>()
-                .is_ok_and(|record| record.write_flags & write_flag::BEHIND != 0),
+            Some(Opcode::Write) => request.record::<WriteRequest>().is_ok_and(|record| {
+                record.write_flags & (write_flag::BEHIND | write_flag::RETAINED | write_flag::SPILL) != 0
+            }),
             Some(Opcode::SetAttributes) => request
                 .record::<SetAttributesRequest>()
                 .is_ok_and(|record| record.valid & set_flag::BEHIND != 0),

@@ -12,7 +12,6 @@
 //! A FUSE mount is a single file system, whereas home has several. There are therefore several mounts, all
 //! served here ([`connections`]).
 //!
-//! The drivers share one trait, so that layers can be inserted between the dispatcher and a driver.
 //! [`coherent`] manages the node's caches of home's tree.
 //!
 //! **Closed files.** The kernel sends `RELEASE` asynchronously. These requests keep their order on the link:
@@ -486,6 +485,13 @@ impl Files {
             }
         }
         reply.truncate(length);
+        if self
+            .home
+            .retained
+            .replied(shared, unique, header.error, &reply[size_of::<ReplyHeader>()..])
+        {
+            return Ok(Vec::new());
+        }
         let lease = shared.take_lease(unique | FILE_ID);
         let word = self.write_behind.replied(
             unique,

@@ -281,6 +281,9 @@ pub mod open_reply_flag {
     /// afield extension, set by home and hidden from the kernel: home created the file and [locked
     /// it](super::CREATE_LOCKED).
     pub const LOCKED: u32 = 1 << 30;
+    /// afield extension, set by home and hidden from the kernel: the node may [keep the new file's
+    /// data](super::write_flag::RETAINED).
+    pub const RETAIN: u32 = 1 << 29;
 }
 
 /// Bits of [`SetAttributesRequest::valid`]: which fields are to be set.
@@ -368,6 +371,11 @@ pub mod write_flag {
     pub const WANTS_REPLY: u32 = 1 << 30;
     /// Set by the node: the data is in memory shared with home instead of following the request.
     pub const SHARED: u32 = 1 << 29;
+    /// Set by the node: it has kept the data, and home only updates the file's size and modification time.
+    pub const RETAINED: u32 = 1 << 28;
+    /// Set by the node: the request has no handle, and supplies data that was [kept](RETAINED) earlier. An empty
+    /// request ends the series, and is the only one with a reply.
+    pub const SPILL: u32 = 1 << 27;
 }
 
 /// Bit of [`WriteReply::padding`], set by home and hidden from the kernel: later writes may use

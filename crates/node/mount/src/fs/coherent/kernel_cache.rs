@@ -152,6 +152,11 @@ impl KernelCache {
         }
     }
 
+    /// Returns whether an inode's lookup count is positive.
+    pub fn is_referenced(&self, node: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|known| known.lookups > 0)
+    }
+
     /// Increments an inode's lookup count and records its parent `directory`, if given. `lasting` means that
     /// the kernel may cache its attributes.
     pub fn count(&mut self, node: u64, directory: Option<u64>, lasting: bool) {

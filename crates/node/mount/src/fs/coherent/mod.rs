@@ -143,6 +143,11 @@ impl Coherence {
         lock(&self.state).kernel_cache.counts()
     }
 
+    /// Returns whether the kernel has looked an inode up and not yet forgotten it.
+    pub fn is_referenced(&self, node: u64) -> bool {
+        lock(&self.state).kernel_cache.is_referenced(node)
+    }
+
     /// Records that the kernel can expire a directory entry without dropping it.
     pub fn set_expires(&self) {
         lock(&self.state).kernel_cache.set_expires();

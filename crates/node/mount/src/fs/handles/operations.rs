@@ -145,6 +145,10 @@ pub fn send_operation_shared(
     (offset, argument, size): (i64, u64, usize),
     (data, flags, lease): (&[u8], u32, Option<SharedBuffer>),
 ) -> Result<(), i32> {
+    if op == HandleOp::Open {
+        // The deputy will read the file at home. If the data cannot be stored there, home fails the open.
+        shared.files.home.retained.spill(shared, handle);
+    }
     Operation {
         offset,
         argument,

@@ -54,6 +54,7 @@ pub fn forget(shared: &Shared, request: &Request<'_>) {
             }
         }
     }
+    forgets.retain(|forget| !shared.files.home.retained.withholds(shared, forget));
     send_forgets(shared, &forgets);
 }
 

@@ -7,6 +7,7 @@ mod early_locks;
 mod forgets;
 mod locked_files;
 mod pending;
+pub mod retained;
 
 use std::collections::HashSet;
 use std::ffi::CString;
@@ -70,6 +71,7 @@ pub struct Home {
     /// The `flock` locks that home takes on newly created files before guests request them.
     early_locks: EarlyLocks,
     pub limit_files: cgroup::LimitFiles,
+    pub retained: retained::RetainedFiles,
 }
 
 /// Maximum number of FUSE poll handles that are woken periodically because home sends no readiness
@@ -95,6 +97,7 @@ impl Home {
             locked_files: LockedFiles::default(),
             early_locks: EarlyLocks::default(),
             limit_files: cgroup::LimitFiles::default(),
+            retained: retained::RetainedFiles::default(),
         }
     }
 
@@ -162,7 +165,7 @@ impl Home {
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
-        reply.open_flags &= !(open_reply_flag::BEHIND | open_reply_flag::LOCKED);
+        reply.open_flags &= !(open_reply_flag::BEHIND | open_reply_flag::LOCKED | open_reply_flag::RETAIN);
         let directory = how.opcode == Opcode::OpenDirectory;
         let kept = reply.open_flags & open_reply_flag::KEEP_CACHE != 0 && !how.uncached;
         if kept {
@@ -384,7 +387,11 @@ impl Home {
             return self.set_behind(shared, &mut request, caller, attributes);
         }
         let filling = shared.files.snapshots.filling(&request);
-        match shared.files.coherent.request(shared, &mut request)? {
+        let cached = match self.retained.answer(&request) {
+            Some(reply) => Some(Outcome::Reply(reply)),
+            None => shared.files.coherent.request(shared, &mut request)?,
+        };
+        match cached {
             None => {}
             Some(Outcome::Instead(bytes)) => return self.send(shared, &request, &bytes),
             Some(Outcome::Promised {
@@ -513,11 +520,13 @@ impl Home {
         let Some(answer) = answer else {
             return self.send(shared, &request, request.bytes);
         };
-        let joined = shared
-            .files
-            .coalescer
-            .send(&shared.writer, request.bytes, Instant::now());
-        if !joined.map_err(|_| libc::EIO)? {
+        let join = || {
+            shared
+                .files
+                .coalescer
+                .send(&shared.writer, request.bytes, Instant::now())
+        };
+        if self.retained.has(request.header.node) || !join().map_err(|_| libc::EIO)? {
             self.send(shared, &request, request.bytes)?;
         }
         shared.files.coherent.sent_behind(&request);
@@ -660,8 +669,7 @@ impl Home {
         let coherent = &shared.files.coherent;
         coherent.asks_home(request.opcode, request.header.node);
         let unique = RequestHeader::read_from_prefix(bytes).map_or(0, |(header, _)| header.unique);
-        let sent = shared.writer.write_frame(Kind::File, unique | FILE_ID, &[bytes]);
-        match sent {
+        match self.retained.send(shared, bytes) {
             Ok(()) => Ok(Outcome::Later),
             Err(error) => {
                 debug!("relaying {:?}: {error}", request.opcode);

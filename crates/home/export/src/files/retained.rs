@@ -1,0 +1,110 @@
+//! Home's side of private temporary files whose data stays on the node. Such a file is one hole of the right
+//! size until the node spills its data.
+
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
+
+use afield_abi::fuse::{WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag};
+use rustix::fs::{self, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+use rustix::io::Errno;
+
+use super::decode::{Reply, Request};
+use super::inodes::stat_descriptor;
+use super::{FileService, Outcome, Result, proc_path};
+use crate::chain::File;
+
+fn modified_at(tv_sec: i64, tv_nsec: i64) -> Timestamps {
+    Timestamps {
+        last_access: Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_OMIT,
+        },
+        last_modification: Timespec { tv_sec, tv_nsec },
+    }
+}
+
+impl FileService {
+    /// Updates a file's size and modification time for a write whose data the node has kept.
+    pub(super) fn write_retained(
+        &self,
+        node: u64,
+        record: &WriteRequest,
+        reply: &mut Reply<'_>,
+    ) -> Result<Outcome> {
+        let file = self.open_file(record.handle, node)?;
+        if !file.writes() || !file.node.0.is_private() {
+            return Err(Errno::BADF);
+        }
+        let has = |flag| record.write_flags & flag != 0;
+        let end = record.offset.checked_add(record.size.into()).ok_or(Errno::FBIG)?;
+        if !has(write_flag::CACHE) && end > stat_descriptor(&file)?.stx_size {
+            fs::ftruncate(&file, end)?;
+        } else {
+            self.credentials
+                .as_service(|| fs::futimens(&file, &modified_at(0, UTIME_NOW)))?;
+        }
+        if has(write_flag::BEHIND) && !has(write_flag::WANTS_REPLY) {
+            return Ok(Outcome::NoReply);
+        }
+        reply.record(&WriteReply {
+            size: record.size,
+            padding: if has(write_flag::WANTS_REPLY) {
+                WRITE_BEHIND_ALLOWED
+            } else {
+                0
+            },
+        });
+        Ok(Outcome::Reply)
+    }
+
+    /// Stores data that the node has kept so far. Only the final, empty request has a reply, which covers all
+    /// of them.
+    pub(super) fn write_spilled(&self, request: &mut Request<'_>, record: &WriteRequest) -> Result<Outcome> {
+        let data = request.data(record.size)?;
+        let node = self.inodes.get(request.header.node);
+        if data.is_empty() {
+            let node = node?;
+            let errno = node.spill_error.swap(0, Ordering::Relaxed);
+            node.is_incomplete.store(errno != 0, Ordering::Relaxed);
+            return match errno {
+                0 => Ok(Outcome::Reply),
+                errno => Err(Errno::from_raw_os_error(errno)),
+            };
+        }
+        if let Ok(node) = node
+            && let Err(errno) = self
+                .descriptor(node.id)
+                .and_then(|stored| fill(&stored.file, data, record.offset))
+        {
+            node.spill_error.store(errno.raw_os_error(), Ordering::Relaxed);
+        }
+        Ok(Outcome::NoReply)
+    }
+}
+
+/// Writes into a private file without changing its size, mode or modification time.
+fn fill(file: &File, data: &[u8], offset: u64) -> Result<()> {
+    let before = stat_descriptor(file)?;
+    if !file.is_private() || u32::from(before.stx_mode) & libc::S_IFMT != libc::S_IFREG {
+        return Err(Errno::BADF);
+    }
+    let (path, mode) = (proc_path(file), Mode::from_raw_mode(before.stx_mode.into()));
+    let open = || fs::openat(CWD, &*path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+    let open = std::fs::File::from(match open() {
+        // The guest has made the file read-only since it wrote the data.
+        Err(Errno::ACCESS) => {
+            fs::chmod(&*path, mode | Mode::WUSR)?;
+            let opened = open();
+            fs::chmod(&*path, mode)?;
+            opened?
+        }
+        opened => opened?,
+    });
+    let length = data.len().min(before.stx_size.saturating_sub(offset) as usize);
+    open.write_all_at(&data[..length], offset)
+        .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
+    fs::futimens(
+        &open,
+        &modified_at(before.stx_mtime.tv_sec, before.stx_mtime.tv_nsec.into()),
+    )
+}

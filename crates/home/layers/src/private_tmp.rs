@@ -1,0 +1,271 @@
+//! Gives a job its own `/tmp`: `--private-tmp`.
+//!
+//! The layer substitutes a new directory, and removes it when the job's last session ends. Names, attributes,
+//! locks and sockets are at home, so they work across nodes like any others. The files are marked as private,
+//! which lets the job's node keep their data.
+
+use std::borrow::Cow;
+use std::ffi::{CString, OsStr};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use afield_export::chain::{
+    Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Object, Result,
+    host_file,
+};
+use afield_view::{PrivateTmp, View};
+use rustix::fs::{self, FileType, Mode, OFlags, RenameFlags, Statx};
+use rustix::io::Errno;
+
+pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
+    if let Some(settings) = &view.private_tmp {
+        let named = |errno| {
+            io::Error::other(format!(
+                "--private-tmp: cannot create {}: {errno}",
+                settings.store.display()
+            ))
+        };
+        chain.register(Level::Redirect, Arc::new(Redirect::new(settings).map_err(named)?));
+    }
+    Ok(())
+}
+
+/// A file in the private directory, or that directory itself.
+#[derive(Debug)]
+struct Private {
+    stored: File,
+    /// For the private directory itself, home's directory that it replaces.
+    covered: Option<File>,
+}
+
+impl AsFd for Private {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stored.as_fd()
+    }
+}
+
+impl Object for Private {
+    fn is_private(&self) -> bool {
+        true
+    }
+}
+
+/// Marks a file that was found or created in `directory` as private, if the directory is.
+fn inherit(directory: &File, stored: File) -> File {
+    match directory.is_private() {
+        true => Arc::new(Private {
+            stored,
+            covered: None,
+        }),
+        false => stored,
+    }
+}
+
+/// Refuses to link or rename between private and other files, since the data of the former may not be at home.
+fn same_side(one: &File, other: &File) -> Result<()> {
+    match one.is_private() == other.is_private() {
+        true => Ok(()),
+        false => Err(Errno::XDEV),
+    }
+}
+
+#[derive(Debug)]
+struct Redirect {
+    settings: PrivateTmp,
+    /// The job's directory. It has the mode of `/tmp`; its parent, the store, keeps other users out.
+    root: File,
+    root_path: PathBuf,
+}
+
+impl Redirect {
+    fn new(settings: &PrivateTmp) -> Result<Self> {
+        let root_path = settings.store.join("tmp");
+        fs::mkdir(&settings.store, Mode::RWXU)?;
+        fs::mkdir(&root_path, Mode::RWXU)?;
+        fs::chmod(&root_path, Mode::from_raw_mode(0o1777))?;
+        Ok(Self {
+            settings: settings.clone(),
+            root: host_file(fs::open(
+                &root_path,
+                OFlags::PATH | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?),
+            root_path,
+        })
+    }
+
+    fn is_mount_point(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<bool> {
+        let directory = &self.settings.directory;
+        Ok(
+            directory.file_name() == Some(OsStr::from_bytes(entry.name.to_bytes()))
+                && !entry.directory.is_private()
+                && next.entry_path(entry)? == *directory,
+        )
+    }
+
+    /// Returns home's entry if `entry` is one of those that remain visible in the private directory.
+    fn shared<'a>(&self, entry: &'a Entry<'_>) -> Option<Entry<'a>> {
+        let covered = entry.directory.downcast::<Private>()?.covered.as_ref()?;
+        let is_shared = self
+            .settings
+            .shared
+            .contains(OsStr::from_bytes(entry.name.to_bytes()));
+        is_shared.then(|| Entry::new(covered, &entry.name))
+    }
+}
+
+impl Drop for Redirect {
+    fn drop(&mut self) {
+        let store = &self.settings.store;
+        let removed = std::fs::remove_dir_all(store).or_else(|_| {
+            make_removable(&self.root);
+            std::fs::remove_dir_all(store)
+        });
+        if let Err(error) = removed {
+            tracing::warn!("cannot remove {}: {error}", store.display());
+        }
+    }
+}
+
+/// Gives the owner full access to all directories of a tree, as far as possible.
+fn make_removable(root: &File) {
+    let (host, mut pending) = (Next::HOST, vec![root.clone()]);
+    while let Some(directory) = pending.pop() {
+        let _ = host.set_attribute(&directory, Attribute::Mode(Mode::RWXU));
+        for entry in host.entries(&directory).unwrap_or_default() {
+            if entry.kind == FileType::Directory && !matches!(entry.name.to_bytes(), b"." | b"..") {
+                pending.extend(host.lookup(&Entry::new(&directory, &entry.name)));
+            }
+        }
+    }
+}
+
+impl Layer for Redirect {
+    fn lower<'a>(&self, _: Next<'_>, file: &'a File, _: Intent) -> Result<Cow<'a, File>> {
+        Ok(Cow::Borrowed(
+            file.downcast::<Private>().map_or(file, |private| &private.stored),
+        ))
+    }
+
+    fn lower_entry<'a>(
+        &self,
+        next: Next<'_>,
+        entry: &'a Entry<'_>,
+        intent: EntryIntent,
+    ) -> Result<Entry<'a>> {
+        match (self.shared(entry), intent) {
+            (Some(shared), EntryIntent::Find) => Ok(shared),
+            (None, _) if !self.is_mount_point(next, entry)? => Ok(Entry {
+                directory: self.lower(next, &entry.directory, Intent::Inspect)?,
+                name: Cow::Borrowed(&entry.name),
+            }),
+            (_, EntryIntent::Add) => Err(Errno::EXIST),
+            _ => Err(Errno::BUSY),
+        }
+    }
+
+    fn path(&self, next: Next<'_>, file: &File) -> Result<PathBuf> {
+        let Some(private) = file.downcast::<Private>() else {
+            return next.path(file);
+        };
+        let stored = next.path(&private.stored)?;
+        let below = stored.strip_prefix(&self.root_path).map_err(|_| Errno::STALE)?;
+        Ok(self.settings.directory.iter().chain(below).collect())
+    }
+
+    fn lookup(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<File> {
+        if self.is_mount_point(next, entry)? {
+            return Ok(Arc::new(Private {
+                stored: self.root.clone(),
+                covered: Some(next.lookup(entry)?),
+            }));
+        }
+        if let Some(shared) = self.shared(entry) {
+            return next.lookup(&shared);
+        }
+        let stored = next.lookup(&self.lower_entry(next, entry, EntryIntent::Find)?)?;
+        Ok(inherit(&entry.directory, stored))
+    }
+
+    fn stat(&self, next: Next<'_>, file: &File) -> Result<Statx> {
+        match file.downcast::<Private>() {
+            Some(private) => next.stat(&private.stored).map(without_holes),
+            None => next.stat(file),
+        }
+    }
+
+    fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
+        match entry.directory.is_private() || self.is_mount_point(next, entry)? {
+            true => self.stat(next, &self.lookup(next, entry)?),
+            false => next.stat_entry(entry),
+        }
+    }
+
+    fn list(&self, next: Next<'_>, directory: &File) -> Result<Option<Vec<Listed>>> {
+        let Some(Private {
+            stored,
+            covered: Some(covered),
+        }) = directory.downcast()
+        else {
+            return next.list(&*self.lower(next, directory, Intent::Read)?);
+        };
+        let mut entries = next.entries(stored)?;
+        entries.extend(self.settings.shared.iter().filter_map(|name| {
+            let name = CString::new(name.as_bytes()).ok()?;
+            let stat = next.stat_entry(&Entry::new(covered, &name)).ok()?;
+            Some(Listed {
+                name,
+                inode: stat.stx_ino,
+                kind: FileType::from_raw_mode(stat.stx_mode.into()),
+            })
+        }));
+        Ok(Some(entries))
+    }
+
+    fn create(
+        &self,
+        next: Next<'_>,
+        entry: &Entry<'_>,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let (stored, handle) = next.create(&self.lower_entry(next, entry, EntryIntent::Add)?, flags, mode)?;
+        Ok((inherit(&entry.directory, stored), handle))
+    }
+
+    fn create_unnamed(
+        &self,
+        next: Next<'_>,
+        directory: &File,
+        flags: OFlags,
+        mode: Mode,
+    ) -> Result<(File, Box<dyn Handle>)> {
+        let (stored, handle) =
+            next.create_unnamed(&*self.lower(next, directory, Intent::Change)?, flags, mode)?;
+        Ok((inherit(directory, stored), handle))
+    }
+
+    fn link(&self, next: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
+        same_side(file, &entry.directory)?;
+        next.link(
+            &*self.lower(next, file, Intent::Change)?,
+            &self.lower_entry(next, entry, EntryIntent::Add)?,
+        )
+    }
+
+    fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
+        same_side(&from.directory, &to.directory)?;
+        let from = self.lower_entry(next, from, EntryIntent::Remove)?;
+        next.rename(&from, &self.lower_entry(next, to, EntryIntent::Replace)?, flags)
+    }
+}
+
+/// Reports a file as fully allocated. Its data may be on the node, and `tar --sparse` would take a file without
+/// blocks to be all zeros.
+fn without_holes(mut stat: Statx) -> Statx {
+    stat.stx_blocks = stat.stx_blocks.max(stat.stx_size.div_ceil(512));
+    stat
+}

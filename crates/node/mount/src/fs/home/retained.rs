@@ -1,0 +1,407 @@
+//! Keeps the data of a job's private temporary files on the node.
+//!
+//! Home has the name, attributes and locks of such a file, but only a hole for its data. The data is in an
+//! unnamed file in the node's temporary directory. Reads are answered from there, and writes go to home without
+//! their data, in the usual order.
+//!
+//! Before anything else can read the file, its data is spilled: copied to home, after which it is an ordinary
+//! file. That happens before a guest leaves the node, before a deputy opens the file, and when the node's disk
+//! is nearly full. Writes go to both copies until home has confirmed the spill, so a failure loses nothing.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use afield_abi::fuse::{
+    AllocateRequest, AttributesReply, CopyRangeRequest, EntryReply, ForgetOne, GetAttributesRequest, Opcode,
+    OpenReply, OpenRequest, ReadRequest, RequestHeader, SeekReply, SeekRequest, SetAttributesRequest,
+    WriteRequest, open_reply_flag, set_flag, write_flag,
+};
+use afield_link::frame::{FILE_ID, Kind};
+use afield_link::stream::LinkError;
+use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom};
+use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tracing::warn;
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
+use crate::session::Shared;
+
+/// Guests leave one part in this many of the node's temporary file system free.
+const RESERVED_SHARE: u64 = 20;
+
+/// Time to wait for home to confirm a file's data after all of it was queued.
+const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug)]
+struct Retained {
+    data: File,
+    /// Whether writes carry their data to home, because a spill has begun. Held while data is sent, so that
+    /// older data never follows newer. The thread that delivers replies does not take it.
+    is_mirrored: Mutex<bool>,
+    /// Lookups that the kernel has forgotten. Home is not told, so that the inode keeps its ID.
+    lookups: AtomicU64,
+}
+
+/// What to do when home has executed a request.
+#[derive(Debug)]
+enum Awaited {
+    Create,
+    Truncate(Arc<Retained>, u64),
+    Allocate(Arc<Retained>, AllocateRequest),
+    /// Free the data of this inode if it has no names left.
+    LinkCount(u64),
+    /// Free the data of this inode if home has stored it, and report the errno or 0.
+    Spill(u64, Sender<i32>),
+}
+
+#[derive(Debug, Default)]
+struct State {
+    files: HashMap<u64, Arc<Retained>>,
+    /// Requests in flight, by FUSE request ID.
+    awaited: HashMap<u64, Awaited>,
+    /// Number of guests that are leaving the node.
+    departures: usize,
+}
+
+/// The private temporary files whose data is on this node.
+#[derive(Debug, Default)]
+pub struct RetainedFiles(Mutex<State>);
+
+/// A guard that makes new temporary files keep their data at home while a guest leaves the node.
+#[derive(Debug)]
+pub struct Departure<'a>(&'a RetainedFiles);
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.0).departures -= 1;
+    }
+}
+
+impl RetainedFiles {
+    fn get(&self, node: u64) -> Option<Arc<Retained>> {
+        lock(&self.0).files.get(&node).cloned()
+    }
+
+    pub(super) fn has(&self, node: u64) -> bool {
+        self.get(node).is_some()
+    }
+
+    /// Returns the reply to a request that needs data which home does not have.
+    pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
+        let RequestHeader { unique, node, .. } = request.header;
+        let body = match request.opcode {
+            Opcode::Read => {
+                let ReadRequest { offset, size, .. } = request.record().ok()?;
+                self.get(node)?.read(offset, size as usize)
+            }
+            Opcode::Seek => {
+                let seek: SeekRequest = request.record().ok()?;
+                let from = match seek.whence as i32 {
+                    libc::SEEK_DATA => SeekFrom::Data(seek.offset),
+                    libc::SEEK_HOLE => SeekFrom::Hole(seek.offset),
+                    _ => return None,
+                };
+                rustix::fs::seek(&self.get(node)?.data, from)
+                    .map(|offset| SeekReply { offset }.as_bytes().to_vec())
+            }
+            // The kernel falls back to reading and writing.
+            Opcode::CopyRange | Opcode::CopyRange64
+                if self.has(node) || self.has(request.record::<CopyRangeRequest>().ok()?.node_out) =>
+            {
+                Err(Errno::XDEV)
+            }
+            _ => return None,
+        };
+        Some(match body {
+            Ok(body) => data_reply(unique, &[&body]),
+            Err(errno) => error_reply(unique, errno.raw_os_error()),
+        })
+    }
+
+    /// Sends a FUSE request to home. If it writes to a retained file, keeps the data.
+    pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
+        let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
+        let whole = || {
+            shared
+                .writer
+                .write_frame(Kind::File, header.unique | FILE_ID, &[bytes])
+        };
+        if header.opcode != Opcode::Write as u32 {
+            self.expect(&header, body);
+            return whole();
+        }
+        let (Some(file), Ok((mut record, data))) =
+            (self.get(header.node), WriteRequest::read_from_prefix(body))
+        else {
+            return whole();
+        };
+        let is_mirrored = lock(&file.is_mirrored);
+        match file.write(&record, data) {
+            Ok(_) if *is_mirrored => whole(),
+            Ok(offset) => {
+                record.offset = offset;
+                record.write_flags |= write_flag::RETAINED;
+                send(shared, header, record.as_bytes(), &[])
+            }
+            Err(_) => {
+                drop(is_mirrored);
+                self.spill(shared, header.node);
+                self.release(shared, header.node);
+                whole()
+            }
+        }
+    }
+
+    /// Notes a request whose success creates a retained file or changes one.
+    fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
+        let mut state = lock(&self.0);
+        let file = state.files.get(&header.node).cloned();
+        let awaited = match Opcode::from_wire(header.opcode)? {
+            Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
+            Opcode::Open if OpenRequest::read_from_prefix(body).ok()?.0.flags & libc::O_TRUNC as u32 != 0 => {
+                Awaited::Truncate(file?, 0)
+            }
+            Opcode::SetAttributes => {
+                let (set, _) = SetAttributesRequest::read_from_prefix(body).ok()?;
+                Awaited::Truncate(file.filter(|_| set.valid & set_flag::SIZE != 0)?, set.size)
+            }
+            Opcode::Allocate => Awaited::Allocate(file?, AllocateRequest::read_from_prefix(body).ok()?.0),
+            _ => return None,
+        };
+        state.awaited.insert(header.unique, awaited);
+        Some(())
+    }
+
+    /// Applies home's reply to the retained files. Returns true if the request was not the kernel's.
+    pub fn replied(&self, shared: &Shared, unique: u64, error: i32, body: &[u8]) -> bool {
+        let mut state = lock(&self.0);
+        let Some(awaited) = state.awaited.remove(&unique) else {
+            return false;
+        };
+        if let (Awaited::Create, Ok((entry, rest))) = (&awaited, EntryReply::read_from_prefix(body))
+            && OpenReply::read_from_prefix(rest)
+                .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::RETAIN != 0)
+            && shared.leases.is_none()
+            && let Some(file) = Retained::new(state.files.len())
+        {
+            state.files.insert(entry.node, Arc::new(file));
+        }
+        drop(state);
+        let changed = match awaited {
+            Awaited::LinkCount(node) => {
+                let is_unlinked = AttributesReply::read_from_prefix(body)
+                    .is_ok_and(|(reply, _)| reply.attributes.links == 0);
+                if is_unlinked && !shared.files.coherent.is_referenced(node) {
+                    self.release(shared, node);
+                }
+                return true;
+            }
+            Awaited::Spill(node, done) => {
+                if error == 0 {
+                    self.release(shared, node);
+                }
+                let _ = done.send(error.saturating_neg());
+                return true;
+            }
+            Awaited::Truncate(file, size) if error == 0 => file.data.set_len(size),
+            Awaited::Allocate(file, range) if error == 0 => file.allocate(&range),
+            _ => Ok(()),
+        };
+        if let Err(error) = changed {
+            warn!("changing a private temporary file: {error}");
+        }
+        false
+    }
+
+    /// Takes over the lookups of a retained file that the kernel forgets, and asks home whether the file
+    /// still exists. Returns false for other files.
+    pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
+        let mut state = lock(&self.0);
+        let Some(file) = state.files.get(&forget.node) else {
+            return false;
+        };
+        file.lookups.fetch_add(forget.lookups, Ordering::Relaxed);
+        let header = own_header(shared, Opcode::GetAttributes, forget.node);
+        state
+            .awaited
+            .insert(header.unique, Awaited::LinkCount(forget.node));
+        drop(state);
+        // Without a link, the session ends and frees everything.
+        let _ = send(shared, header, GetAttributesRequest::default().as_bytes(), &[]);
+        true
+    }
+
+    /// Frees a file's data, and sends home the lookup counts that were withheld.
+    fn release(&self, shared: &Shared, node: u64) {
+        let Some(file) = lock(&self.0).files.remove(&node) else {
+            return;
+        };
+        shared.with_memory(Box::new(move |shared| {
+            let lookups = file.lookups.load(Ordering::Relaxed);
+            super::send_forgets(shared, &[ForgetOne { node, lookups }]);
+        }));
+    }
+
+    /// Sends a file's data to home, which stores it before it handles any later message. Returns a channel
+    /// for the resulting errno or 0, or `None` if home has the data already.
+    pub fn spill(&self, shared: &Shared, node: u64) -> Option<Receiver<i32>> {
+        let (file, (done, result)) = (self.get(node)?, channel());
+        let header = own_header(shared, Opcode::Write, node);
+        let write = |offset, data: &[u8]| {
+            let record = WriteRequest {
+                offset,
+                size: data.len() as u32,
+                write_flags: write_flag::SPILL,
+                ..WriteRequest::default()
+            };
+            send(shared, header, record.as_bytes(), data).map_err(|_| Errno::IO)
+        };
+        let copy = || {
+            *lock(&file.is_mirrored) = true;
+            let (mut offset, end) = (0, rustix::fs::fstat(&file.data)?.st_size as u64);
+            while offset < end {
+                let _order = lock(&file.is_mirrored);
+                offset = match rustix::fs::seek(&file.data, SeekFrom::Data(offset)) {
+                    Err(Errno::NXIO) => break,
+                    start => start?,
+                };
+                let data = file.read(offset, TRANSFER_BYTES_MAX)?;
+                if data.is_empty() {
+                    break;
+                }
+                write(offset, &data)?;
+                offset += data.len() as u64;
+            }
+            lock(&self.0)
+                .awaited
+                .insert(header.unique, Awaited::Spill(node, done.clone()));
+            write(0, &[])
+        };
+        if let Err(errno) = copy() {
+            let _ = done.send(errno.raw_os_error());
+        }
+        Some(result)
+    }
+
+    /// Moves all retained data to home, so that a guest finds it from another node.
+    pub fn begin_departure(&self, shared: &Shared) -> io::Result<Departure<'_>> {
+        let mut state = lock(&self.0);
+        state.departures += 1;
+        state
+            .awaited
+            .retain(|_, awaited| !matches!(awaited, Awaited::Create));
+        let nodes: Vec<u64> = state.files.keys().copied().collect();
+        drop(state);
+        let departure = Departure(self);
+        let spills: Vec<_> = nodes
+            .into_iter()
+            .filter_map(|node| Some((node, self.spill(shared, node)?)))
+            .collect();
+        for (node, result) in spills {
+            let errno = result.recv_timeout(SPILL_TIMEOUT).unwrap_or(libc::ETIMEDOUT);
+            // A file that was deleted meanwhile does not matter.
+            if errno != 0 && self.has(node) {
+                return Err(io::Error::from_raw_os_error(errno));
+            }
+        }
+        Ok(departure)
+    }
+}
+
+impl Retained {
+    /// Creates the storage for one more file, unless `count` files already use half of the descriptors.
+    fn new(count: usize) -> Option<Self> {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: maximum,
+                maximum,
+            },
+        )
+        .ok()?;
+        if maximum.is_some_and(|maximum| count as u64 >= maximum / 2) {
+            return None;
+        }
+        let flags = OFlags::TMPFILE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
+        Some(Self {
+            data: rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR | Mode::WUSR)
+                .ok()?
+                .into(),
+            is_mirrored: Mutex::new(false),
+            lookups: AtomicU64::new(0),
+        })
+    }
+
+    fn read(&self, offset: u64, size: usize) -> Result<Vec<u8>, Errno> {
+        let mut data = vec![0; size.min(TRANSFER_BYTES_MAX)];
+        let count = rustix::io::retry_on_intr(|| rustix::io::pread(&self.data, &mut data[..], offset))?;
+        data.truncate(count);
+        Ok(data)
+    }
+
+    /// Executes a write as home would, and returns the offset at which it began.
+    fn write(&self, record: &WriteRequest, data: &[u8]) -> io::Result<u64> {
+        let space = rustix::fs::fstatfs(&self.data)?;
+        if space.f_bavail < space.f_blocks / RESERVED_SHARE {
+            return Err(Errno::NOSPC.into());
+        }
+        let size = self.data.metadata()?.len();
+        let (offset, length) = if record.write_flags & write_flag::CACHE != 0 {
+            // Writeback of a mapped page never extends the file.
+            (
+                record.offset,
+                data.len().min(size.saturating_sub(record.offset) as usize),
+            )
+        } else if record.flags & libc::O_APPEND as u32 != 0 {
+            (size, data.len())
+        } else {
+            (record.offset, data.len())
+        };
+        self.data.write_all_at(&data[..length], offset).map(|()| offset)
+    }
+
+    /// Repeats the effect of a `fallocate` on the size and contents. Only home reserves space.
+    fn allocate(&self, range: &AllocateRequest) -> io::Result<()> {
+        let (mode, end) = (
+            FallocateFlags::from_bits_retain(range.mode),
+            range.offset.saturating_add(range.length),
+        );
+        if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
+            let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(&self.data, punch, range.offset, range.length)?;
+        }
+        if !mode.contains(FallocateFlags::KEEP_SIZE) && end > self.data.metadata()?.len() {
+            self.data.set_len(end)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the header of a request that the session makes with the file service's own credentials.
+fn own_header(shared: &Shared, opcode: Opcode, node: u64) -> RequestHeader {
+    RequestHeader {
+        opcode: opcode as u32,
+        unique: shared.files.coherent.new_request_id(),
+        node,
+        uid: u32::MAX,
+        gid: u32::MAX,
+        ..RequestHeader::default()
+    }
+}
+
+fn send(shared: &Shared, mut header: RequestHeader, record: &[u8], data: &[u8]) -> Result<(), LinkError> {
+    header.length = (size_of::<RequestHeader>() + record.len() + data.len()) as u32;
+    shared.writer.write_frame(
+        Kind::File,
+        header.unique | FILE_ID,
+        &[header.as_bytes(), record, data],
+    )
+}
