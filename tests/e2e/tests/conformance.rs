@@ -26,7 +26,31 @@ fn files_changed_at_random() {
 #[test]
 #[ignore = "long run"]
 fn posix_conformance() {
-    check("posix", &posix(), MODE);
+    check("posix", &posix(""), MODE);
+}
+
+#[test]
+#[ignore = "long run"]
+fn posix_conformance_with_scratch() {
+    check("posix", &posix("--scratch"), MODE);
+}
+
+/// Runs `fsx` on a file that the scratch layer has to copy, and on an encrypted one.
+#[test]
+#[ignore = "long run"]
+fn files_changed_at_random_with_layers() {
+    let program = format!("{}/bin/fsx", folder());
+    let script = format!(
+        "mkdir vault; echo secret > password; echo old > f
+        ${{AF/ run / run --scratch }} {program} -q -N 2000 -S 1 f; echo $?
+        ${{AF/ run / run --encrypt vault --password-file password }} {program} -q -N 2000 -S 2 vault/f 2> /dev/null
+        echo $?; rm -r vault; [ -z \"$AF\" ] || ${{AF%% *}} changes --keep 2> /dev/null"
+    );
+    check(
+        "fsx",
+        &Case::home_bash(&script).needs(&program).seconds(240),
+        MODE,
+    );
 }
 
 fn fsx(seed: u32) -> Case {
@@ -42,12 +66,12 @@ fn fsx(seed: u32) -> Case {
 /// Runs `pjdfstest` as root, excluding the documented differences: guests cannot mount or create device
 /// nodes, and libc does not know the hard link limit. It uses `--stay`, because otherwise the `mount` process
 /// would migrate home and `umount` would find the file system still in use by the node.
-fn posix() -> Case {
+fn posix(options: &str) -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\
                     [settings]\nnaptime = 0.02\nallow_remount = false\n";
     Case::home_bash(&format!(
-        "${{AF/ run / run --stay }} {program} -c settings.toml -p . > all 2>&1; grep -E ' +(ok|FAILED|skipped)$' all | grep -Ev '::(block|char) |^rmdir::ebusy |^link::link_count_max ' | LC_ALL=C sort; \
+        "${{AF/ run / run --stay {options} }} {program} -c settings.toml -p . > all 2>&1; grep -E ' +(ok|FAILED|skipped)$' all | grep -Ev '::(block|char) |^rmdir::ebusy |^link::link_count_max ' | LC_ALL=C sort; \
      grep -A 3 panicked all; rm -rf all"
     ))
     .setup(&format!("printf '{}' > settings.toml", settings.replace('\n', "\\n")))

@@ -2,5 +2,5 @@
 
 mod access;
 mod restricted;
-mod scratch;
+mod storage;
 mod test_node;

@@ -1,1 +1,0 @@
-//! The copy-on-write layer.

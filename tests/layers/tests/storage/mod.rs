@@ -1,0 +1,67 @@
+//! The layers that change how files are stored: `--scratch` and `--encrypt`.
+
+mod encrypt;
+mod scratch;
+mod workloads;
+
+use afield_e2e::{Arena, Case, Mode, Place, need};
+
+/// Shell functions for all scripts. `job` runs a command with the layers in `$LAYERS`, or natively if `$AF`
+/// is empty. `state` prints everything about the working directory that a change would alter.
+const PRELUDE: &str = r#"
+set -eu
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+afield=${AF%% *} LAYERS=--scratch
+job() { ${AF/ run / run $LAYERS } "$@"; }
+changes() { [ -z "$AF" ] || $afield changes "$@" 2> "$TMPDIR/messages" || { cat "$TMPDIR/messages" >&2; false; }; }
+state() { [ -z "$AF" ] || find . -printf '%p %i %M %n %U %s %T@ %C@\n' | sort; }
+# Uses the lowest scrypt cost, to save time.
+initialize() { echo secret > ~/password; mkdir "$1"; gocryptfs -q -init -scryptn 10 -passfile ~/password "$1"; }
+"#;
+
+/// Returns a shell assignment of `text` to the variable `name`.
+fn assign(name: &str, text: &str) -> String {
+    format!("{name}='{}'\n", text.replace('\'', r"'\''"))
+}
+
+/// Returns a differential case for a script that uses the functions of `PRELUDE`.
+fn differential(script: &str) -> Case {
+    Case::home_bash(&format!("{PRELUDE}{script}")).seconds(180)
+}
+
+/// Runs a script that has no native counterpart, and checks its standard output and error, in which the
+/// working directory appears as `.`.
+fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
+    let thread = std::thread::current();
+    let name = thread.name().unwrap_or_default();
+    if !mode.is_wanted(name) || !tools.iter().all(|tool| need(name, tool)) {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    let mut job = afield_e2e::Job::new(std::time::Duration::from_secs(180));
+    job.arguments = vec![
+        "bash".into(),
+        "-c".into(),
+        format!("exec 2>&1{PRELUDE}{script}").into(),
+    ];
+    job.environment
+        .push(("AF".into(), arena.prefix().join(" ".as_ref())));
+    job.environment
+        .push(("NODE_CACHE".into(), arena.node_cache().into()));
+    let outcome = arena.run(&job);
+    let output = outcome.output().replace(arena.work().to_str().unwrap(), ".");
+    let lines = |text: &str| text.trim().lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    assert!(lines(&output) == lines(expected), "unexpected output:\n{output}");
+    outcome.expect_exit(0);
+    arena.expect_clean();
+}
+
+const EMBEDDED_USER: Mode = Mode {
+    place: Place::Embedded,
+    user: true,
+};
+const TCP_ROOT: Mode = Mode {
+    place: Place::Tcp,
+    user: false,
+};

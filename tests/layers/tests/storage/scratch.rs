@@ -1,0 +1,142 @@
+//! `--scratch` and `afield changes`.
+
+use super::{EMBEDDED_USER, TCP_ROOT, differential, transcript};
+
+#[test]
+fn changes_are_listed_and_selected() {
+    let script = r#"
+        mkdir old; echo one | tee edited opened old/file > mode
+        job sh -c 'echo two >> edited; : >> opened; chmod 600 mode; rm -r old; mkdir new; echo a > new/a; echo b > new/b'
+        changes; changes --diff edited mode; changes --json edited | tr -d ' \n'; echo
+        $afield changes --keep new/a; $afield changes --discard old mode
+        $afield changes --keep mistyped || echo $?
+        echo later | tee opened > new/a
+        job cat opened new/a new/b old/file; ls new; changes"#;
+    let expected = r#"
+        changed ./edited
+        changed ./mode
+        added   ./new/
+        added   ./new/a
+        added   ./new/b
+        removed ./old/
+        removed ./old/file
+        changed ./edited
+        --- ./edited
+        +++ ./edited
+        @@ -1 +1,2 @@
+         one
+        +two
+        changed ./mode
+        mode 100644 -> 100600
+        contents are equal
+        [{"change":"changed","conflict":null,"path":"./edited","type":"file"}]
+        afield: kept 2 changes
+        afield: discarded 3 changes
+        afield: the scratch layer has no change at or below ./mistyped; `afield changes` lists them
+        125
+        later
+        later
+        b
+        one
+        a
+        changed ./edited
+        added   ./new/b"#;
+    transcript(EMBEDDED_USER, &[], script, expected);
+}
+
+#[test]
+fn conflicts_are_refused() {
+    let script = r#"
+        mkdir directory swapped elsewhere; echo base | tee edited removed vanished > fine
+        job sh -c 'echo job | tee created edited vanished swapped/file > fine; rm -r removed directory'
+        echo home | tee created edited removed > directory/new; touch -r fine edited
+        rm -r vanished swapped; ln -s elsewhere swapped; before=$(state)
+        $afield changes --keep || echo $?
+        diff <(echo "$before") <(state)
+        changes --discard created; changes --keep --force; grep -r . | sort"#;
+    let expected = "
+        afield: nothing was applied, because some files have also changed at home:
+          ./created: created at home
+          ./directory: has new entries at home
+          ./edited: changed at home
+          ./removed: changed at home
+          ./swapped: changed at home
+          ./vanished: removed at home
+        Compare them with `afield changes --diff PATH`, then use `--discard PATH` or `--keep --force PATH`.
+        1
+        created:home
+        directory/new:home
+        edited:job
+        fine:job
+        swapped/file:job
+        vanished:job";
+    transcript(EMBEDDED_USER, &[], script, expected);
+}
+
+#[test]
+fn only_the_given_path_is_covered() {
+    let script = r#"
+        mkdir held; echo data > held/old; LAYERS="--scratch=held --scratch-dir $HOME/layer"
+        job sh -c 'echo data | tee direct > moved; mv moved held; mv held/old .; test ! -e ~/layer; echo * held/*'
+        echo * held/*; changes; changes --scratch-dir ~/layer"#;
+    let expected = "
+        direct held old held/moved
+        direct held old held/old
+        added   ./held/moved
+        removed ./held/old";
+    transcript(EMBEDDED_USER, &[], script, expected);
+}
+
+#[test]
+fn a_user_can_try_an_installation() {
+    let script = r#"
+        job sh -c 'install -D /bin/echo /usr/local/afield-test/echo; /usr/local/afield-test/echo installed
+            mkdir /usr/afield-test || chmod 755 /usr || echo denied' 2> /dev/null
+        changes; $afield changes --keep 2>&1 | head -n 2; test ! -e /usr/local/afield-test"#;
+    let expected = "
+        installed
+        denied
+        added   /usr/local/afield-test/
+        added   /usr/local/afield-test/echo
+        afield: nothing was applied, because some files cannot be written:
+          /usr/local";
+    transcript(EMBEDDED_USER, &[], script, expected);
+}
+
+/// Kills `--keep` before the first, second, ... use of each system call that changes a file, and repeats it.
+#[test]
+fn keep_is_repeatable_after_a_crash() {
+    let script = r#"
+        setup() { rm -rf t; mkdir -p t/{dir,tree}; echo data | tee t/{a,b,c,file,one,dir/x} > t/tree/x; ln t/{one,two}; }
+        work='cd t; echo more | tee -a a >> one; mv b d; chmod 600 c; mv tree moved; rm -r dir file; mkdir file; ln a dir'
+        result() { { find t -printf '%p %M %n\n'; grep -r . t; } | sort; }
+        setup; sh -c "$work"; expected=$(result)
+        for call in renameat,renameat2 linkat unlinkat ftruncate utimensat; do
+            for ((n = 1; ; n += SCALE > 1 ? 1 : 4)); do
+                setup; job sh -c "$work"
+                if (strace -o /dev/null -e inject=$call:signal=KILL:when=$n $afield changes --keep; exit) 2> /dev/null; then break; fi
+                changes --keep; changes; diff <(echo "$expected") <(result)
+            done
+            ((n > 1))
+        done"#;
+    transcript(TCP_ROOT, &["strace"], script, "");
+}
+
+afield_e2e::user_cases! {
+    // The directory is merged with its copy, and the node has cached it.
+    changes_at_home_are_seen: differential(
+        r#"echo old | tee edited > removed
+        coproc job sh -c 'touch own; cat edited new > /dev/null 2>&1; echo *; read line; echo * $(cat edited new)'
+        exec 3<&"${COPROC[0]}"; head -n 1 <&3; echo new | tee edited > new; rm removed; echo >&"${COPROC[1]}"; cat <&3
+        wait; changes --keep"#
+    );
+    store_on_another_file_system: differential(
+        r#"store=$(mktemp -d -p /dev/shm); trap 'rm -rf $store' EXIT; LAYERS="--scratch-dir $store"
+        mkdir d; echo data > d/old; truncate -s 1M sparse
+        job sh -c 'echo end >> sparse; mv d e; echo new > e/new; ln e/old link; stat -c %d . * e/* | uniq | wc -l'
+        changes --keep $LAYERS"#
+    );
+    own_changes_are_notified: differential(
+        r#"mkdir d; job sh -c 'inotifywait -e create d 2>&1 | { read a; read b; touch d/new; cat; }'; changes --keep"#
+    ).tools(&["inotifywait"]);
+}
