@@ -1,6 +1,9 @@
 //! End-to-end tests of file-system layers and restrictions.
 
 mod access;
+mod audit;
+mod private_tmp;
 mod restricted;
 mod storage;
 mod test_node;
+mod transcript;

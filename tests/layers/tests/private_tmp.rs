@@ -65,5 +65,10 @@ fn data_stays_on_the_node_and_follows_the_job() {
         ask 'cmp a b; echo $?'
         exec 3>&-; wait $!
         grep -c "$name/a\",\"access\":\"read" log"#;
-    check("private_tmp", Place::Tcp, script, "made\n0\n7 400 1 2 unlinked\ncopied\n0\n0\n1\n");
+    check(
+        "private_tmp",
+        Place::Tcp,
+        script,
+        "made\n0\n7 400 1 2 unlinked\ncopied\n0\n0\n1\n",
+    );
 }
