@@ -12,10 +12,10 @@ pub struct StorageOptions {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "/")]
     pub scratch: Vec<PathBuf>,
     /// Store the held-back changes in DIR; implies --scratch
-    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "DIR", help_heading = "Layers")]
     pub scratch_dir: Option<PathBuf>,
     /// Allow held-back changes to other users' files in DIR; implies --scratch
-    #[arg(long, value_name = "DIR", help_heading = "Layers", hide_short_help = true)]
+    #[arg(long, value_name = "DIR", help_heading = "Layers")]
     pub scratch_writable: Vec<PathBuf>,
     /// Store the files below DIR encrypted, in gocryptfs's format
     #[arg(long, value_name = "DIR", help_heading = "Layers")]

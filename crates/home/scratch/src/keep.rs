@@ -21,6 +21,9 @@ use crate::{At, Change, Conflict, Error, Store, store};
 /// removes what an interrupted one left.
 const TEMPORARY: &str = ".afield-keep";
 
+/// Number of files above which syncing their whole file system is cheaper than syncing each.
+const SYNCED_FILES_MAX: usize = 256;
+
 /// Splits changes into those to apply for `paths` and the others. The former include other hard links to the
 /// selected files, and the new directories that contain them.
 fn select<'a>(changes: &'a [Change], paths: &[PathBuf]) -> (Vec<&'a Change>, Vec<&'a Change>) {
@@ -100,15 +103,24 @@ impl Store {
         Ok(applied.len())
     }
 
-    /// Syncs each of home's file systems that contains one of `paths`.
+    /// Makes home's files at `paths` and their directory entries durable.
     fn sync_home<'a>(&self, paths: impl Iterator<Item = &'a PathBuf>) -> Result<(), Error> {
+        let paths: HashSet<&Path> = paths.flat_map(|path| path.ancestors().take(2)).collect();
         let mut devices = HashSet::new();
-        for path in paths.map(|path| split(path).0).collect::<HashSet<_>>() {
-            if let Some(directory) = self.home.find(path).at(path)?.filter(Item::is_directory)
-                && let Ok(open) = files::reader(&directory.fd)
-                && devices.insert(FileId::of(&directory.stat).device)
+        for path in &paths {
+            if let Some(file) = self.home.find(path).at(path)?
+                && matches!(file.file_type(), FileType::RegularFile | FileType::Directory)
+                && let Ok(open) = files::reader(&file.fd)
             {
-                rustix::fs::syncfs(open).at(path)?;
+                let result = match paths.len() {
+                    ..=SYNCED_FILES_MAX => rustix::fs::fsync(open),
+                    _ if devices.insert(FileId::of(&file.stat).device) => rustix::fs::syncfs(open),
+                    _ => Ok(()),
+                };
+                // Some file systems cannot sync a directory.
+                if result != Err(Errno::INVAL) {
+                    result.at(path)?;
+                }
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ fn gocryptfs_and_afield_read_each_other() {
         ln -s confidential/1 symbolic; ln confidential/1 hard; mkfifo fifo; echo data > $'\xff\n'
         truncate -s 3M sparse; echo data >> sparse; truncate -s 4M sparse; setfattr -n user.key -v confidential hard
         cd ..
-        summary='cd $0; find . ! -type d -printf "%p %M %n %s %l\n" -type f -exec cksum {} + | sort; getfattr -d hard'
+        summary='cd $0; find . ! -type d -printf "%p %M %n %s %l\n" -type f -exec cksum {} + | sort; getfattr -d hard | grep .'
         expected=$(sh -c "$summary" sample); LAYERS="--encrypt vault --password-file $HOME/password"
         tar cS --xattrs sample | job tar x --xattrs -C vault
         unshare -rm sh -ec 'gocryptfs -q -nosyslog -passfile ~/password vault mounted > /dev/null 2>&1; trap "umount mounted" EXIT

@@ -9,12 +9,13 @@ use afield_e2e::{Arena, Case, Mode, Place, need};
 /// Shell functions for all scripts. `job` runs a command with the layers in `$LAYERS`, or natively if `$AF`
 /// is empty. `state` prints everything about the working directory that a change would alter.
 const PRELUDE: &str = r#"
-set -eu
-trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+set -eEu
+# The message differs between the two runs of a case, so that failing in both does not pass.
+trap 'echo "failed${AF:+ afield}: $BASH_COMMAND" >&2' ERR
 afield=${AF%% *} LAYERS=--scratch
 job() { ${AF/ run / run $LAYERS } "$@"; }
-changes() { [ -z "$AF" ] || $afield changes "$@" 2> "$TMPDIR/messages" || { cat "$TMPDIR/messages" >&2; false; }; }
-state() { [ -z "$AF" ] || find . -printf '%p %i %M %n %U %s %T@ %C@\n' | sort; }
+changes() { [ -z "$AF" ] || $afield changes "$@" 2> ~/messages || { cat ~/messages >&2; false; }; }
+state() { pwd; [ -z "$AF" ] || find . -printf '%p %i %M %n %U %s %T@ %C@\n' | sort; }
 # Uses the lowest scrypt cost, to save time.
 initialize() { echo secret > ~/password; mkdir "$1"; gocryptfs -q -init -scryptn 10 -passfile ~/password "$1"; }
 "#;

@@ -130,6 +130,12 @@ afield_e2e::user_cases! {
         exec 3<&"${COPROC[0]}"; head -n 1 <&3; echo new | tee edited > new; rm removed; echo >&"${COPROC[1]}"; cat <&3
         wait; changes --keep"#
     );
+    the_command_is_found_in_the_layer: differential(
+        r#"mkdir first second; cp /bin/false first/tool; PATH=first:$PWD/second:$PATH
+        job sh -c 'rm first/tool; cp /bin/echo second/tool; echo "echo script \$1" | tee first/text > first/script'
+        job chmod +x first/script; job tool found; job second/tool by path; job script argument
+        for name in missing text; do job $name 2> /dev/null || echo $?; done; changes --keep"#
+    );
     store_on_another_file_system: differential(
         r#"store=$(mktemp -d -p /dev/shm); trap 'rm -rf $store' EXIT; LAYERS="--scratch-dir $store"
         mkdir d; echo data > d/old; truncate -s 1M sparse
