@@ -1,1 +1,123 @@
-//! Checkpoints and restoring them.
+//! Checkpoints and restoring them. The steps and programs are in the directory `checkpoints`.
+
+use std::fs;
+use std::time::Duration;
+
+use afield_e2e::{Arena, Ended, Job, Mode, Place, need};
+
+/// Runs a function of the script `scenarios` at a home with two nodes.
+fn scenario(words: &str, user: bool) {
+    let mode = Mode {
+        place: Place::Tcp,
+        user,
+    };
+    let mut tools = words
+        .split(' ')
+        .filter(|word| ["xz", "ffmpeg", "java", "go"].contains(word));
+    if !mode.is_wanted(words) || !tools.all(|tool| need(words, tool)) {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.set_grace("600");
+    arena.start_node();
+    arena.start_more_nodes(1);
+    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/checkpoints"))
+        .unwrap()
+        .flatten()
+    {
+        fs::copy(file.path(), arena.work().join(file.file_name())).unwrap();
+    }
+    let (bin, nodes) = (arena.bin().display(), arena.node_pids());
+    let script = format!(
+        "PATH={bin}:$PATH NODE_PIDS='{} {}' exec bash scenarios {words}",
+        nodes[0], nodes[1]
+    );
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = vec!["bash".into(), "-c".into(), script.into()];
+    arena.run(&job).expect_exit(0);
+}
+
+/// Defines each scenario for an unprivileged user and, in the long run, for root, who needs no namespaces.
+macro_rules! scenarios {
+    ($($(#[$attribute:meta])* $name:ident: $words:literal;)*) => { $(
+        mod $name {
+            #[test]
+            $(#[$attribute])*
+            fn user() {
+                super::scenario($words, true);
+            }
+
+            #[test]
+            #[ignore = "long run"]
+            fn root() {
+                super::scenario($words, false);
+            }
+        }
+    )* };
+}
+
+scenarios! {
+    xz_is_restored: "restored xz home node home";
+    #[ignore = "long run"]
+    ffmpeg_is_restored: "restored ffmpeg home node home";
+    #[ignore = "long run"]
+    numpy_is_restored: "restored numpy node home node2";
+    java_is_restored: "restored java home node home";
+    #[ignore = "long run"]
+    go_is_restored: "restored go home node home";
+    native_descriptors_are_restored: "restored state home home node";
+    guest_descriptors_are_restored: "restored state node node2 home";
+    a_pipeline_is_restored: "restored pipeline node home node";
+    a_pool_is_restored: "restored pool home node home";
+    #[ignore = "long run"]
+    a_forking_script_is_restored: "restored forks home node home node2 node";
+    #[ignore = "long run"]
+    a_full_pipe_is_restored: "restored backlog home node home";
+    #[ignore = "long run"]
+    a_forking_script_resumes: "resumed forks";
+    a_job_without_a_checkpoint_starts_again: "lost_early";
+    xz_resumes: "resumed xz";
+    #[ignore = "long run"]
+    ffmpeg_resumes: "resumed ffmpeg";
+    #[ignore = "long run"]
+    numpy_resumes: "resumed numpy";
+    #[ignore = "long run"]
+    java_resumes: "resumed java";
+    #[ignore = "long run"]
+    descriptors_survive_resuming: "resumed state";
+    a_pipeline_resumes: "resumed pipeline";
+    appends_happen_once_if_the_node_dies: "appends KILL";
+    #[ignore = "long run"]
+    appends_happen_once_if_the_node_falls_silent: "appends STOP";
+    appends_happen_once_if_the_agent_dies: "appends agent";
+    checkpoints_are_incremental: "increments";
+    clocks_continue_after_a_reboot: "rebooted";
+    the_command_is_killed_while_writing: "interrupted client";
+    the_agent_is_killed_while_writing: "interrupted agent";
+    refusals_name_their_cause: "refusals";
+    a_scripts_log_is_not_cut_back: "shared_log";
+    commands_reach_into_namespaces: "namespaces";
+    losses_are_named: "losses node";
+}
+
+#[test]
+fn the_terminal_is_the_restoring_commands() {
+    let mut arena = Arena::new(Mode {
+        place: Place::Embedded,
+        user: true,
+    });
+    let program = "import os, tty; tty.setcbreak(0); print('ready'); print('got', os.read(0, 1))";
+    let mut job = Job::new(Duration::from_secs(60));
+    job.arguments = vec!["python3".into(), "-c".into(), program.into()];
+    let first = arena.open_terminal(&job, &arena.work(), (24, 80));
+    first.until("ready");
+    arena
+        .run(&arena.afield(&["checkpoint", &first.pid().to_string(), "--exit", "-o", "saved"]))
+        .expect_exit(0);
+    first.wait();
+    let second = arena.open_terminal(&arena.afield(&["restore", "saved"]), &arena.work(), (24, 80));
+    second.keys("x");
+    second.until("got b'x'");
+    assert_eq!(second.wait(), (Ended::Exit(0), Vec::new()));
+    arena.expect_clean();
+}
