@@ -65,6 +65,23 @@ impl Tracking {
         })
     }
 
+    /// Continues the tracking that [`finish`](Self::finish) has passed to `pages`, which must all have been read.
+    /// Returns `None` if the process has executed another program, so that tracking must begin again.
+    pub fn resume(tid: i32, pages: Pages, image: &Image) -> Option<Self> {
+        let tracked = image
+            .mappings
+            .iter()
+            .filter(|mapping| mapping.flags & flags::TRACKED != 0);
+        let tracked: Vec<Span> = tracked.map(|mapping| mapping.span).collect();
+        Some(Self {
+            tid,
+            descriptor: pages.tracker.filter(|_| !tracked.is_empty())?,
+            tracked,
+            former: image.mappings.clone(),
+            begun: true,
+        })
+    }
+
     /// Returns the pages written since the previous round, or all pages in the first. The process may run
     /// during the first round; during later ones only if none of its system calls is filling memory.
     pub fn round(&mut self) -> io::Result<Pages> {

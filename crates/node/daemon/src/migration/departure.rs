@@ -72,15 +72,16 @@ pub(super) fn depart(
                 break;
             }
             Step::Round(answer) => {
-                // A mapping can be registered with only one userfaultfd.
-                drop(pages);
-                let tracking = moves
-                    .supervisor
-                    .tracer
-                    .run(move |tracer| tracer.track(pid, &image));
-                let tracking = tracking
-                    .map_err(|why| why.to_string())
-                    .and_then(|tracking| tracking);
+                let leader = moves.supervisor.mount.guests.leader_of(pid);
+                let resumed = leader.and_then(|leader| Tracking::resume(leader, pages, &image));
+                let begin = || {
+                    moves
+                        .supervisor
+                        .tracer
+                        .run(move |tracer| tracer.track(pid, &image))
+                        .map_err(|why| why.to_string())?
+                };
+                let tracking: Result<Tracking, String> = resumed.map_or_else(begin, Ok);
                 stay(moves, pid);
                 reply(answer, &tracking.as_ref().map(|_| ()).map_err(String::clone));
                 return tracking.ok().map(|tracking| (tracking, true));

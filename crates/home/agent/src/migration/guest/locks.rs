@@ -17,6 +17,15 @@ impl Migration<'_> {
     /// Fails if the guest has a `flock` or OFD lock that could not be handed to the deputy, such as a lock on
     /// a directory.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
+        // Reading `/proc/locks` waits for an RCU grace period, which would prolong the pause.
+        if !guest
+            .spawn
+            .descriptors
+            .iter()
+            .any(|open| matches!(open.object, Inherited::File { .. }))
+        {
+            return Ok(());
+        }
         let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
         let is_file_services = |lock: &Lock<'_>| {
             lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == i64::from(std::process::id())
