@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 pub mod checkpoint;
 mod coordination;
 pub mod nodes;
+pub mod reporting;
 mod storage;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};
@@ -187,6 +188,8 @@ pub struct Run {
     pub verbose: bool,
     #[command(flatten)]
     pub view: ViewOptions,
+    #[command(flatten)]
+    pub reports: reporting::ReportOptions,
     /// The command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

@@ -3,12 +3,16 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use afield_proto::client;
+use afield_proto::activity::location;
 use afield_proto::reports::Explained;
+use afield_proto::runtime::RuntimeDir;
 use afield_proto::trips::{Cause, Count, Line};
+use afield_proto::{agents, client};
+use afield_text::printable;
 use serde_json::json;
 
 use super::links::{bytes, span};
+use super::log::{self, Event};
 use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
@@ -16,18 +20,45 @@ use crate::failure::Failure;
 /// Maximum number of operations listed per cause in the table. JSON output lists all.
 const OPERATIONS_MAX: usize = 6;
 
-/// Prints the round trips to home made by a process and by its job.
+/// Prints where a process ran and why, and the round trips to home that it and its job made.
 pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failure> {
-    let Some(explained) = client::explain(&settings.runtime(), pid)? else {
-        return Err(Failure::internal(format!(
-            "no process {pid} is afield, and no recent job had this pid (see `afield ps`)"
-        )));
-    };
-    output(&match as_json {
-        true => format!("{:#}\n", object(&explained)),
-        false => text(&explained),
-    })?;
+    output(&report(&settings.runtime(), pid, as_json)?)?;
     Ok(0)
+}
+
+/// Returns the output of `afield explain PID`. Only the event log knows a process that never left home, or a
+/// child that has exited.
+pub fn report(runtime: &RuntimeDir, pid: u32, as_json: bool) -> Result<String, Failure> {
+    let explained = client::explain(&agents::of_pid(runtime, pid), pid)?;
+    let history = log::history(runtime, explained.as_ref().map_or(pid, |explained| explained.pid));
+    let last = history.iter().rev().find_map(Event::machine);
+    let (mut object, text) = match (explained, last) {
+        (Some(mut explained), last) => {
+            // A session remembers a job that began on its node, but not what became of it at home.
+            if let Some(last) = last.filter(|_| explained.ended) {
+                last.clone_into(&mut explained.node);
+            }
+            (object(&explained), text(&explained))
+        }
+        (None, Some(last)) => {
+            let ended = history.last().is_some_and(|event| event.kind == "end")
+                || afield_home_sys::proc::start_time(pid).is_none();
+            let verb = if ended { "ended" } else { "runs" };
+            let text = format!("{pid} {verb} {}\n", printable(&location(last)));
+            (json!({"pid": pid, "node": last, "ended": ended}), text)
+        }
+        (None, None) => {
+            return Err(Failure::internal(format!(
+                "no process {pid} is afield, and no recent job had this pid (see `afield ps`)"
+            )));
+        }
+    };
+    object["events"] = history.iter().map(Event::object).collect();
+    Ok(match as_json {
+        true => format!("{object:#}\n"),
+        false if history.is_empty() => text,
+        false => format!("{text}\n{}", log::table(&history)),
+    })
 }
 
 /// Returns the key under which `afield explain` reports this cause of round trips to home in JSON.
@@ -123,17 +154,18 @@ fn object(explained: &Explained) -> serde_json::Value {
     })
 }
 
-pub fn text(explained: &Explained) -> String {
+fn text(explained: &Explained) -> String {
     let mut text = String::new();
-    let plain = |c: char| if c.is_control() { '?' } else { c };
-    let command: String = explained.command.chars().map(plain).collect();
+    let command = printable(&explained.command);
     let verb = if explained.ended { "took" } else { "runs for" };
     let job_time = span(Duration::from_millis(explained.job_ms));
     let _ = writeln!(text, "{} {command}", explained.pid);
     let _ = writeln!(
         text,
-        "on {}; its job {} {verb} {job_time}, {} processes so far",
-        explained.node, explained.job, explained.processes
+        "{}; its job {} {verb} {job_time}, {} processes so far",
+        printable(&location(&explained.node)),
+        explained.job,
+        explained.processes
     );
     if let Some((node, lost)) = &explained.instead_of {
         let _ = writeln!(
@@ -163,8 +195,8 @@ pub fn text(explained: &Explained) -> String {
         let _ = writeln!(
             text,
             "  from {} to {},{why} paused for {}",
-            moved.from,
-            moved.to,
+            printable(&moved.from),
+            printable(&moved.to),
             span(moved.pause)
         );
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use afield_proto::reports::{Link, Transport};
+pub use afield_proto::text::{bytes, span};
 use afield_proto::{agents, client};
 use serde_json::json;
 
@@ -104,32 +105,6 @@ fn table(links: &[Link]) -> String {
         text.push('\n');
     }
     text
-}
-
-pub fn span(span: Duration) -> String {
-    let us = span.as_secs_f64() * 1e6;
-    match us {
-        ..1e3 => format!("{us:.0} µs"),
-        ..1e6 => format!("{:.1} ms", us / 1e3),
-        _ => format!("{:.1} s", us / 1e6),
-    }
-}
-
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    let mut value = count as f64;
-    let mut unit = "B";
-    for larger in UNITS {
-        if value < 1024.0 {
-            break;
-        }
-        value /= 1024.0;
-        unit = larger;
-    }
-    match unit {
-        "B" => format!("{count} B"),
-        _ => format!("{value:.1} {unit}"),
-    }
 }
 
 #[cfg(test)]

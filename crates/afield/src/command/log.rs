@@ -1,54 +1,203 @@
-//! The `afield log` command.
+//! The `afield log` command, which merges the event logs of all of the user's agents.
 
-use afield_client::{Line, LineWriter};
+use std::collections::{HashMap, VecDeque};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use afield_client::{Hub, Line, LineWriter};
+use afield_proto::activity::HOME;
+use afield_proto::agents;
+use afield_proto::runtime::RuntimeDir;
+use afield_text::printable;
 use serde_json::json;
 
-use super::coordination::{self, display_value};
-use super::output;
+use super::{coordination, output};
 use crate::cli::Log;
-use crate::config::Options;
-use crate::failure::Failure;
+use crate::config::{Options, Settings};
+use crate::failure::{Failure, error_text};
 
-/// Prints the event log in logical time order.
-pub fn log(choice: &Log, options: &Options) -> Result<u8, Failure> {
-    let hub = match choice.follow {
-        true => Some(coordination::connect(options)?),
-        false => coordination::connect_if_running(options)?,
-    };
-    let Some(mut hub) = hub else { return Ok(0) };
-    let mut after = choice.after;
-    loop {
-        let wait = (!choice.follow).then_some(0);
-        let request = LineWriter::new("log").value("after", after).maybe("wait", wait);
-        let reply = hub.ask(&request.finish(), &[])?;
-        let text: String = reply.lines().map(|line| show(line, choice.json)).collect();
-        if text.is_empty() && !choice.follow {
-            return Ok(0);
+/// Interval at which `--follow` looks for new events and new agents.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The column headings of the log.
+const HEADER: &str = "  TIME UTC      EVENT       PID DETAILS\n";
+
+/// An entry of an agent's event log.
+#[derive(Debug, Clone, Default)]
+pub struct Event {
+    /// Logical time in the agent's log.
+    time: u64,
+    wall_ms: u64,
+    pub kind: String,
+    pid: u64,
+    text: String,
+}
+
+impl Event {
+    fn parse(line: Line<'_>) -> Self {
+        let number = |key| line.number::<u64>(key).ok().flatten().unwrap_or(0);
+        Self {
+            time: number("time"),
+            wall_ms: number("wall_ms"),
+            kind: line.verb().to_string(),
+            pid: number("pid"),
+            text: line.value("text").unwrap_or_default().to_string(),
         }
-        output(&text)?;
-        after = reply.line().number("last").ok().flatten().unwrap_or(after);
+    }
+
+    /// Returns the machine on which the event leaves its process, if it concerns the life of a process.
+    pub fn machine(&self) -> Option<&str> {
+        let location = self.text.split(": ").next()?;
+        match self.kind.as_str() {
+            "move" if location.starts_with("home from ") => Some(HOME),
+            "move" => Some(location.strip_prefix("to ")?.trim_end_matches(" from home")),
+            "place" | "start" | "exec" | "end" if location == "at home" => Some(HOME),
+            "place" | "start" | "exec" | "end" => location.strip_prefix("on "),
+            _ => None,
+        }
+    }
+
+    /// Returns the number after `word` (`exit` or `signal`) in the outcome of an `end` event.
+    fn outcome(&self, word: &str) -> Option<u8> {
+        let outcome = self.text.split(": ").nth(1).filter(|_| self.kind == "end")?;
+        outcome
+            .strip_prefix(word)?
+            .split_whitespace()
+            .next()?
+            .parse()
+            .ok()
+    }
+
+    pub fn object(&self) -> serde_json::Value {
+        json!({
+            "time": self.time,
+            "wall_ms": self.wall_ms,
+            "kind": self.kind,
+            "pid": self.pid,
+            "text": self.text,
+            "node": self.machine(),
+            "exit_code": self.outcome("exit"),
+            "signal": self.outcome("signal"),
+        })
+    }
+
+    /// Formats the event as a line of the log, with control characters replaced.
+    pub fn line(&self) -> String {
+        let of_day = self.wall_ms / 1000 % 86_400;
+        let clock = format!("{:02}:{:02}:{:02}", of_day / 3600, of_day / 60 % 60, of_day % 60);
+        let text = printable(&self.text);
+        format!(
+            "{:>6} {clock} {:<7} {:>7} {text}\n",
+            self.time, self.kind, self.pid
+        )
     }
 }
 
-fn show(line: Line<'_>, as_json: bool) -> String {
-    let number = |key| line.number::<u64>(key).ok().flatten().unwrap_or(0);
-    if as_json {
-        let object = json!({
-            "time": number("time"),
-            "wall_ms": number("wall_ms"),
-            "kind": line.verb(),
-            "pid": number("pid"),
-            "text": line.value("text").unwrap_or_default(),
-        });
-        return format!("{object}\n");
+/// Reads the logs of all agents of a runtime directory, each event once.
+struct Reader {
+    runtime: RuntimeDir,
+    /// The logical time up to which events are skipped.
+    after: u64,
+    /// The connection to each agent and the time of the last event read from it, by the agent's directory.
+    agents: HashMap<PathBuf, (Hub, u64)>,
+}
+
+impl Reader {
+    fn new(runtime: RuntimeDir, after: u64) -> Self {
+        Self {
+            runtime,
+            after,
+            agents: HashMap::new(),
+        }
     }
-    let of_day = number("wall_ms") / 1000 % 86_400;
-    let clock = format!("{:02}:{:02}:{:02}", of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!(
-        "{:>6} {clock} {:<7} {:>7} {}\n",
-        number("time"),
-        line.verb(),
-        number("pid"),
-        display_value(line, "text")
-    )
+
+    /// Returns the events since the last call. Agents may start and exit at any time.
+    fn read(&mut self) -> Vec<Event> {
+        for agent in agents::all(&self.runtime) {
+            if !self.agents.contains_key(agent.path())
+                && let Ok(hub) = Hub::connect_in(agent.path())
+            {
+                self.agents.insert(agent.path().to_owned(), (hub, self.after));
+            }
+        }
+        let mut logs = Vec::new();
+        self.agents
+            .retain(|_, (hub, after)| read_new(hub, after).map(|log| logs.push(log)).is_ok());
+        merge(logs)
+    }
+}
+
+fn read_new(hub: &mut Hub, after: &mut u64) -> Result<VecDeque<Event>, afield_client::Error> {
+    let mut events = VecDeque::new();
+    loop {
+        let request = LineWriter::new("log").value("after", *after).value("wait", 0);
+        events.extend(hub.ask(&request.finish(), &[])?.lines().map(Event::parse));
+        match events.back() {
+            Some(last) if last.time > *after => *after = last.time,
+            _ => return Ok(events),
+        }
+    }
+}
+
+/// Interleaves logs by wall-clock time, which the agents share, without reordering the events of any one.
+fn merge(mut logs: Vec<VecDeque<Event>>) -> Vec<Event> {
+    let next = || {
+        let pending = logs.iter_mut().filter(|log| !log.is_empty());
+        pending
+            .min_by_key(|log| (log[0].wall_ms, log[0].pid))?
+            .pop_front()
+    };
+    std::iter::from_fn(next).collect()
+}
+
+/// Returns the logged placements, starts, moves and exits of the processes that had this pid, oldest first.
+pub fn history(runtime: &RuntimeDir, pid: u32) -> Vec<Event> {
+    let mut events = Reader::new(runtime.clone(), 0).read();
+    events
+        .retain(|event| event.pid == u64::from(pid) && (event.kind == "place" || event.machine().is_some()));
+    events
+}
+
+/// Formats events as a table. Returns nothing if there are none.
+pub fn table(events: &[Event]) -> String {
+    let header = events.first().map(|_| HEADER.to_owned());
+    header.into_iter().chain(events.iter().map(Event::line)).collect()
+}
+
+/// Prints the event log in causal order.
+pub fn log(choice: &Log, options: &Options) -> Result<u8, Failure> {
+    // This reports an unusable runtime directory, and starts an agent to follow.
+    let _hub = match choice.follow {
+        true => Some(coordination::connect(options)?),
+        false => coordination::connect_if_running(options)?,
+    };
+    let mut reader = Reader::new(Settings::load(options)?.runtime(), choice.after);
+    let mut is_first = true;
+    loop {
+        let events = reader.read();
+        let text: String = match choice.json {
+            true => events
+                .iter()
+                .map(|event| format!("{}\n", event.object()))
+                .collect(),
+            false if is_first => table(&events),
+            false => events.iter().map(Event::line).collect(),
+        };
+        is_first &= events.is_empty();
+        if !choice.follow {
+            return output(&text).map(|()| 0);
+        }
+        match io::stdout().write_all(text.as_bytes()) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(0),
+            Err(error) => {
+                return Err(Failure::internal(format!(
+                    "standard output: {}",
+                    error_text(&error)
+                )));
+            }
+            Ok(()) if reader.agents.is_empty() => return Err(afield_client::Error::Closed.into()),
+            Ok(()) => std::thread::sleep(FOLLOW_INTERVAL),
+        }
+    }
 }

@@ -113,7 +113,7 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             options.retry = run.retry.unwrap_or(0);
             let queue = (run.queue || run.priority.is_some()).then_some(run.priority.unwrap_or(0));
             checkpoint::begin_periodic(&run.periodic, &run.command, &options)?;
-            run::run(run.command, queue, run.stay, &options)
+            run::run(run.command, &run.reports, queue, run.stay, &options)
         }
         Command::Ps(ps) if ps.links => links::links(&Settings::load(&options)?, ps.json),
         Command::Ps(ps) => ps::ps(&Settings::load(&options)?, ps.json),

@@ -2,6 +2,7 @@
 
 use afield_sched::{Pins, ProgramSummary};
 use afield_supervisor::program_summaries;
+use afield_text::printable;
 use serde_json::json;
 
 use super::links::{bytes, span};
@@ -26,6 +27,8 @@ fn object(program: &ProgramSummary) -> serde_json::Value {
     json!({
         "program": program.name,
         "runs": program.runs,
+        "runs_at_home": program.home_runs,
+        "runs_on_nodes": program.node_runs,
         "cpu_seconds": program.cpu.as_secs_f64(),
         "memory_bytes": program.memory,
         "home_calls": program.home.map(|(calls, _)| calls),
@@ -39,8 +42,8 @@ fn table(known: &[ProgramSummary], pins: &Pins) -> String {
         return "No program has been placed yet: use `afield run --spread COMMAND`.\n".to_owned();
     }
     let mut text = format!(
-        "{:<16} {:>6} {:>9} {:>9} {:>6} {:>9} PLACE\n",
-        "PROGRAM", "RUNS", "CPU", "MEMORY", "TRIPS", "DATA"
+        "{:<16} {:>7} {:>8} {:>9} {:>9} {:>6} {:>9} NEXT RUN\n",
+        "PROGRAM", "AT HOME", "ON NODES", "CPU", "MEMORY", "TRIPS", "DATA"
     );
     for program in known.iter().take(ROWS_MAX) {
         let (trips, data) = match program.home {
@@ -55,9 +58,10 @@ fn table(known: &[ProgramSummary], pins: &Pins) -> String {
             () => "where it finishes first",
         };
         text += &format!(
-            "{:<16} {:>6} {:>9} {:>9} {trips:>6} {data:>9} {place}\n",
-            program.name.replace(char::is_control, "?"),
-            program.runs,
+            "{:<16} {:>7} {:>8} {:>9} {:>9} {trips:>6} {data:>9} {place}\n",
+            printable(&program.name),
+            program.home_runs,
+            program.node_runs,
             span(program.cpu),
             bytes(program.memory),
         );
@@ -76,6 +80,8 @@ mod tests {
         let program = |name: &str, cpu_ms, home, executes| ProgramSummary {
             name: name.to_owned(),
             runs: 12,
+            home_runs: 3,
+            node_runs: 9,
             cpu: Duration::from_millis(cpu_ms),
             memory: 100 << 20,
             home,
@@ -91,9 +97,9 @@ mod tests {
         };
         assert_eq!(
             table(&known, &pins),
-            "PROGRAM            RUNS       CPU    MEMORY  TRIPS      DATA PLACE\n\
-             cc1                  12     2.0 s 100.0 MiB     30   1.9 MiB where it finishes first\n\
-             make                 12   20.0 ms 100.0 MiB      -         - home: executes others\n"
+            "PROGRAM          AT HOME ON NODES       CPU    MEMORY  TRIPS      DATA NEXT RUN\n\
+             cc1                    3        9     2.0 s 100.0 MiB     30   1.9 MiB where it finishes first\n\
+             make                   3        9   20.0 ms 100.0 MiB      -         - home: executes others\n"
         );
         assert_eq!(object(&known[1])["home_calls"], serde_json::Value::Null);
     }

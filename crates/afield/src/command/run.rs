@@ -3,37 +3,48 @@
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{AlternativeStart, Job};
 use afield_proto::place::Place;
 use afield_sched::Program;
-use afield_supervisor::{HomeStart, Spread, SpreadError};
+use afield_supervisor::{HomeStart, Reporting, Spread, SpreadError};
 
 use super::view;
+use crate::cli::reporting::ReportOptions;
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
 
 /// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
 /// waits in the job queue and runs the command on a machine with free capacity.
-pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Options) -> Result<u8, Failure> {
+pub fn run(
+    command: Vec<OsString>,
+    reports: &ReportOptions,
+    queue: Option<i32>,
+    stay: bool,
+    options: &Options,
+) -> Result<u8, Failure> {
     if view::is_nested(options)? {
         return Err(natively(&command));
     }
     let settings = Settings::load(options)?;
     let view = view::of_job(&options.view, &settings)?;
     let agent_arguments = agent_arguments(options);
+    let mut reporting = reports.check(settings.spread.value)?;
     if settings.portable.value {
         let (name, value) = afield_agent::migration::cpu::PORTABLE;
         sys::process::set_variable(name, value);
     }
     if settings.spread.value {
         if let Some(priority) = queue {
+            let queued_at = Instant::now();
             // Capacity on any machine is enough, since the command itself runs at home.
             super::queue::await_turn(&command, priority, options)?;
+            reporting.queued = queued_at.elapsed();
         }
-        return spread(&command, &settings, options.retry, agent_arguments);
+        return spread(&command, reporting, &settings, options.retry, agent_arguments);
     }
     let (target, place_name) = match queue {
         Some(priority) => super::queue::await_turn(&command, priority, options)?,
@@ -123,12 +134,14 @@ pub fn run(command: Vec<OsString>, queue: Option<i32>, stay: bool, options: &Opt
 /// Runs `command` at home and places the programs that it executes on machines with free capacity.
 fn spread(
     command: &[OsString],
+    reporting: Reporting,
     settings: &Settings,
     retries: u32,
     agent_arguments: Vec<OsString>,
 ) -> Result<u8, Failure> {
     let supervised = Spread {
         agent_arguments,
+        reporting,
         retries,
         ..supervised(settings.spread_nodes()?, settings)
     };
@@ -156,6 +169,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
         home_start: None,
+        reporting: Reporting::default(),
         retries: 0,
         verbose: settings.verbose.value,
         runtime: settings.runtime(),

@@ -161,6 +161,11 @@ impl Agent {
             Request::Checkpoint(request) => {
                 crate::migration::checkpoint::serve(self, pid, *request, (&socket, incoming))
             }
+            Request::HomeJobs => {
+                let mut pids = self.returned.pids();
+                pids.extend(lock(&self.state).supervisors.keys());
+                channel::send_control(socket.as_fd(), 0, &Answer::HomeJobs(pids), None)
+            }
             Request::Links => {
                 let links = self.sessions().iter().map(|session| session.link()).collect();
                 channel::send_control(socket.as_fd(), 0, &Answer::Links(links), None)
@@ -181,7 +186,7 @@ impl Agent {
                 channel::send_control(socket.as_fd(), 0, &Answer::Measured(measured), None)
             }
             Request::Spread { nodes, environment } => {
-                self.spread(pid, socket, &nodes, &environment);
+                self.spread(pid, (socket, incoming), &nodes, &environment);
                 Ok(())
             }
             Request::Nodes {

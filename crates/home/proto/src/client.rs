@@ -96,6 +96,17 @@ pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     }
 }
 
+/// Lists the pids of the job supervisors and of the processes that have migrated home.
+pub fn home_jobs(runtime: &RuntimeDir) -> Result<Vec<u32>, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Ok(Vec::new());
+    };
+    match conversation.ask(&Request::HomeJobs)? {
+        Answer::HomeJobs(pids) => Ok(pids),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Lists the links to nodes. The list is empty if no agent is running.
 pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {

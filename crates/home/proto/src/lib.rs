@@ -3,6 +3,7 @@
 //! They meet at a socket in the [`runtime`] directory and exchange [`messages`] over a [`channel`].
 //! [`start`] connects to the agent and starts it if necessary; [`client`] sends it requests.
 
+pub mod activity;
 pub mod agents;
 pub mod channel;
 pub mod checkpoint;

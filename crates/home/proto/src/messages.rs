@@ -13,6 +13,7 @@ use afield_link::wire::{Descriptor, Inherited, Spawn, SpawnError, Usage};
 use afield_view::View;
 use serde::{Deserialize, Serialize};
 
+use crate::activity::{GuestEvent, Traffic};
 use crate::agents::Management;
 use crate::client::Measured;
 use crate::place::Place;
@@ -73,7 +74,8 @@ pub enum Request {
         /// Number of remote procedure calls to time.
         calls: u32,
     },
-    /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes.
+    /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes. The client may send
+    /// [log entries](crate::activity::LogEntry).
     Spread {
         /// The nodes to monitor, each with its user-visible name.
         nodes: Vec<(Place, String)>,
@@ -126,6 +128,8 @@ pub enum Request {
     /// Precedes [`Run`](Self::Run) for a job that may have to run again. Carries the memfd in which the agent
     /// records the job's effects.
     Journal,
+    /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
+    HomeJobs,
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
@@ -204,6 +208,8 @@ pub enum Answer {
     InUse(Result<Vec<(Place, String)>, String>),
     /// The result of freezing or thawing a job.
     Frozen(Result<crate::freeze::Frozen, String>),
+    /// The pids of the job supervisors and of the processes that have migrated home.
+    HomeJobs(Vec<u32>),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job.
@@ -235,6 +241,10 @@ pub enum ToSupervisor {
         /// The exiting process's resource usage, including that of the children it has reaped.
         usage: Usage,
     },
+    /// An event of the job's guest with this pid.
+    Guest(u32, GuestEvent),
+    /// The traffic counters of a link that the job uses.
+    Traffic(Traffic),
 }
 
 /// The capacity and load of a usable node.

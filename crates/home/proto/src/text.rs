@@ -1,4 +1,6 @@
-//! Formats error messages for users.
+//! Formats error messages and quantities for users.
+
+use std::time::Duration;
 
 /// Strips Rust's ` (os error N)` suffixes from an error message.
 pub fn strip_os_error_codes(text: &str) -> String {
@@ -10,4 +12,32 @@ pub fn strip_os_error_codes(text: &str) -> String {
     }
     plain.push_str(rest);
     plain
+}
+
+/// Formats a duration in microseconds, milliseconds or seconds.
+pub fn span(span: Duration) -> String {
+    let us = span.as_secs_f64() * 1e6;
+    match us {
+        ..1e3 => format!("{us:.0} µs"),
+        ..1e6 => format!("{:.1} ms", us / 1e3),
+        _ => format!("{:.1} s", us / 1e6),
+    }
+}
+
+/// Formats a number of bytes with a binary unit.
+pub fn bytes(count: u64) -> String {
+    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
+    let mut value = count as f64;
+    let mut unit = "B";
+    for larger in UNITS {
+        if value < 1024.0 {
+            break;
+        }
+        value /= 1024.0;
+        unit = larger;
+    }
+    match unit {
+        "B" => format!("{count} B"),
+        _ => format!("{value:.1} {unit}"),
+    }
 }

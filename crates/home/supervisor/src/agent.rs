@@ -5,18 +5,23 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use afield_home_sys::process;
 use afield_link::frame::Kind;
 use afield_link::wire;
-use afield_proto::channel::{self, ChannelError, Incoming, Received};
+use afield_proto::activity::LogEntry;
+use afield_proto::channel::{self, ChannelError, Incoming, Outgoing, Received};
 use afield_proto::messages::{Greeting, Request};
 use afield_proto::start;
 use serde::de::DeserializeOwned;
 
 use crate::Spread;
 
+/// Maximum number of bytes of log entries that are queued for an agent that is not reading.
+const PENDING_BYTES_MAX: usize = 1 << 20;
+
 /// A connection from the supervisor to the agent.
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,
     incoming: Incoming,
+    outgoing: Outgoing,
 }
 
 impl Connection {
@@ -56,6 +61,7 @@ impl Connection {
         let mut connection = Self {
             socket,
             incoming: Incoming::default(),
+            outgoing: Outgoing::default(),
         };
         connection.begin(request).map_err(|error| error.to_string())?;
         Ok(connection)
@@ -73,6 +79,19 @@ impl Connection {
                 env!("CARGO_PKG_VERSION")
             ))
             .into()),
+        }
+    }
+
+    /// Adds entries to the agent's event log without blocking. A broken connection is noticed when reading.
+    pub fn log(&mut self, entries: &[LogEntry]) {
+        let _ = self.outgoing.flush(self.socket.as_fd());
+        if !entries.is_empty()
+            && self.outgoing.pending_bytes() < PENDING_BYTES_MAX
+            && let Ok(payload) = wire::encode(&entries)
+        {
+            let _ = self
+                .outgoing
+                .send(self.socket.as_fd(), Kind::Control, 0, &payload, None);
         }
     }
 

@@ -27,8 +27,6 @@ pub struct Balance {
     /// A planned migration that waits until the program allows the agent to trace it, with the id of the
     /// thread that will be made to allow this.
     awaiting_permission: Option<(u32, PlannedMove)>,
-    /// Number of completed migrations.
-    pub moves: u64,
 }
 
 /// A planned migration of one program.
@@ -53,7 +51,6 @@ impl Default for Balance {
             next: Instant::now() + PERIOD,
             current: None,
             awaiting_permission: None,
-            moves: 0,
         }
     }
 }
@@ -180,6 +177,7 @@ impl Supervisor {
     }
 
     fn move_program(&mut self, order: PlannedMove) {
+        self.report.rebalances(order.process, order.node);
         match Connection::move_to(&self.spread, order.process, order.node) {
             Ok(agent) if self.wait_for(agent.as_fd(), MOVE).is_ok() => {
                 self.balance.current = Some(Move { order, agent });
@@ -213,7 +211,6 @@ impl Supervisor {
         } = order;
         self.placing.relocated(outcome.as_ref().map(|moved| moved.pause));
         if outcome.is_some() {
-            self.balance.moves += 1;
             if node.is_some() {
                 self.review_home_start(process, Duration::MAX);
             }

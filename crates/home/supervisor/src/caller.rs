@@ -19,6 +19,9 @@ const ARGUMENTS_MAX: usize = 512;
 /// Maximum number of bytes read from a path or argument.
 const TEXT_BYTES_MAX: usize = 4096;
 
+/// Maximum length of a command line in the event log and the timeline.
+const COMMAND_BYTES_MAX: usize = 1024;
+
 /// Page size. Reads stop at page boundaries, since the next page may be unmapped.
 const PAGE_BYTES: u64 = 4096;
 
@@ -29,9 +32,9 @@ const EXECUTE_BITS: u32 = 0o111;
 /// correctly.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
-/// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity and the file's
-/// metadata.
-pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
+/// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity, the file's
+/// metadata and the start of the command line.
+pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata, String)> {
     let (directory, path, arguments) = match i64::from(call.call) {
         libc::SYS_execve => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
         _ => (call.arguments[0] as i32, call.arguments[1], call.arguments[2]),
@@ -57,7 +60,14 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata)> {
     if has_native_flag(call.thread, &arguments.join(&0)) {
         program.require_home_cpu();
     }
-    Some((path, program, status))
+    let mut command = arguments.join(&b' ');
+    command.truncate(COMMAND_BYTES_MAX);
+    Some((
+        path,
+        program,
+        status,
+        String::from_utf8_lossy(&command).into_owned(),
+    ))
 }
 
 /// Whether NUL-separated arguments, or response files that they name, contain an option such as `-march=native`.

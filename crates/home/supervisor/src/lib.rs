@@ -24,6 +24,7 @@ pub mod order;
 mod placing;
 mod programs;
 mod redirect;
+mod report;
 mod rerun;
 pub mod returned;
 mod servers;
@@ -57,6 +58,7 @@ use thiserror::Error;
 
 pub use caller::parent;
 use event_loop::{Supervised, Supervisor};
+pub use report::{Reporting, Verbosity};
 use returned::ReturnChannel;
 pub use sys::{FILTER_FLAGS, filter_bytes};
 
@@ -69,6 +71,8 @@ pub struct Spread {
     pub home_start: Option<HomeStart>,
     /// The `run --verbose` flag.
     pub verbose: bool,
+    /// The status line, summary and timeline that the user wants.
+    pub reporting: Reporting,
     /// How often a lost program may run again although that repeats effects (`run --retry`).
     pub retries: u32,
     /// The agent's runtime directory.

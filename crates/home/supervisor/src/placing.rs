@@ -9,7 +9,12 @@ use afield_link::control::Availability;
 use afield_link::machine::Cpus;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
-use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, RunUsage, Site, Ticket};
+use afield_sched::{Load, NodeId, Pins, PlacementReason, Planner, Profiles, Program, RunUsage, Site, Ticket};
+
+use crate::report::Reason;
+
+/// Expected run time below which a program that stays at home is reported as too short for a node.
+const SHORT: Duration = Duration::from_millis(50);
 
 /// The round-trip time to a node that program placement assumes until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
@@ -101,15 +106,29 @@ impl Placer {
         }
     }
 
-    /// Chooses a machine for a program. Returns the program's id in the planner, and the node's index (`None`
-    /// for home).
-    pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>) {
+    /// Chooses a machine for a program. Returns the program's id in the planner, the node's index (`None`
+    /// for home) and the reason.
+    pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>, Reason) {
         let placement = self.planner.place(program, self.began.elapsed());
         let node = match placement.site {
             Site::Home => None,
             Site::Node(id) => self.nodes.iter().position(|node| node.id == id),
         };
-        (placement.ticket, node)
+        let reason = match placement.why {
+            PlacementReason::Pinned if node.is_some() => Reason::PinnedNode,
+            PlacementReason::Pinned => Reason::PinnedHome,
+            PlacementReason::Shares => Reason::SharesMemory,
+            PlacementReason::Memory => Reason::Memory,
+            PlacementReason::Executes => Reason::Launcher,
+            PlacementReason::NoCapacity if self.nodes.is_empty() => Reason::NoNodes,
+            PlacementReason::NoCapacity if self.nodes.iter().all(|node| node.load.is_none()) => {
+                Reason::Unreachable
+            }
+            PlacementReason::NoCapacity => Reason::NoCapacity,
+            PlacementReason::Soonest { home, .. } if node.is_none() && home < SHORT => Reason::Short,
+            PlacementReason::Soonest { home, node } => Reason::Estimated { home, node },
+        };
+        (placement.ticket, node, reason)
     }
 
     /// Assigns a program that cannot run at home to a node, even a busy one. Returns the node's index.

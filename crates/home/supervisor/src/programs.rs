@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use afield_sched::Ticket;
@@ -42,7 +42,7 @@ pub struct Running {
     started: Instant,
     next_sample: Instant,
     /// A pidfd that reports the process's exit.
-    pidfd: OwnedFd,
+    pub pidfd: OwnedFd,
 }
 
 /// The job's running programs, by pid.
@@ -67,8 +67,8 @@ impl Programs {
 
     /// Returns the epoll descriptor that watches for the exits of recently started programs. It must stay
     /// open.
-    pub fn descriptor(&self) -> RawFd {
-        self.unsampled_epoll.as_raw_fd()
+    pub fn descriptor(&self) -> BorrowedFd<'_> {
+        self.unsampled_epoll.as_fd()
     }
 
     /// Returns whether the table of running programs is below its size limit.

@@ -133,6 +133,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         retries: 0,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,
+        reporting: crate::Reporting::default(),
         home_start: None,
         runtime: RuntimeDir::at(OsString::from_vec(instruction.runtime)),
         pins: Pins { stay, go },
@@ -175,6 +176,7 @@ impl Supervisor {
         let (Some(Ok(end)), Ok(path), Some((_, used))) = (end, path, caller::state(process)) else {
             return;
         };
+        self.report.adopted(process, &returned.command);
         let arguments: Vec<&str> = returned.command.split(' ').collect();
         let ticket = self
             .placing

@@ -41,6 +41,18 @@ struct Response {
     flags: u32,
 }
 
+/// Returns the `waitpid` status of a process that its parent has reaped (Linux 6.15).
+pub fn reaped_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
+    /// `PIDFD_GET_INFO` for the first version of `struct pidfd_info`, which begins with a mask of the wanted
+    /// fields and ends with the status.
+    const GET_INFO: libc::c_ulong = 0xc040_ff0b;
+    let mut info = [0u32; 16];
+    info[0] = libc::PIDFD_INFO_EXIT;
+    // SAFETY: the request number limits the kernel to the 64 bytes of `info`.
+    let result = unsafe { libc::ioctl(pidfd.as_raw_fd(), GET_INFO as _, info.as_mut_ptr()) };
+    (result == 0 && info[0] & libc::PIDFD_INFO_EXIT != 0).then_some(info[15] as i32)
+}
+
 fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     match result {
         -1 => Err(io::Error::last_os_error()),

@@ -45,9 +45,13 @@ impl Clock {
 /// The category of a logged event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// A machine was chosen for a program.
+    Place,
     /// A process started on a node.
     Start,
-    /// A process on a node exited.
+    /// A process on a node executed another program.
+    Exec,
+    /// A process exited.
     End,
     /// A process moved to another machine.
     Move,
@@ -65,7 +69,9 @@ impl Kind {
     /// Returns the category's name in the log.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Place => "place",
             Self::Start => "start",
+            Self::Exec => "exec",
             Self::End => "end",
             Self::Move => "move",
             Self::Lock => "lock",

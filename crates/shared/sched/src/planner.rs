@@ -59,6 +59,8 @@ pub struct Placement {
 pub enum PlacementReason {
     /// The user pinned the program to home or to nodes.
     Pinned,
+    /// The program shares memory or IPC objects with others.
+    Shares,
     /// No node exists or has free capacity.
     NoCapacity,
     /// Home has less free memory than the program needed in earlier runs.
@@ -78,6 +80,7 @@ impl fmt::Display for PlacementReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pinned => formatter.write_str("set by the configuration"),
+            Self::Shares => formatter.write_str("it shares memory with other programs"),
             Self::NoCapacity => formatter.write_str("no node has free capacity"),
             Self::Memory => formatter.write_str("home has too little free memory"),
             Self::Executes => formatter.write_str("it executes other programs, which can be spread"),
@@ -472,8 +475,11 @@ impl Planner {
 
     fn choose(&mut self, program: &Program, estimate: &Estimate, now: Duration) -> (Site, PlacementReason) {
         let is_pinned = |names: &[String]| names.iter().any(|name| name == program.name());
-        if is_pinned(&self.pins.stay) || self.profiles.shares(program) {
+        if is_pinned(&self.pins.stay) {
             return (Site::Home, PlacementReason::Pinned);
+        }
+        if self.profiles.shares(program) {
+            return (Site::Home, PlacementReason::Shares);
         }
         let is_sent = is_pinned(&self.pins.go);
         if is_launcher(estimate.executes, estimate.cpu) && !is_sent {

@@ -16,6 +16,9 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// name, options and first operand, so one Python script does not set it for all others.
 const SHARES: &str = "shares";
 
+/// Name of the profile that counts a program's completed runs at home.
+const HOME_RUNS: &str = "home runs";
+
 /// Magic prefix of the profiles file. The version number changes with the format.
 const FORMAT: &[u8] = b"afield programs 2\n";
 
@@ -73,6 +76,10 @@ pub struct ProgramSummary {
     pub name: String,
     /// Number of completed runs, at home and on nodes.
     pub runs: u32,
+    /// Number of runs that ended at home.
+    pub home_runs: u32,
+    /// Number of runs that ended on a node.
+    pub node_runs: u32,
     /// Expected CPU time of the next run.
     pub cpu: Duration,
     /// Expected memory use in bytes.
@@ -179,11 +186,17 @@ impl Profiles {
 
     /// Returns a summary for each program name, by descending CPU time.
     pub fn by_name(&self) -> Vec<ProgramSummary> {
+        let home_runs = |name: &str| {
+            let key = Program::new(name.as_bytes(), &[name]).fact_key(HOME_RUNS);
+            self.by_key.get(&key).map_or(0, |counter| counter.runs)
+        };
         let named = self.by_key.values().filter(|profile| !profile.name.is_empty());
         let mut all: Vec<ProgramSummary> = named
             .map(|profile| ProgramSummary {
                 name: profile.name.clone(),
                 runs: profile.runs,
+                home_runs: home_runs(&profile.name),
+                node_runs: profile.remote_runs,
                 cpu: Duration::from_secs_f32(profile.cpu_seconds.min(1e9)),
                 memory: profile.memory,
                 home: (profile.remote_runs > 0).then(|| (profile.waits.into(), profile.bytes.into())),
@@ -247,6 +260,10 @@ impl Profiles {
 
     /// Updates a program's profiles with a completed run.
     pub fn learn(&mut self, program: &Program, run: &RunUsage) {
+        if run.home.is_none() {
+            let counter = self.by_key.entry(program.fact_key(HOME_RUNS)).or_default();
+            (counter.runs, counter.used) = (counter.runs.saturating_add(1), self.changes + 1);
+        }
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);
             let weight = 1.0 / profile.runs.min(AVERAGE_WINDOW) as f32;

@@ -1,18 +1,22 @@
 //! `afield top`: a live view of the nodes, their load and their processes.
 //!
-//! [`model`] holds the displayed state and [`view`] draws it. This module handles keys and runs the thread
-//! that polls the agent.
+//! [`sample`] collects the data, [`model`] holds the displayed state and [`view`] draws it. This module
+//! handles keys and runs the sampling thread.
 
+mod machines;
 mod model;
+mod sample;
+mod style;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use std::io::{self, IsTerminal};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use afield_proto::client;
-use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
+use afield_proto::{agents, client};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
 
@@ -20,13 +24,12 @@ use super::links::span;
 use super::{explain, nodes, run};
 use crate::config::{Options, Settings, Target};
 use crate::failure::{Failure, error_text};
-use model::{InputMode, Model, Sample};
+use model::{InputMode, Model};
+use sample::{Sample, Sampler};
+use style::Capabilities;
 
 /// Interval between samples of nodes and processes.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// Maximum time that one refresh of `afield top` waits for the nodes to report their state.
-const NODES_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a key before checking for a new sample.
 const KEY_TIME_MAX: Duration = Duration::from_millis(100);
@@ -51,7 +54,7 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     };
     std::thread::Builder::new()
         .name("nodes".to_owned())
-        .spawn(move || poll_agent(&runtime, &places, &samples))
+        .spawn(move || poll_agents(Sampler::new(runtime, places), &samples))
         .map_err(|error| Failure::internal(format!("thread: {}", error_text(&error))))?;
     let mut terminal = ratatui::try_init()
         .map_err(|error| Failure::internal(format!("terminal: {}", error_text(&error))))?;
@@ -86,10 +89,11 @@ impl Movers {
         let text = format!("moving process {pid} to {name}");
         let (runtime, samples) = (self.runtime.clone(), self.samples.clone());
         let work = move || {
-            let text = match client::move_to(&runtime, pid, (place, &name), false, |_| ()) {
-                Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
-                Err(error) => format!("process {pid} stays where it is: {error}"),
-            };
+            let text =
+                match client::move_to(&agents::of_pid(&runtime, pid), pid, (place, &name), false, |_| ()) {
+                    Ok(moved) => format!("moved process {pid} to {name}, paused for {}", span(moved.pause)),
+                    Err(error) => format!("process {pid} stays where it is: {error}"),
+                };
             // The user may have quit already.
             let _ = samples.send(Err(text));
         };
@@ -100,31 +104,14 @@ impl Movers {
     }
 }
 
-/// Polls the agent periodically until the receiver of `samples` is dropped.
-fn poll_agent(
-    runtime: &RuntimeDir,
-    places: &[(Place, String)],
-    samples: &SyncSender<Result<Sample, String>>,
-) {
+/// Polls the agents periodically until the receiver of `samples` is dropped.
+fn poll_agents(mut sampler: Sampler, samples: &SyncSender<Result<Sample, String>>) {
     loop {
         let began = Instant::now();
-        let sample = client::ps(runtime).and_then(|processes| {
-            let mut places = places.to_vec();
-            // Include the embedded node only if it is in use, since querying it would start it.
-            if processes.iter().any(|process| process.node == "embedded") {
-                places.push((Place::Embedded, "embedded".to_owned()));
-            }
-            let nodes = match places.is_empty() {
-                true => Vec::new(),
-                false => client::nodes(runtime, places, NODES_TIME_MAX)?,
-            };
-            Ok(Sample {
-                at: Instant::now(),
-                nodes,
-                processes,
-            })
-        });
-        if samples.send(sample.map_err(|error| error.to_string())).is_err() {
+        if samples
+            .send(sampler.sample().map_err(|error| error.to_string()))
+            .is_err()
+        {
             return;
         }
         std::thread::sleep(PERIOD.saturating_sub(began.elapsed()));
@@ -137,6 +124,7 @@ fn show(
     samples: &Receiver<Result<Sample, String>>,
 ) -> io::Result<()> {
     let mut model = Model::default();
+    let capabilities = Capabilities::from_environment();
     let mut is_new = true;
     loop {
         if let Ok(sample) = samples.try_recv() {
@@ -148,7 +136,7 @@ fn show(
         }
         if std::mem::take(&mut is_new) {
             // Only cells that have changed are written.
-            terminal.draw(|frame| view::draw(frame, &mut model))?;
+            terminal.draw(|frame| view::draw(frame, &mut model, capabilities))?;
         }
         if event::poll(KEY_TIME_MAX)? {
             is_new = true;
@@ -218,38 +206,41 @@ fn press(model: &mut Model, movers: &Movers, key: KeyEvent) -> bool {
             KeyCode::Char(letter) => name.push(letter),
             _ => {}
         },
-        InputMode::Explained(_, scrolled) => match key.code {
+        InputMode::Page(_, _, scrolled) => match key.code {
             KeyCode::Up => *scrolled = scrolled.saturating_sub(1),
             KeyCode::Down => *scrolled = scrolled.saturating_add(1),
             _ => model.input_mode = InputMode::Nothing,
         },
         InputMode::Nothing => match key.code {
-            KeyCode::Char('q') | KeyCode::Esc => return false,
+            KeyCode::Char('q') | KeyCode::F(10) | KeyCode::Esc => return false,
+            KeyCode::Char('?' | 'h') | KeyCode::F(1) => {
+                model.input_mode = InputMode::Page("Help", view::HELP.to_owned(), 0)
+            }
+            KeyCode::Char('t') | KeyCode::F(5) => model.is_tree = !model.is_tree,
+            KeyCode::Left => model.first_machine = model.first_machine.saturating_sub(1),
+            KeyCode::Right => model.first_machine += 1,
             KeyCode::Up => model.step(-1),
             KeyCode::Down => model.step(1),
             KeyCode::PageUp => model.step(-10),
             KeyCode::PageDown => model.step(10),
             KeyCode::Home => model.step(isize::MIN),
             KeyCode::End => model.step(isize::MAX),
-            KeyCode::Char('s') => model.sort = model.sort.next(),
-            KeyCode::Char('/') => model.input_mode = InputMode::Filter,
-            KeyCode::Char('m') => {
+            KeyCode::Char('s') | KeyCode::F(6) => model.sort = model.sort.next(),
+            KeyCode::Char('/') | KeyCode::F(3 | 4) => model.input_mode = InputMode::Filter,
+            KeyCode::Char('m') | KeyCode::F(7) => {
                 if let Some(pid) = model.selected {
                     model.input_mode = InputMode::Target(pid, String::new());
                 }
             }
-            KeyCode::Char('k') => {
+            KeyCode::Char('k') | KeyCode::F(9) => {
                 if let Some(pid) = model.selected {
                     model.input_mode = InputMode::Signal(pid);
                 }
             }
             KeyCode::Char('e') | KeyCode::Enter => {
                 if let Some(pid) = model.selected {
-                    match client::explain(&movers.runtime, pid) {
-                        Ok(Some(explained)) => {
-                            model.input_mode = InputMode::Explained(explain::text(&explained), 0)
-                        }
-                        Ok(None) => model.set_message(format!("process {pid} has ended")),
+                    match explain::report(&movers.runtime, pid, false) {
+                        Ok(text) => model.input_mode = InputMode::Page("Explain", text, 0),
                         Err(error) => model.set_message(error.to_string()),
                     }
                 }

@@ -1,32 +1,36 @@
-//! The state of `afield top`: processes with their current resource usage, the sort order and the selection.
+//! The state of `afield top`: rates and histories derived from samples, the sort order and the selection.
 
-use std::collections::HashMap;
+use std::cmp::Ordering;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
-use afield_proto::reports::{NodeState, Process, State};
+use afield_proto::activity::HOME;
 
-/// A snapshot of nodes and processes from the agent.
-#[derive(Debug)]
-pub struct Sample {
-    pub at: Instant,
-    pub nodes: Vec<NodeState>,
-    pub processes: Vec<Process>,
-}
+use super::sample::{Machine, Process, QueuedJob, Sample};
+
+/// Maximum number of samples in a machine's history.
+const HISTORY_MAX: usize = 200;
 
 /// One row of the process table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
-    pub pid: u32,
-    pub node: String,
-    pub is_stopped: bool,
-    /// CPU usage, in CPUs. `None` until the process has appeared in two samples.
+    pub process: Process,
+    /// CPU usage, in CPUs.
     pub cpus: Option<f64>,
-    /// Resident memory in bytes.
-    pub memory: Option<u64>,
     /// Round trips to home per second.
     pub trips: Option<f64>,
-    pub started_ms: u64,
-    pub command: String,
+    /// The lines that connect the process to its parent in the tree view.
+    pub branch: String,
+}
+
+/// A machine's current state and its recent history.
+#[derive(Debug, Default)]
+pub struct Meters {
+    pub machine: Machine,
+    /// Bytes per second that home sends to the node and receives from it. For home, the sum over all nodes.
+    pub rates: Option<(f64, f64)>,
+    /// Busy CPUs, used memory and link traffic of each sample, newest first.
+    pub history: VecDeque<[f64; 3]>,
 }
 
 /// The sort column of the process table.
@@ -66,73 +70,102 @@ pub enum InputMode {
     Signal(u32),
     /// Entering the node to move a process to: the pid and the name typed so far.
     Target(u32, String),
-    /// Viewing `afield explain` output: the text and the scroll offset in lines.
-    Explained(String, u16),
-}
-
-/// A process's counters in the previous sample, used to compute rates.
-#[derive(Debug, Clone, Copy)]
-struct PreviousSample {
-    at: Instant,
-    cpu_ns: Option<u64>,
-    trips: u64,
+    /// Viewing the help or the output of `afield explain`: the title, the text and the scroll offset in lines.
+    Page(&'static str, String, u16),
 }
 
 #[derive(Debug, Default)]
 pub struct Model {
-    pub nodes: Vec<NodeState>,
+    /// Home, followed by the nodes.
+    pub machines: Vec<Meters>,
+    /// Index of the first machine shown if the screen cannot hold all.
+    pub first_machine: usize,
+    pub queue: Vec<QueuedJob>,
     rows: Vec<Row>,
-    seen: HashMap<u32, PreviousSample>,
+    sampled_at: Option<Instant>,
     pub sort: Sort,
+    pub is_tree: bool,
     /// Filter text. Only processes whose node or command contains it are shown.
     pub filter: String,
     /// The selected process. Stored as a pid so that the selection survives reordering.
     pub selected: Option<u32>,
+    /// Whether the user has moved the selection. Until then it stays in the first row.
+    has_selected: bool,
+    /// Index of the first process on the screen.
+    pub scroll: usize,
     pub input_mode: InputMode,
     /// Status or error message shown in the footer.
     pub message: String,
 }
 
 impl Model {
-    /// Updates the rows and their rates from a new sample.
+    /// Updates the rows, rates and histories from a new sample.
     pub fn update(&mut self, sample: Sample) {
-        let uses: HashMap<u32, _> = sample
-            .nodes
-            .iter()
-            .flat_map(|node| node.uses.iter().map(|of| (of.pid, *of)))
+        let elapsed = self
+            .sampled_at
+            .replace(sample.at)
+            .map(|before| sample.at - before);
+        let seconds = elapsed.unwrap_or_default().as_secs_f64().max(0.001);
+        let before: HashMap<u32, Process> = self
+            .rows
+            .drain(..)
+            .map(|row| (row.process.pid, row.process))
             .collect();
-        let before = std::mem::take(&mut self.seen);
-        self.rows = sample
-            .processes
-            .into_iter()
-            .map(|process| {
-                let used = uses.get(&process.pid);
-                let now = PreviousSample {
-                    at: sample.at,
-                    cpu_ns: used.map(|used| used.cpu_ns),
-                    trips: process.trips.iter().map(|count| count.trips).sum(),
-                };
-                let last = before.get(&process.pid);
-                self.seen.insert(process.pid, now);
-                let seconds = last.map(|last| (now.at - last.at).as_secs_f64().max(0.001));
-                let cpu_before = last.and_then(|last| last.cpu_ns);
-                Row {
-                    pid: process.pid,
-                    node: process.node,
-                    is_stopped: process.state == State::Stopped,
-                    cpus: seconds
-                        .zip(now.cpu_ns.zip(cpu_before))
-                        .map(|(seconds, (now, before))| now.saturating_sub(before) as f64 / 1e9 / seconds),
-                    memory: used.map(|used| used.resident),
-                    trips: seconds
-                        .zip(last)
-                        .map(|(seconds, last)| now.trips.saturating_sub(last.trips) as f64 / seconds),
-                    started_ms: process.started_ms,
-                    command: process.command,
-                }
-            })
-            .collect();
-        self.nodes = sample.nodes;
+        for process in sample.processes {
+            let last = before
+                .get(&process.pid)
+                .filter(|last| last.machine == process.machine && last.cpu.is_some());
+            // Many compilers appear in only one sample, so a new process gets the average of its life.
+            let seconds = last.map_or(process.age.as_secs_f64().max(0.05), |_| seconds);
+            let cpu_before = last.and_then(|last| last.cpu).unwrap_or_default();
+            let trips_before = last.and_then(|last| last.trips).unwrap_or(0);
+            self.rows.push(Row {
+                cpus: process
+                    .cpu
+                    .map(|cpu| cpu.saturating_sub(cpu_before).as_secs_f64() / seconds),
+                trips: process
+                    .trips
+                    .map(|trips| trips.saturating_sub(trips_before) as f64 / seconds),
+                branch: String::new(),
+                process,
+            });
+        }
+        self.queue = sample.queue;
+        self.update_machines(sample.machines, seconds);
+    }
+
+    fn update_machines(&mut self, machines: Vec<Machine>, seconds: f64) {
+        let by_name = |meters: Meters| (meters.machine.name.clone(), meters);
+        let mut before: HashMap<_, _> = self.machines.drain(..).map(by_name).collect();
+        let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
+        for machine in machines {
+            let last = before.remove(&machine.name).unwrap_or_default();
+            let counters = machine.traffic.zip(last.machine.traffic.or(machine.traffic));
+            self.machines.push(Meters {
+                rates: counters.map(|(now, before)| (rate(now.0, before.0), rate(now.1, before.1))),
+                history: last.history,
+                machine,
+            });
+        }
+        if let [home, nodes @ ..] = &mut self.machines[..] {
+            let rates = nodes.iter().filter_map(|node| node.rates);
+            home.rates = rates.reduce(|sum, link| (sum.0 + link.0, sum.1 + link.1));
+            let rows = self.rows.iter().filter(|row| row.process.machine == HOME);
+            home.machine.own = rows.filter_map(|row| row.cpus).sum();
+        }
+        for Meters {
+            machine,
+            rates,
+            history,
+        } in &mut self.machines
+        {
+            // The figures are measured over slightly different intervals.
+            machine.busy = machine.busy.min(machine.cpus.into());
+            machine.own = machine.own.min(machine.busy);
+            let traffic = rates.map_or(0.0, |(sent, received)| sent + received);
+            history.push_front([machine.busy, machine.memory_used as f64, traffic]);
+            history.truncate(HISTORY_MAX);
+        }
     }
 
     /// Shows a message in the footer until the next key press.
@@ -150,7 +183,7 @@ impl Model {
         let filter = self.filter.to_lowercase();
         let fits = |row: &&Row| {
             let has = |text: &str| text.to_lowercase().contains(&filter);
-            has(&row.node) || has(&row.command)
+            has(&row.process.machine) || has(&row.process.command)
         };
         let mut rows: Vec<Row> = self.rows.iter().filter(fits).cloned().collect();
         let most =
@@ -158,16 +191,19 @@ impl Model {
         rows.sort_by(|one, other| {
             let order = match self.sort {
                 Sort::Cpu => most(one.cpus, other.cpus),
-                Sort::Memory => other.memory.cmp(&one.memory),
+                Sort::Memory => other.process.memory.cmp(&one.process.memory),
                 Sort::Trips => most(one.trips, other.trips),
-                Sort::Time => one.started_ms.cmp(&other.started_ms),
-                Sort::Node => one.node.cmp(&other.node),
-                Sort::Pid => std::cmp::Ordering::Equal,
+                Sort::Time => other.process.age.cmp(&one.process.age),
+                Sort::Node => one.process.machine.cmp(&other.process.machine),
+                Sort::Pid => Ordering::Equal,
             };
-            order.then_with(|| one.pid.cmp(&other.pid))
+            order.then_with(|| one.process.pid.cmp(&other.process.pid))
         });
-        if !rows.iter().any(|row| Some(row.pid) == self.selected) {
-            self.selected = rows.first().map(|row| row.pid);
+        if self.is_tree {
+            rows = tree(rows);
+        }
+        if !self.has_selected || !rows.iter().any(|row| Some(row.process.pid) == self.selected) {
+            self.selected = rows.first().map(|row| row.process.pid);
         }
         rows
     }
@@ -175,100 +211,43 @@ impl Model {
     /// Moves the selection down by `lines`, or up if negative.
     pub fn step(&mut self, lines: isize) {
         let rows = self.visible_rows();
-        let now = rows.iter().position(|row| Some(row.pid) == self.selected);
-        if let Some(now) = now {
+        if let Some(now) = rows.iter().position(|row| Some(row.process.pid) == self.selected) {
             let next = now.saturating_add_signed(lines).min(rows.len() - 1);
-            self.selected = Some(rows[next].pid);
+            self.selected = Some(rows[next].process.pid);
+            self.has_selected = true;
         }
     }
 }
 
-#[cfg(test)]
-pub mod tests {
-    use std::time::Duration;
-
-    use afield_link::control::{Availability, GuestUsage, Load};
-    use afield_proto::trips::Count;
-
-    use super::*;
-
-    /// Returns a sample of two processes on one node, taken `second` seconds after `began`.
-    pub fn sample(second: u64, began: Instant) -> Sample {
-        let process = |pid: u32, command: &str, trips| Process {
-            pid,
-            job: pid,
-            command: command.to_owned(),
-            node: "fast".to_owned(),
-            state: State::Running,
-            trips: [trips, 0, 0, 0].map(|trips| Count { trips, bytes: 0 }),
-            started_ms: u64::MAX,
-        };
-        let used = |pid, cpu_ms: u64| GuestUsage {
-            pid,
-            cpu_ns: cpu_ms * 1_000_000,
-            resident: 100 << 20,
-        };
-        Sample {
-            at: began + Duration::from_secs(second),
-            nodes: vec![NodeState {
-                platform: None,
-                node: "fast".to_owned(),
-                load: Ok(Load {
-                    cpus: 4,
-                    busy: 1.0,
-                    used: 1.0,
-                    competes: false,
-                    memory_total: 8 << 30,
-                    memory_free: 6 << 30,
-                    guests: 2,
-                    speed: afield_link::machine::speed(),
-                    part: 1.0,
-                    openness: Availability::Open,
-                }),
-                round_trip: Some(Duration::from_micros(300)),
-                commands: Vec::new(),
-                uses: vec![used(10, 100 * second), used(20, 900 * second)],
-            }],
-            processes: vec![
-                process(10, "make -j4", 50 * second),
-                process(20, "cc1 -O2 x.c", 0),
-            ],
+/// Puts each process below its parent, keeping the order of siblings.
+fn tree(rows: Vec<Row>) -> Vec<Row> {
+    let pids: HashSet<u32> = rows.iter().map(|row| row.process.pid).collect();
+    let mut children: HashMap<u32, Vec<Row>> = HashMap::new();
+    // The rows still to be listed, last first, each with the indentation of its children.
+    let mut stack = Vec::new();
+    for row in rows.into_iter().rev() {
+        match pids.contains(&row.process.parent) {
+            true => children.entry(row.process.parent).or_default().push(row),
+            false => stack.push((row, String::new())),
         }
     }
-
-    #[test]
-    fn rates_come_from_two_samples() {
-        let (mut model, began) = (Model::default(), Instant::now());
-        model.update(sample(0, began));
-        assert_eq!(model.visible_rows()[0].cpus, None);
-        model.update(sample(1, began));
-        let rows = model.visible_rows();
-        assert_eq!(
-            (rows[0].pid, rows[0].cpus, rows[0].trips),
-            (20, Some(0.9), Some(0.0))
-        );
-        assert_eq!(
-            (rows[1].pid, rows[1].cpus, rows[1].trips),
-            (10, Some(0.1), Some(50.0))
-        );
+    let mut listed = Vec::new();
+    while let Some((row, indent)) = stack.pop() {
+        for (index, mut child) in children
+            .remove(&row.process.pid)
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
+            let (branch, below) = if index == 0 {
+                ("└─ ", "   ")
+            } else {
+                ("├─ ", "│  ")
+            };
+            child.branch = format!("{indent}{branch}");
+            stack.push((child, format!("{indent}{below}")));
+        }
+        listed.push(row);
     }
-
-    #[test]
-    fn the_selected_process_stays_selected() {
-        let (mut model, began) = (Model::default(), Instant::now());
-        model.step(1);
-        assert_eq!(model.selected, None);
-        model.update(sample(0, began));
-        model.update(sample(1, began));
-        model.step(isize::MAX);
-        assert_eq!(model.selected, Some(10));
-        model.sort = Sort::Pid;
-        assert_eq!(model.visible_rows()[0].pid, 10);
-        assert_eq!(model.selected, Some(10));
-        model.filter = "CC1".to_owned();
-        assert_eq!(model.visible_rows().len(), 1);
-        assert_eq!(model.selected, Some(20));
-        model.step(isize::MIN);
-        assert_eq!(model.selected, Some(20));
-    }
+    listed
 }

@@ -1,151 +1,215 @@
-//! Rendering of `afield top`. It uses no colours, only bold and reverse video, which every terminal supports.
+//! The screen of `afield top`: a heading, the machines, the processes, the queue and the keys.
 
-use afield_proto::reports::NodeState;
+use afield_proto::activity::program_name;
+use afield_text::printable;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::{Modifier, Style};
-use ratatui::widgets::{Block, Cell, Clear, Paragraph, Row as Line, Table, TableState};
+use ratatui::style::{Color, Style, Stylize};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Clear, Paragraph, Row as TableRow, Table, TableState, Wrap};
 
+use super::machines;
 use super::model::{InputMode, Model, Row, Sort};
-use crate::command::agent::{clock, since};
-use crate::command::links::{bytes, span};
-use crate::command::nodes::{free_cpus, relative_speed, state_of};
+use super::style::{Capabilities, machine_colour, panel, size};
+use crate::command::agent::clock;
 
-/// Width of a node's load bar, in columns.
-const BAR: usize = 20;
+/// The help page. It fits a screen of 80 by 24.
+pub const HELP: &str = "\
+up, down     select a process (also PgUp, PgDn, Home, End)
+left, right  scroll through the machines
+?  h  F1     this help
+/  F3 F4     filter by command or machine
+t  F5        switch between list and tree
+s  F6        sort by the next column
+e  Enter     explain where the process ran and why it waits for home
+m  F7        move the process to a node, or to `home`
+k  F9        terminate or kill the process
+q  F10       quit
+
+CPUs busy     busy/all CPUs: ■ your jobs, ▪ other work, · idle
+Memory used   used/all memory
+Link traffic  bytes per second, ↑ from home and ↓ to home
+              The graph below each meter has one column per second.
+rtt, speed    round-trip time to a node; its CPU speed relative to home
+CPU%          100 is one CPU; `stop`: stopped, `lost`: no link to its node
+TRIPS/s       round trips to home per second; many make a process slow
+TIME          time since the process started";
 
 /// Redraws the whole frame. Unchanged cells are not written to the terminal.
-pub fn draw(frame: &mut Frame<'_>, model: &mut Model) {
+pub fn draw(frame: &mut Frame<'_>, model: &mut Model, capabilities: Capabilities) {
     let area = frame.area();
-    // Reserve most of the screen for processes.
-    let nodes = (model.nodes.len() as u16).min(area.height / 3);
-    let [title, above, below, keys] = Layout::vertical([
+    let queue_height = match model.queue.len().min(usize::from(area.height / 10)) {
+        0 => 0,
+        jobs => jobs as u16 + 3,
+    };
+    let [title, machines, processes, queue, keys] = Layout::vertical([
         Constraint::Length(1),
-        Constraint::Length(nodes),
-        Constraint::Min(1),
+        Constraint::Length(machines::height(model, area.height)),
+        Constraint::Min(4),
+        Constraint::Length(queue_height),
         Constraint::Length(1),
     ])
     .areas(area);
-    let bold = Style::new().add_modifier(Modifier::BOLD);
-    frame.render_widget(Paragraph::new(heading(model)).style(bold), title);
-    let name_width = model
-        .nodes
-        .iter()
-        .map(|node| node.node.chars().count())
-        .max()
-        .unwrap_or(0)
-        .min(20);
-    let lines: Vec<String> = model
-        .nodes
-        .iter()
-        .map(|node| node_line(node, name_width))
-        .collect();
-    frame.render_widget(Paragraph::new(lines.join("\n")), above);
-    draw_processes(frame, model, below);
-    let reversed = Style::new().add_modifier(Modifier::REVERSED);
-    frame.render_widget(Paragraph::new(footer(model)).style(reversed), keys);
-    if let InputMode::Explained(text, scrolled) = &model.input_mode {
-        let over = Rect {
-            y: area.y + 1,
-            height: area.height.saturating_sub(2),
-            ..area
-        };
+    frame.render_widget(heading(model), title);
+    machines::draw(frame, model, machines);
+    draw_processes(frame, model, processes);
+    draw_queue(frame, model, queue);
+    frame.render_widget(footer(model), keys);
+    if let InputMode::Page(title, text, scrolled) = &mut model.input_mode {
+        *scrolled = usize::from(*scrolled).min(text.lines().count()) as u16;
+        let page = Paragraph::new(text.as_str())
+            .wrap(Wrap { trim: false })
+            .scroll((*scrolled, 0));
+        let over = machines.union(queue);
         frame.render_widget(Clear, over);
-        let text = Paragraph::new(text.as_str()).scroll((*scrolled, 0));
-        frame.render_widget(text.block(Block::bordered()), over);
+        frame.render_widget(page.block(panel(title)), over);
     }
+    capabilities.reduce(frame.buffer_mut());
 }
 
-fn heading(model: &Model) -> String {
-    let loads = model.nodes.iter().filter_map(|node| node.load.as_ref().ok());
-    let (cpus, free) = loads.fold((0, 0.0), |(cpus, free), load| {
-        (cpus + load.cpus, free + free_cpus(load))
-    });
-    format!(
-        "afield top: {}, {free:.1} of {cpus} CPUs free, {}",
-        counted(model.nodes.len(), "node", "nodes"),
-        counted(model.count(), "process", "processes")
-    )
+fn heading(model: &Model) -> Line<'static> {
+    let machines = model.machines.iter().map(|meters| &meters.machine);
+    let text = match model.machines.len() {
+        0 => "connecting".to_owned(),
+        count => format!(
+            "{}, {:.1} of {} CPUs busy, {}, {} queued",
+            counted(count - 1, "node", "nodes"),
+            machines.clone().map(|machine| machine.busy).sum::<f64>(),
+            machines.map(|machine| u64::from(machine.cpus)).sum::<u64>(),
+            counted(model.count(), "process", "processes"),
+            model.queue.len(),
+        ),
+    };
+    Line::from(vec![" afield top: ".cyan().bold(), text.into()])
 }
 
 fn counted(count: usize, one: &str, several: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { several })
 }
 
-fn node_line(node: &NodeState, name_width: usize) -> String {
-    let name: String = node.node.chars().take(name_width).collect();
-    let load = match &node.load {
-        Err(why) => return format!("{name:<name_width$} unreachable: {why}"),
-        Ok(load) => load,
-    };
-    // The bar shows this home's usage, then other load.
-    let cells = |cpus: f64| (cpus / f64::from(load.cpus.max(1)) * BAR as f64).round() as usize;
-    let ours = cells(f64::from(load.guests)).min(BAR);
-    let others = cells(load.busy).min(BAR - ours);
-    let bar = "|".repeat(ours) + &":".repeat(others);
-    let round_trip = node.round_trip.map_or_else(|| "-".to_owned(), span);
-    format!(
-        "{name:<name_width$} [{bar:<BAR$}] {:>5.1}/{:<3} free {:>9}  x{:.2} {round_trip:>7} {}",
-        free_cpus(load),
-        load.cpus,
-        bytes(load.memory_free),
-        relative_speed(load),
-        state_of(node),
-    )
+fn right(text: impl Into<Span<'static>>) -> Line<'static> {
+    Line::from(text.into()).right_aligned()
 }
 
 fn draw_processes(frame: &mut Frame<'_>, model: &mut Model, area: Rect) {
     let rows = model.visible_rows();
-    let sort = model.sort;
-    let titles = [
-        ("PID", Sort::Pid),
-        ("NODE", Sort::Node),
-        ("CPU%", Sort::Cpu),
-        ("MEMORY", Sort::Memory),
-        ("TRIPS/s", Sort::Trips),
-        ("TIME", Sort::Time),
+    let block = panel(&match model.filter.is_empty() {
+        true => "Processes".to_owned(),
+        false => format!("Processes: filter \"{}\"", printable(&model.filter)),
+    });
+    if model.count() == 0 {
+        let hint = "No job is running. Start one with `afield run`.".dim();
+        return frame.render_widget(Paragraph::new(hint).block(block), area);
+    }
+    let title = |text: &'static str, column| match model.sort == column {
+        true => format!("{text}▾").cyan(),
+        false => text.into(),
+    };
+    let header = TableRow::new([
+        right(title("PID", Sort::Pid)),
+        title("NODE", Sort::Node).into(),
+        right(title("CPU%", Sort::Cpu)),
+        right(title("MEM", Sort::Memory)),
+        right(title("TRIPS/s", Sort::Trips)),
+        right(title("TIME", Sort::Time)),
+        "COMMAND".into(),
+    ]);
+    let widest = |width: fn(&Row) -> usize| {
+        let most = rows.iter().map(width).max().unwrap_or(0);
+        most.min(usize::from(area.width / 5)).max(5) as u16
+    };
+    let widths = [
+        widest(|row| row.process.pid.to_string().len()),
+        widest(|row| Span::raw(&row.process.machine).width()),
+        5,
+        4,
+        8,
+        widest(|row| clock(row.process.age).len()),
     ];
-    let mut cells: Vec<Cell<'_>> = titles
+    let widths = widths
+        .map(Constraint::Length)
+        .into_iter()
+        .chain([Constraint::Fill(1)]);
+    let table = Table::new(rows.iter().map(|row| process_row(model, row)), widths)
+        .header(header.bold())
+        .column_spacing(if area.width < 120 { 1 } else { 2 })
+        .row_highlight_style(Style::new().cyan().not_dim().reversed())
+        .block(block);
+    let selected = rows
         .iter()
-        .map(|(title, of)| match *of == sort {
-            true => Cell::new(format!("{title}*")),
-            false => Cell::new(*title),
-        })
-        .collect();
-    cells.push(Cell::new("COMMAND"));
-    let widths = [7, 12, 6, 10, 8, 8].map(Constraint::Length);
-    let widths = widths.into_iter().chain([Constraint::Min(10)]);
-    let selected = rows.iter().position(|row| Some(row.pid) == model.selected);
-    let table = Table::new(rows.iter().map(line), widths)
-        .header(Line::new(cells).style(Style::new().add_modifier(Modifier::BOLD)))
-        .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut state = TableState::new().with_selected(selected);
+        .position(|row| Some(row.process.pid) == model.selected);
+    let scroll_max = (rows.len() + 3).saturating_sub(area.height.into());
+    let mut state = TableState::new()
+        .with_offset(model.scroll.min(scroll_max))
+        .with_selected(selected);
     frame.render_stateful_widget(table, area, &mut state);
+    model.scroll = state.offset();
 }
 
-fn line(row: &Row) -> Line<'static> {
-    let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.0}"));
-    let command: String = row
+fn process_row(model: &Model, row: &Row) -> TableRow<'static> {
+    let process = &row.process;
+    let number = |value: Option<f64>, high: f64, colour: Color| match value {
+        None => "-".dim(),
+        Some(..0.5) => "0".dim(),
+        Some(value) => format!("{value:.0}").fg(if value < high { Color::Reset } else { colour }),
+    };
+    let machine = model
+        .machines
+        .iter()
+        .position(|meters| meters.machine.name == process.machine);
+    let arguments = process
         .command
-        .chars()
-        .map(|c| if c.is_control() { '?' } else { c })
-        .collect();
-    Line::new([
-        row.pid.to_string(),
-        row.node.clone(),
-        match row.is_stopped {
-            true => "stop".to_owned(),
-            false => number(row.cpus.map(|cpus| cpus * 100.0)),
-        },
-        row.memory.map_or_else(|| "-".to_owned(), bytes),
-        number(row.trips),
-        clock(since(row.started_ms)),
-        command,
+        .split_once(' ')
+        .map_or("", |(_, arguments)| arguments);
+    TableRow::new([
+        right(process.pid.to_string()),
+        printable(&process.machine)
+            .fg(machine.map_or(Color::Reset, machine_colour))
+            .into(),
+        right(match process.condition {
+            Some(condition) => condition.red(),
+            None => number(row.cpus.map(|cpus| cpus * 100.0), 50.0, Color::Green),
+        }),
+        right(
+            process
+                .memory
+                .map_or("-".dim(), |bytes| size(bytes as f64).into()),
+        ),
+        right(number(row.trips, 1000.0, Color::Yellow)),
+        right(clock(process.age)),
+        Line::from(vec![
+            row.branch.clone().dark_gray(),
+            printable(program_name(&process.command)).bold(),
+            format!(" {}", printable(arguments)).into(),
+        ]),
     ])
 }
 
-fn footer(model: &Model) -> String {
-    match &model.input_mode {
+fn draw_queue(frame: &mut Frame<'_>, model: &Model, area: Rect) {
+    let rows = model.queue.iter().map(|job| {
+        TableRow::new([
+            right(job.pid.to_string()),
+            right(job.priority.to_string()),
+            right(clock(job.age).yellow()),
+            printable(&job.command).into(),
+        ])
+    });
+    let widths = [7, 8, 8]
+        .map(Constraint::Length)
+        .into_iter()
+        .chain([Constraint::Fill(1)]);
+    let header = TableRow::new([
+        right("PID"),
+        right("PRIORITY"),
+        right("WAITING"),
+        "COMMAND".into(),
+    ]);
+    let block = panel(&format!("Queue: {}", counted(model.queue.len(), "job", "jobs")));
+    frame.render_widget(Table::new(rows, widths).header(header.bold()).block(block), area);
+}
+
+fn footer(model: &Model) -> Line<'static> {
+    let prompt = match &model.input_mode {
         _ if !model.message.is_empty() => model.message.clone(),
         InputMode::Filter => format!("filter: {}_  (Enter: apply, Esc: clear)", model.filter),
         InputMode::Signal(pid) => {
@@ -154,51 +218,15 @@ fn footer(model: &Model) -> String {
         InputMode::Target(pid, name) => {
             format!("move process {pid} to node: {name}_  (Enter: move, Esc: cancel)")
         }
-        InputMode::Explained(..) => "up/down: scroll, others: back".to_owned(),
-        InputMode::Nothing if !model.filter.is_empty() => {
-            format!(
-                "s sort  / filter \"{}\"  m move  k kill  e explain  q quit",
-                model.filter
-            )
+        InputMode::Page(..) => "up/down: scroll, others: back".to_owned(),
+        InputMode::Nothing => {
+            let view = if model.is_tree { "list" } else { "tree" };
+            let actions = ["help", "filter", view, "sort", "explain", "move", "kill", "quit"];
+            let keys = "?/tsemkq".chars().zip(actions);
+            return keys
+                .flat_map(|(key, action)| [format!(" {key}").cyan().bold(), format!(" {action} ").into()])
+                .collect();
         }
-        InputMode::Nothing => "s sort  / filter  m move  k kill  e explain  q quit".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::model::tests::sample;
-    use super::*;
-    use ratatui::Terminal;
-    use ratatui::backend::TestBackend;
-    use std::time::Instant;
-
-    #[test]
-    fn small_screen_shows_all_sections() {
-        let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
-        let mut model = Model::default();
-        let began = Instant::now();
-        terminal.draw(|frame| draw(frame, &mut model)).unwrap();
-        model.update(sample(0, began));
-        model.update(sample(1, began));
-        terminal.draw(|frame| draw(frame, &mut model)).unwrap();
-        let shown = terminal.backend().to_string();
-        for text in [
-            "afield top: 1 node, 1.0 of 4 CPUs free, 2 processes",
-            "fast [||||||||||:::::     ]   1.0/4   free   6.0 GiB  x1.00  300 µs open",
-            "PID     NODE         CPU%*",
-            "20      fast         90     100.0 MiB  0        00:00    cc1 -O2 x.c",
-            "s sort  / filter  m move  k kill  e explain  q quit",
-        ] {
-            assert!(shown.contains(text), "{text}\n{shown}");
-        }
-        model.input_mode = InputMode::Explained("because".to_owned(), 0);
-        terminal.draw(|frame| draw(frame, &mut model)).unwrap();
-        assert!(terminal.backend().to_string().contains("│because"));
-        // Drawing must work at any terminal size.
-        for (columns, rows) in [(1, 1), (10, 3), (300, 2)] {
-            let mut terminal = Terminal::new(TestBackend::new(columns, rows)).unwrap();
-            terminal.draw(|frame| draw(frame, &mut model)).unwrap();
-        }
-    }
+    };
+    Line::from(format!(" {}", printable(&prompt))).yellow().reversed()
 }

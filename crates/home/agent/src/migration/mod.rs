@@ -90,7 +90,8 @@ impl<'a> ReturnReason<'a> {
     /// Formats the reason why a guest migrated home, as a suffix for the log message.
     fn text(self) -> String {
         match self {
-            Self::Asked | Self::Drained => String::new(),
+            Self::Asked => String::new(),
+            Self::Drained => ": the node is draining or short of memory".to_owned(),
             Self::Call(call) => format!(": {call} is possible only there"),
             Self::Waits(Loss { trips, time }, _) => {
                 format!(
@@ -270,6 +271,7 @@ impl Agent {
 
 impl DeputyEntry {
     fn remember_move(&self, moved: &Moved) {
+        crate::stats::events::moved(self, moved);
         let (last, count) = &mut lock(&self.status).moves;
         if last.len() >= HISTORY_MAX {
             last.pop_front();

@@ -259,7 +259,7 @@ impl<'a> JobMonitor<'a> {
         let seconds = lost.as_secs_f64();
         let text =
             format!("the next similar job starts at home: this one waited for home for {seconds:.1} s");
-        self.agent.journal.record(events::Kind::Move, job, text);
+        self.agent.journal.record(events::Kind::Place, job, text);
     }
 
     /// Returns the job's processes on the node that are allowed to migrate home.

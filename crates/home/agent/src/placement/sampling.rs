@@ -60,6 +60,7 @@ pub(super) fn run(
                 Some(request),
             )
             .map_err(|error| error.to_string())?;
+        crate::stats::events::report_traffic(&session, supervisor);
         // The node can take programs at once, while its load takes a moment to measure.
         supervisor.report_node(index, Ok(capacity(&session)));
         Ok::<_, String>(session)

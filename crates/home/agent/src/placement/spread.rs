@@ -11,7 +11,7 @@ use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Usage};
-use afield_proto::channel::{ChannelError, Outgoing};
+use afield_proto::channel::{ChannelError, Incoming, Outgoing};
 use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
@@ -22,6 +22,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::session::confinement::ShownDenials;
+use crate::stats::events;
 use crate::{Agent, now_ms};
 
 /// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
@@ -44,7 +45,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Sends the supervisor a message without blocking.
-    fn send(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
+    pub(crate) fn send(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
         let mut outgoing = lock(&self.outgoing);
         if outgoing.pending_bytes() > PENDING_MAX {
             return Ok(());
@@ -111,6 +112,7 @@ impl Supervisor {
 
     /// Reports the CPU time so far of each program that this `--spread` job runs on the session's node.
     pub(super) fn report_progress(&self, session: &Session) {
+        events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
             let supervisor = deputy.job_record.supervisor.as_deref();
             deputy.pid == deputy.job && supervisor.is_some_and(|other| std::ptr::eq(other, self))
@@ -135,8 +137,7 @@ impl Supervisor {
     /// Sends queued messages and sleeps for `time`. Returns `false` if the supervisor disconnects.
     pub(super) fn wait(&self, time: Duration) -> bool {
         let _ = lock(&self.outgoing).flush(self.socket.as_fd());
-        // The supervisor sends no more data, so a readable socket means EOF.
-        let mut polls = [PollFd::new(&self.socket, PollFlags::IN)];
+        let mut polls = [PollFd::new(&self.socket, PollFlags::RDHUP)];
         matches!(
             poll(&mut polls, Timespec::try_from(time).ok().as_ref()),
             Ok(0) | Err(rustix::io::Errno::INTR)
@@ -150,7 +151,7 @@ impl Agent {
     pub(crate) fn spread(
         self: &Arc<Self>,
         pid: u32,
-        socket: UnixStream,
+        (socket, incoming): (UnixStream, Incoming),
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
     ) {
@@ -177,7 +178,14 @@ impl Agent {
             state.starting += 1;
             state.supervisors.insert(pid, Arc::clone(&supervisor));
         }
-        super::sampling::run(self, &supervisor, nodes, environment);
+        std::thread::scope(|scope| {
+            let copy = || events::copy_to_log(self, &supervisor.socket, incoming);
+            // Without this thread, the log only lacks the supervisor's entries.
+            let _ = std::thread::Builder::new()
+                .stack_size(crate::listener::STACK_BYTES)
+                .spawn_scoped(scope, copy);
+            super::sampling::run(self, &supervisor, nodes, environment);
+        });
         let mut state = lock(&self.state);
         state.starting -= 1;
         state.used_ms = now_ms();

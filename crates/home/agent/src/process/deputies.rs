@@ -93,6 +93,8 @@ pub struct EntryStatus {
     pub dumps: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
+    /// Why the deputy is leaving its session, if the guest has exited or migrated home.
+    pub departure: Option<crate::stats::events::Departure>,
     /// The deputy was created for a fork that was cancelled.
     pub hidden: bool,
     /// The deputy was asked to stop itself and has not yet reported that it continued.

@@ -360,6 +360,7 @@ impl Session {
             .map(|word| String::from_utf8_lossy(word))
             .collect();
         lock(&entry.status).command = words.join(" ");
+        crate::stats::events::placed(self, &entry, &request);
         let entry = Arc::new(entry);
         if let Some(why) = recovery::refusal(self, pid) {
             let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
@@ -464,8 +465,7 @@ impl Session {
             let old = deputies.insert(entry);
             self.streams.joined(entry);
             self.recovery.joined(entry, self.confinement.view());
-            let text = format!("on {}: {}", self.name, lock(&entry.status).command);
-            self.journal.record(events::Kind::Start, entry.pid, text);
+            crate::stats::events::registered(self, entry);
             if let Some(old) = &old {
                 self.ended_jobs
                     .merge_tally(old, deputies.iter().map(|other| other.job));
@@ -536,8 +536,7 @@ impl Session {
     fn take_out(&self, deputies: &mut LockedDeputies<'_>, pid: u32) -> Option<Arc<DeputyEntry>> {
         let entry = deputies.remove(pid)?;
         self.streams.left(pid);
-        self.journal
-            .record(events::Kind::End, pid, format!("on {}", self.name));
+        crate::stats::events::removed(self, &entry);
         self.files.capability_overrides().forget(pid);
         self.ended_jobs
             .merge_tally(&entry, deputies.iter().map(|other| other.job));

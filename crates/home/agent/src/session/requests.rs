@@ -570,6 +570,7 @@ impl Session {
         // The deputy's own exit may have been recorded just now.
         self.killed.take(pid);
         deputy.job_record.add_usage(&usage);
+        crate::stats::events::exited(self, &deputy, status, &usage);
         if let Some(parent) = deputy.parent
             && self.send_usage(parent, pid, usage, &children)?
         {

@@ -11,6 +11,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::{Step, Supervisor, Traced};
 use crate::order::SUBCOMMAND;
+use crate::report::Reason;
 use crate::servers::Tool;
 use crate::sys::{self, Notification};
 use crate::{caller, redirect};
@@ -45,7 +46,7 @@ impl Supervisor {
     }
 
     fn handle_exec(&mut self, call: &Notification) {
-        let Some((path, program, file)) = caller::program(call) else {
+        let Some((path, program, file, command)) = caller::program(call) else {
             return;
         };
         // Ignore afield itself: a migrating process executes it to become a deputy.
@@ -91,11 +92,11 @@ impl Supervisor {
         }
         self.finish_unsampled();
         let before = self.finish(process);
-        self.programs += 1;
         if !self.running.has_capacity() {
             return;
         }
-        let (ticket, node) = self.place((path, program), process, call.thread);
+        let (ticket, node, reason) = self.place((path, program), process, call.thread);
+        self.report.placed(process, command, node, reason);
         if self.running.begin(process, (ticket, node), before, end).is_err() {
             self.placing.forget(ticket);
         }
@@ -108,7 +109,7 @@ impl Supervisor {
         (path, program): (Vec<u8>, Program),
         process: u32,
         thread: u32,
-    ) -> (Ticket, Option<usize>) {
+    ) -> (Ticket, Option<usize>, Reason) {
         self.placing.sample_home_load(|| self.running.computing_here());
         let tool = Tool::of_client(program.name()).filter(|_| self.shares_servers());
         if let Some(tool) = tool.filter(|tool| !self.checked_tools.contains(&tool.name)) {
@@ -117,7 +118,7 @@ impl Supervisor {
                 self.print(&advice);
             }
         }
-        let (ticket, node) = self.placing.place(program);
+        let (ticket, node, reason) = self.placing.place(program);
         // A client on a node would start its server there.
         let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
         if stays && node.is_some() {
@@ -128,7 +129,12 @@ impl Supervisor {
             if let Some(traced) = self.traced.get_mut(&thread) {
                 traced.step = Step::Detaching;
             }
-            return (ticket, None);
+            let reason = match tool {
+                Some(_) => Reason::BuildClient,
+                None if stays => Reason::FirstProcess,
+                None => reason,
+            };
+            return (ticket, None, reason);
         };
         // A process that already has another tracer stays at home.
         if self.context.matches(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok()) {
@@ -138,10 +144,10 @@ impl Supervisor {
                 since: Instant::now(),
             };
             self.traced.insert(thread, traced);
-            return (ticket, Some(node));
+            return (ticket, Some(node), reason);
         }
         self.placing.stayed(ticket);
-        (ticket, None)
+        (ticket, None, Reason::TiedToHome)
     }
 
     /// Handles a program that failed to start on its node and falls back to home.
@@ -153,6 +159,7 @@ impl Supervisor {
         if let Some(node) = running.node.take() {
             self.placing.stayed(running.ticket);
             self.placing.refused(node);
+            self.report.stayed(process, Reason::Refused);
             self.warn_unusable(node, &String::from_utf8_lossy(&why));
         }
     }
@@ -165,9 +172,6 @@ impl Supervisor {
         let signal = libc::WSTOPSIG(status);
         let outcome = match (status >> 16, &traced.step) {
             (libc::PTRACE_EVENT_EXEC, Step::Redirected(_)) => {
-                if let Some(node) = self.nodes.get_mut(traced.node) {
-                    node.programs += 1;
-                }
                 self.traced.remove(&pid);
                 sys::detach(pid, 0)
             }

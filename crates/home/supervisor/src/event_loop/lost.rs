@@ -58,10 +58,11 @@ impl Supervisor {
         if let Some(running) = self.running.take(call.thread) {
             self.placing.forget(running.ticket);
         }
-        let (ticket, mut node) = self.placing.place(program);
+        let (ticket, mut node, _) = self.placing.place(program);
         if question == Question::AnyNode && node.is_none() {
             node = self.placing.send_anywhere(ticket);
         }
+        self.report.runs_again(call.thread, node);
         if let Some(node) = node.and_then(|node| self.nodes.get(node))
             && node.order.count_bytes() < ANSWER_BYTES
         {

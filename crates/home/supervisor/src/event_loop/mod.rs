@@ -26,8 +26,9 @@ use crate::caller::{self, ProcessContext};
 use crate::lending::Loan;
 use crate::order::Dispatch;
 use crate::placing::Placer;
-use crate::programs::Programs;
+use crate::programs::{Programs, Running};
 use crate::redirect::Undo;
+use crate::report::{Reason, Reporter};
 use crate::returned::ReturnChannel;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
@@ -50,6 +51,8 @@ const RETURNED: u64 = 4 << 32;
 /// Epoll token for replies from an earlier job's standby process, which lends that job's seccomp listener to
 /// this supervisor.
 const LOAN: u64 = 5 << 32;
+/// Epoll token for the exits of short programs, which wake the supervisor only for a timeline.
+const SHORT_EXITS: u64 = 15 << 32;
 
 /// The set of processes under a supervisor's control. The supervisor chooses a machine for each program that
 /// they execute.
@@ -105,16 +108,14 @@ pub(crate) struct Traced {
     pub(crate) since: Instant,
 }
 
-/// A node to which the supervisor sends programs: its name, the encoded parameters for starting a program
-/// there, and the number sent so far.
+/// A node to which the supervisor sends programs: its name, and the encoded parameters for starting a
+/// program there.
 #[derive(Debug)]
 struct Node {
     name: String,
     order: CString,
     /// Whether the user has been warned that the node is unusable.
     warned: bool,
-    /// Number of programs dispatched to the node.
-    programs: u64,
 }
 
 /// The state of the process that places a job's programs on nodes.
@@ -149,8 +150,7 @@ pub struct Supervisor {
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
     pub(crate) traced: HashMap<u32, Traced>,
-    /// Number of programs that the job has executed.
-    programs: u64,
+    pub(crate) report: Reporter,
     /// Whether the user has been warned that the agent is unavailable.
     warned_no_agent: bool,
     /// Whether the user has been warned that setuid and setgid programs do not work.
@@ -189,7 +189,6 @@ impl Supervisor {
                 name: name.clone(),
                 order: order.encode().map_err(io::Error::other)?,
                 warned: false,
-                programs: 0,
             })
         };
         let nodes = spread
@@ -219,7 +218,7 @@ impl Supervisor {
             running: Programs::new()?,
             balance: Balance::default(),
             traced: HashMap::new(),
-            programs: 0,
+            report: Reporter::new(&spread),
             warned_no_agent: false,
             warned_setuid: false,
             spread,
@@ -243,6 +242,9 @@ impl Supervisor {
             supervisor.placing.prefer_nodes();
         }
         supervisor.wait_for(supervisor.signals.as_fd(), SIGNALS)?;
+        if supervisor.spread.reporting.timeline.is_some() {
+            supervisor.wait_for(supervisor.running.descriptor(), SHORT_EXITS)?;
+        }
         if let Some(agent) = agent {
             supervisor.connected(agent);
         }
@@ -308,7 +310,14 @@ impl Supervisor {
             .chain(self.listeners.iter().map(|one| Some(one.file.as_fd())));
         let mut keep: Vec<i32> = own.flatten().map(|file| file.as_raw_fd()).collect();
         keep.extend(self.signals.descriptors());
-        keep.push(self.running.descriptor());
+        keep.push(self.running.descriptor().as_raw_fd());
+        keep.extend(
+            self.spread
+                .reporting
+                .timeline
+                .iter()
+                .map(|(_, file)| file.as_raw_fd()),
+        );
         keep.extend(self.loans.iter().map(|loan| loan.connection.as_raw_fd()));
         keep.extend([0, 1, 2]);
         keep.sort_unstable();
@@ -334,31 +343,13 @@ impl Supervisor {
         // The job's exit may be seen before those of its last programs, which should be profiled too.
         let _ = self.take_events();
         self.finish_unsampled();
-        if self.spread.verbose {
-            self.print_summary();
-        }
+        self.report
+            .finish(status, self.spread.verbose, self.agent.as_mut());
         // If saving fails, the profiles are simply learned again.
         let _ = self.placing.save();
         self.signals.shutdown();
         self.listeners.into_iter().for_each(Listener::release);
         Ok(status)
-    }
-
-    fn print_summary(&self) {
-        let nodes = self
-            .nodes
-            .iter()
-            .map(|node| format!("{} on {}", node.programs, node.name));
-        let nodes: Vec<String> = nodes.collect();
-        let moved = match self.balance.moves {
-            0 => String::new(),
-            moves => format!("; {moves} moved while they ran"),
-        };
-        self.print(&format!(
-            "{} programs, of these {}{moved}",
-            self.programs,
-            nodes.join(", ")
-        ));
     }
 
     /// Polls once and handles the events. Returns the job's wait status if it has exited.
@@ -370,17 +361,23 @@ impl Supervisor {
             .values()
             .map(|traced| traced.since + EXECUTE_TIME_MAX)
             .min();
-        let timeout = [next, slow, self.agent_next, self.next_balance()]
-            .into_iter()
-            .flatten()
-            .min()
-            .map(|at| {
-                let left = at.saturating_duration_since(now);
-                Timespec {
-                    tv_sec: left.as_secs() as i64,
-                    tv_nsec: left.subsec_nanos().into(),
-                }
-            });
+        let timeout = [
+            next,
+            slow,
+            self.agent_next,
+            self.next_balance(),
+            self.report.next_timer(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+        .map(|at| {
+            let left = at.saturating_duration_since(now);
+            Timespec {
+                tv_sec: left.as_secs() as i64,
+                tv_nsec: left.subsec_nanos().into(),
+            }
+        });
         // Poll the listeners directly: `epoll` would wake us on an idle CPU rather than the caller's, which
         // takes longer than all the work here.
         let listeners = self.listeners.iter().map(|one| &one.file);
@@ -425,6 +422,7 @@ impl Supervisor {
                 MOVE => self.handle_move_messages(),
                 RETURNED => self.take_returned(),
                 LOAN => self.take_loans(),
+                SHORT_EXITS => self.finish_unsampled(),
                 pid => drop(self.finish(pid as u32)),
             }
         }
@@ -473,13 +471,27 @@ impl Supervisor {
             let cpu = used.cpu.max(running.used.cpu);
             self.placing
                 .ended_at_home(running.ticket, cpu, used.memory.max(running.used.memory));
+            self.report_end(process, &running, cpu);
             return running.before + cpu;
         }
         // The agent sent the usage report before the process could exit.
         self.handle_agent_messages();
         let used = self.used.remove(&process);
         self.placing.ended_on_node(running.ticket, used);
+        self.report_end(process, &running, Duration::ZERO);
         Duration::ZERO
+    }
+
+    /// Passes the end of a program, which used `cpu` at home, to the reports.
+    fn report_end(&mut self, process: u32, running: &Running, cpu: Duration) {
+        match self.report.is_guest(process) {
+            // The user may have moved it to a node, in which case the agent reports its usage.
+            true => self.handle_agent_messages(),
+            false => self.report.progress(process, cpu),
+        }
+        if process::ends_within(&running.pidfd, Duration::ZERO) {
+            self.report.exited(process, running.pidfd.as_fd());
+        }
     }
 
     /// Performs periodic work: samples long-running programs, handles timeouts and balances load.
@@ -502,6 +514,9 @@ impl Supervisor {
                 running.used = used;
                 self.placing
                     .record_progress(running.ticket, used.cpu, used.is_runnable);
+                if !self.report.is_guest(process) {
+                    self.report.progress(process, used.cpu);
+                }
                 self.review_home_start(process, used.cpu);
             }
         }
@@ -516,6 +531,8 @@ impl Supervisor {
         }
         self.placing.try_again();
         self.balance(now);
+        self.report
+            .run_timers(self.agent.as_mut(), |process| self.running.get(process).is_some());
         if self.agent_next.is_some_and(|at| at <= now) {
             self.connected(Connection::open(&self.spread));
         }
@@ -594,6 +611,7 @@ impl Supervisor {
     /// Stops the supervisor along with the job's first process, because the job's parent waits on the
     /// supervisor.
     fn stop(&mut self, child: u32, signal: i32) {
+        self.report.hide_line(Duration::ZERO);
         process::stop(signal, false);
         // A `SIGCONT` sent only to the supervisor is meant for the job.
         let _ = process::kill(self.signals.witness(), libc::SIGCONT);
@@ -605,6 +623,7 @@ impl Supervisor {
 
     /// Records that a program assigned to a node now runs at home.
     fn mark_at_home(&mut self, process: u32) {
+        self.report.stayed(process, Reason::TiedToHome);
         if let Some(running) = self.running.get_mut(process)
             && running.node.take().is_some()
         {

@@ -60,7 +60,8 @@ impl Supervisor {
                     let index = index as usize;
                     self.placing.node(index, state.as_ref().ok().copied());
                     match state {
-                        Ok(_) => {
+                        Ok(capacity) => {
+                            self.report.node(index, &capacity);
                             if let Some(node) = self.nodes.get_mut(index) {
                                 node.warned = false;
                             }
@@ -70,6 +71,7 @@ impl Supervisor {
                 }
                 Ok(Some(ToSupervisor::CpuTimes(all))) => {
                     for (process, cpu) in all {
+                        self.report.progress(process, cpu);
                         if let Some(running) = self.running.get(process)
                             && running.node.is_some()
                         {
@@ -94,6 +96,8 @@ impl Supervisor {
                         self.used.insert(used.pid, used);
                     }
                 }
+                Ok(Some(ToSupervisor::Guest(process, event))) => self.report.guest(process, event),
+                Ok(Some(ToSupervisor::Traffic(traffic))) => self.report.traffic(traffic),
                 Ok(None) => return,
                 Err(error) => self.without_agent(&error.to_string()),
             }

@@ -150,6 +150,7 @@ impl Migration<'_> {
         let _ = self.source.node.departed(self.deputy.pid);
         self.source.exiting.parent_is_gone(self.deputy.pid);
         self.source.streams.leaves(self.deputy.pid);
+        lock(&self.deputy.status).departure = Some(crate::stats::events::Departure::Home);
         self.source.unregister_this(&self.deputy);
         self.notify_parent();
     }

@@ -1,0 +1,58 @@
+//! The options of `afield run` that select the reports about a spread job.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use afield_supervisor::{Reporting, Verbosity};
+use clap::Args;
+
+use crate::failure::{Failure, error_text};
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct ReportOptions {
+    /// With --spread: no status line or summary
+    #[arg(short, long)]
+    quiet: bool,
+    /// With --spread: print the summary even without a terminal
+    #[arg(long)]
+    summary: bool,
+    /// With --spread: write a Chrome trace, for Perfetto
+    #[arg(long, value_name = "FILE")]
+    timeline: Option<PathBuf>,
+}
+
+impl ReportOptions {
+    /// Checks the options and creates the timeline's file, so that a mistake does not cost a whole run.
+    pub fn check(&self, is_spread: bool) -> Result<Reporting, Failure> {
+        if !is_spread && (self.summary || self.timeline.is_some()) {
+            return Err(Failure::internal(
+                "--summary and --timeline describe a spread job: add --spread, or use `afield explain PID`",
+            ));
+        }
+        let open = |path: &PathBuf| match create(path) {
+            Ok(file) => Ok((path.clone(), Arc::new(file))),
+            Err(error) => Err(Failure::internal(format!(
+                "timeline {}: {}",
+                path.display(),
+                error_text(&error)
+            ))),
+        };
+        Ok(Reporting {
+            verbosity: match (self.quiet, self.summary) {
+                (false, false) => Verbosity::OnTerminal,
+                (false, true) => Verbosity::Summary,
+                (true, false) => Verbosity::Quiet,
+                (true, true) => Verbosity::SummaryOnly,
+            },
+            timeline: self.timeline.as_ref().map(open).transpose()?,
+            ..Reporting::default()
+        })
+    }
+}
+
+/// Creates a file with a descriptor above the standard ones, which the job may have been started without.
+fn create(path: &Path) -> io::Result<File> {
+    Ok(rustix::io::fcntl_dupfd_cloexec(File::create(path)?, 3)?.into())
+}

@@ -1,0 +1,173 @@
+//! Reports the life of each guest to the event log and, in a spread job, to the job's supervisor.
+
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use afield_coordination::events::Kind;
+use afield_home_sys::thread::lock;
+use afield_link::wire::{self, Usage};
+use afield_proto::activity::{GuestEvent, LogEntry, Traffic, outcome};
+use afield_proto::channel::Incoming;
+use afield_proto::messages::{RunRequest, ToSupervisor};
+use afield_proto::reports::Moved;
+use afield_proto::trips::Count;
+
+use crate::Agent;
+use crate::placement::spread::Supervisor;
+use crate::process::deputies::DeputyEntry;
+use crate::session::Session;
+
+/// Why a deputy is about to be removed from its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    /// The guest has exited with this `waitpid` status.
+    Exited(i32),
+    /// The node could not execute the job's program.
+    NotStarted,
+    /// The process continues at home.
+    Home,
+}
+
+/// Logs why a job runs on this node. A supervisor logs the reasons for the programs that it dispatches.
+pub(crate) fn placed(session: &Session, deputy: &DeputyEntry, request: &RunRequest) {
+    let reason = match request.is_named {
+        _ if request.supervisor.is_some() => return,
+        _ if request.instances > 1 => "the least loaded instance of the node",
+        true => "selected by --on, AFIELD_ON or --queue",
+        false => "the default node",
+    };
+    let text = format!("{reason}: {}", lock(&deputy.status).command);
+    log(session, Kind::Place, deputy, &text);
+}
+
+/// Reports a deputy that has joined a session.
+pub(crate) fn registered(session: &Session, deputy: &DeputyEntry) {
+    if let Some(parent) = deputy.forked_by {
+        log(session, Kind::Start, deputy, &format!("forked by {parent}"));
+        return notify(deputy, GuestEvent::Forked(parent));
+    }
+    let status = lock(&deputy.status);
+    // A process that is already running arrives by a move, which is logged as such.
+    if !status.started {
+        let command = status.command.clone();
+        drop(status);
+        log(session, Kind::Start, deputy, &command);
+    }
+}
+
+/// Reports whether a node could execute a job's first program.
+pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
+    match is_running {
+        true => notify(deputy, GuestEvent::Started),
+        false => lock(&deputy.status).departure = Some(Departure::NotStarted),
+    }
+}
+
+/// Reports that a guest has executed the command that its deputy's entry now holds.
+pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
+    let status = lock(&deputy.status);
+    // A job's first program is part of its start event.
+    if status.started {
+        let command = status.command.clone();
+        drop(status);
+        log(session, Kind::Exec, deputy, &command);
+        notify(deputy, GuestEvent::Executed(command.chars().take(1024).collect()));
+    }
+}
+
+/// Logs the move of a process from home to the session's node.
+pub(crate) fn left_home(session: &Session, deputy: &DeputyEntry) {
+    let text = format!("to {} from home", session.name);
+    session.journal.record(Kind::Move, deputy.pid, text);
+}
+
+/// Logs that a guest continues from a checkpoint on the session's node.
+pub(crate) fn restored(session: &Session, deputy: &DeputyEntry) {
+    let text = format!("from a checkpoint: {}", lock(&deputy.status).command);
+    log(session, Kind::Start, deputy, &text);
+}
+
+/// Logs why a guest is about to be moved to the node `to`, when its own node has asked for that.
+pub(crate) fn evicts(agent: &Agent, pid: u32, to: &str) {
+    let text = format!("its node is draining or short of memory, and {to} has capacity");
+    agent.journal.record(Kind::Place, pid, text);
+}
+
+/// Reports a completed move to the job's supervisor.
+pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
+    let (to, pause) = (moved.to.clone(), moved.pause);
+    notify(deputy, GuestEvent::Moved { to, pause });
+}
+
+/// Reports a guest's exit. It is logged once the deputy has exited too.
+pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage: &Usage) {
+    lock(&deputy.status).departure = Some(Departure::Exited(status));
+    if let Some(supervisor) = &deputy.job_record.supervisor {
+        let cpu = Duration::from_micros(usage.user_us.saturating_add(usage.system_us));
+        let causes = lock(&deputy.tally).by_cause();
+        let trips = causes.into_iter().fold(Count::default(), Count::and);
+        notify(deputy, GuestEvent::Exited { status, cpu, trips });
+        report_traffic(session, supervisor);
+    }
+}
+
+/// Reports a deputy that has been removed from its session.
+pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
+    let status = lock(&deputy.status);
+    let how = match status.departure {
+        Some(Departure::Home) => return,
+        Some(Departure::Exited(status)) => outcome(status),
+        Some(Departure::NotStarted) => "not started".to_owned(),
+        None if status.hidden => "fork cancelled".to_owned(),
+        None if !status.started => "not started".to_owned(),
+        None if session.is_over() || session.contact.is_lost() => "node lost".to_owned(),
+        // A deputy forwards every other fatal signal to its guest.
+        None => outcome(libc::SIGKILL),
+    };
+    let text = format!("{how}: {}", status.command);
+    // The supervisor itself watches the processes that it dispatched.
+    let has_vanished = status.departure.is_none() && deputy.forked_by.is_some();
+    drop(status);
+    log(session, Kind::End, deputy, &text);
+    if has_vanished {
+        notify(deputy, GuestEvent::Vanished);
+    }
+}
+
+/// Sends an event to the supervisor of the guest's job, if it has one.
+fn notify(deputy: &DeputyEntry, event: GuestEvent) {
+    if let Some(supervisor) = &deputy.job_record.supervisor {
+        // An error means that the supervisor has exited.
+        let _ = supervisor.send(&ToSupervisor::Guest(deputy.pid, event));
+    }
+}
+
+/// Sends a link's traffic counters to a job's supervisor. The embedded node has none.
+pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
+    if let Some(status) = session.writer.status() {
+        let _ = supervisor.send(&ToSupervisor::Traffic(Traffic {
+            session: session.number,
+            sent_bytes: status.traffic.bytes_out,
+            received_bytes: status.traffic.bytes_in,
+        }));
+    }
+}
+
+/// Adds the entries that a job's supervisor sends to the event log, until it disconnects.
+pub(crate) fn copy_to_log(agent: &Agent, socket: &UnixStream, mut incoming: Incoming) {
+    let _ = socket.set_read_timeout(None);
+    while let Ok(frame) = incoming.wait_frame(socket.as_fd()) {
+        for entry in wire::decode::<Vec<LogEntry>>(&frame.payload).unwrap_or_default() {
+            match entry {
+                LogEntry::Place(pid, text) => agent.journal.record(Kind::Place, pid, text),
+                LogEntry::End(pid, text) => agent.journal.record(Kind::End, pid, text),
+            }
+        }
+    }
+}
+
+fn log(session: &Session, kind: Kind, deputy: &DeputyEntry, text: &str) {
+    let text = format!("on {}: {text}", session.name);
+    session.journal.record(kind, deputy.pid, text);
+}

@@ -1,0 +1,77 @@
+//! Reports on what the processes of a job do, for the event log and for a spread job's summary and timeline.
+//!
+//! The agent observes guests, and a job's supervisor observes the programs at home. Each informs the other.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::trips::Count;
+
+/// The name that stands for the user's own machine wherever a node could be named.
+pub const HOME: &str = "home";
+
+/// A step in the life of a guest, which the agent reports to the supervisor of the guest's job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GuestEvent {
+    /// A program that the supervisor dispatched has started on its node.
+    Started,
+    /// The guest was forked by the guest with this pid.
+    Forked(u32),
+    /// The guest has executed this command line.
+    Executed(String),
+    /// The process has migrated to the named machine.
+    Moved { to: String, pause: Duration },
+    /// The guest has exited.
+    Exited {
+        /// The status, encoded as for `waitpid`.
+        status: i32,
+        /// CPU time on the node, excluding children.
+        cpu: Duration,
+        /// The guest's round trips to home.
+        trips: Count,
+    },
+    /// The guest has ended without a status, because its deputy was killed or its node was lost.
+    Vanished,
+}
+
+/// The total traffic of one link to a node, from home's point of view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The number of the session that owns the link.
+    pub session: u64,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+}
+
+/// An entry that a job's supervisor adds to the agent's event log, with the pid and the text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogEntry {
+    /// A machine was chosen for a program.
+    Place(u32, String),
+    /// A process at home has exited.
+    End(u32, String),
+}
+
+/// Returns `at home` or `on NODE`, with which the log's texts about processes begin.
+pub fn location(machine: &str) -> String {
+    match machine {
+        HOME => "at home".to_owned(),
+        node => format!("on {node}"),
+    }
+}
+
+/// Describes a `waitpid` status: `exit 0`, `signal 9`, or `signal 11 (core dumped)`.
+pub fn outcome(status: i32) -> String {
+    match status & 0x7f {
+        0 => format!("exit {}", status >> 8 & 0xff),
+        signal if status & 0x80 != 0 => format!("signal {signal} (core dumped)"),
+        signal => format!("signal {signal}"),
+    }
+}
+
+/// Returns the file name of the program in a command line.
+pub fn program_name(command: &str) -> &str {
+    let path = command.split(' ').next().unwrap_or_default();
+    path.rsplit('/').next().unwrap_or_default()
+}

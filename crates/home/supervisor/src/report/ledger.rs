@@ -1,0 +1,267 @@
+//! The record of which programs of a job ran where. It does no I/O; times count from the job's start.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use afield_proto::activity::{GuestEvent, HOME, Traffic};
+
+use super::reason::Reason;
+
+/// Maximum number of finished runs that are kept for a timeline.
+pub const RUNS_MAX: usize = 500_000;
+
+/// The CPU time assumed for a program at home that ended before it was sampled.
+const CPU_MIN: Duration = Duration::from_millis(1);
+
+/// The totals of a job on one machine.
+#[derive(Debug, Default)]
+pub struct Machine {
+    pub name: String,
+    /// Number of CPUs, or 0 if the machine has not reported it.
+    pub cpus: u32,
+    /// The round-trip time between home and this machine.
+    pub round_trip: Duration,
+    /// Number of programs that started on this machine.
+    pub programs: u64,
+    /// CPU time of the runs that have finished.
+    cpu: Duration,
+}
+
+/// How a process came to run a program on a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The supervisor chose the machine.
+    Placed,
+    /// A guest forked, and the child has not executed a program of its own.
+    Forked,
+    /// A guest executed the program.
+    Executed,
+    /// The process migrated from the machine with this index.
+    Moved(usize),
+}
+
+/// The stay of one program on one machine.
+#[derive(Debug, Clone)]
+pub struct Run {
+    pub pid: u32,
+    pub command: String,
+    /// The machine's index in the ledger. Home is 0.
+    pub machine: usize,
+    pub reason: Reason,
+    pub origin: Origin,
+    pub start: Duration,
+    /// When the program had arrived on its machine and could execute.
+    pub ready: Duration,
+    pub end: Duration,
+    pub cpu: Duration,
+    /// Number of round trips to home.
+    pub trips: u64,
+    /// The `waitpid` status, if the run ended with an exit whose status is known.
+    pub status: Option<i32>,
+    pub has_children: bool,
+}
+
+impl Run {
+    /// Creates the record of a program that the supervisor has just placed.
+    pub fn new(pid: u32, command: String, machine: usize, reason: Reason, now: Duration) -> Self {
+        Self {
+            pid,
+            command,
+            machine,
+            reason,
+            origin: Origin::Placed,
+            start: now,
+            ready: now,
+            end: now,
+            cpu: Duration::ZERO,
+            trips: 0,
+            status: None,
+            has_children: false,
+        }
+    }
+}
+
+/// The running programs of a job, and the totals of those that have finished.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// Home, followed by the nodes.
+    pub machines: Vec<Machine>,
+    pub running: HashMap<u32, Run>,
+    /// The finished runs, if a timeline was requested.
+    pub finished: Option<Vec<Run>>,
+    pub moves: u64,
+    /// The first and the latest traffic counters of each link, by session.
+    links: HashMap<u64, (Traffic, Traffic)>,
+    /// The payload of the guests' round trips, which stands in for the traffic of the embedded node.
+    pub payload_bytes: u64,
+    /// CPU time at home, by the explanation of why it was spent there.
+    home_cpu: BTreeMap<&'static str, Duration>,
+}
+
+impl Ledger {
+    pub fn new<'a>(nodes: impl Iterator<Item = &'a str>, keeps_runs: bool) -> Self {
+        let machine = |name: &str| Machine {
+            name: name.to_owned(),
+            ..Machine::default()
+        };
+        Self {
+            machines: std::iter::once(HOME).chain(nodes).map(machine).collect(),
+            finished: keeps_runs.then(Vec::new),
+            ..Self::default()
+        }
+    }
+
+    /// Starts a run, and ends the previous run of the same process.
+    pub fn begin(&mut self, run: Run) {
+        self.end(run.pid, None, run.start);
+        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+            self.machines[run.machine].programs += 1;
+        }
+        self.running.insert(run.pid, run);
+    }
+
+    /// Corrects the record of a program that runs at home although it was assigned to a node.
+    pub fn stayed(&mut self, pid: u32, reason: Reason) -> Option<&Run> {
+        let run = self.running.get_mut(&pid).filter(|run| run.machine != 0)?;
+        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+            self.machines[run.machine].programs -= 1;
+            self.machines[0].programs += 1;
+        }
+        (run.machine, run.reason, run.cpu) = (0, reason, Duration::ZERO);
+        Some(run)
+    }
+
+    /// Stops counting a program that has to start again. Returns its command.
+    pub fn lost(&mut self, pid: u32) -> Option<String> {
+        let run = self.running.get(&pid)?;
+        if matches!(run.origin, Origin::Placed | Origin::Executed) {
+            self.machines[run.machine].programs -= 1;
+        }
+        Some(run.command.clone())
+    }
+
+    /// Ends the current run of a process, if there is one.
+    pub fn end(&mut self, pid: u32, status: Option<i32>, now: Duration) {
+        let Some(mut run) = self.running.remove(&pid) else {
+            return;
+        };
+        (run.end, run.status) = (now.max(run.ready), status);
+        let total = &mut self.machines[run.machine].cpu;
+        *total = total.saturating_add(run.cpu);
+        if run.machine == 0 {
+            *self.home_cpu.entry(run.reason.diagnosis()).or_default() += run.cpu.max(CPU_MIN);
+        }
+        if let Some(finished) = self.finished.as_mut().filter(|runs| runs.len() < RUNS_MAX) {
+            finished.push(run);
+        }
+    }
+
+    /// Ends the runs of the programs that outlive the job.
+    pub fn end_all(&mut self, now: Duration) {
+        for pid in self.running.keys().copied().collect::<Vec<_>>() {
+            self.end(pid, None, now);
+        }
+    }
+
+    /// Applies the agent's report about guest `pid`.
+    pub fn apply(&mut self, pid: u32, event: GuestEvent, now: Duration) {
+        let known = match event {
+            GuestEvent::Forked(parent) => parent,
+            _ => pid,
+        };
+        let Some(run) = self.running.get_mut(&known) else {
+            return;
+        };
+        let machine = run.machine;
+        let next = |command, origin, start| Run {
+            origin,
+            ..Run::new(pid, command, machine, Reason::Inherited, start)
+        };
+        match event {
+            GuestEvent::Started => run.ready = now,
+            GuestEvent::Forked(_) => {
+                run.has_children = true;
+                let child = next(run.command.clone(), Origin::Forked, now);
+                self.begin(child);
+            }
+            GuestEvent::Executed(command) if run.origin == Origin::Forked => {
+                (run.command, run.origin) = (command, Origin::Executed);
+                self.machines[machine].programs += 1;
+            }
+            GuestEvent::Executed(command) => {
+                // A node reports CPU time per process, so it all goes to the process's last program.
+                let cpu = std::mem::take(&mut run.cpu);
+                self.begin(Run {
+                    cpu,
+                    ..next(command, Origin::Executed, now)
+                });
+            }
+            GuestEvent::Moved { to, pause } => {
+                let start = now.saturating_sub(pause).max(run.ready);
+                let mut moved = next(run.command.clone(), Origin::Moved(machine), start);
+                (moved.machine, moved.reason, moved.ready) = (self.machine(to), Reason::Moved, now);
+                self.moves += 1;
+                self.begin(moved);
+            }
+            GuestEvent::Exited { status, cpu, trips } => {
+                (run.cpu, run.trips) = (cpu, trips.trips);
+                self.payload_bytes = self.payload_bytes.saturating_add(trips.bytes);
+                self.end(pid, Some(status), now);
+            }
+            GuestEvent::Vanished => self.end(pid, None, now),
+        }
+    }
+
+    /// Returns the index of the named machine. A user can move a program to a node that the job did not list.
+    fn machine(&mut self, name: String) -> usize {
+        let known = self.machines.iter().position(|machine| machine.name == name);
+        known.unwrap_or_else(|| {
+            self.machines.push(Machine {
+                name,
+                ..Machine::default()
+            });
+            self.machines.len() - 1
+        })
+    }
+
+    pub fn record_traffic(&mut self, traffic: Traffic) {
+        self.links.entry(traffic.session).or_insert((traffic, traffic)).1 = traffic;
+    }
+
+    /// Returns the bytes sent to and received from nodes since the job began, or `None` without network links.
+    pub fn traffic(&self) -> Option<(u64, u64)> {
+        let growth = self.links.values().map(|(first, last)| {
+            (
+                last.sent_bytes.saturating_sub(first.sent_bytes),
+                last.received_bytes.saturating_sub(first.received_bytes),
+            )
+        });
+        growth.reduce(|sum, link| (sum.0 + link.0, sum.1 + link.1))
+    }
+
+    /// Returns the programs that are running on a machine.
+    pub fn running_on(&self, machine: usize) -> impl Iterator<Item = &Run> {
+        self.running.values().filter(move |run| run.machine == machine)
+    }
+
+    /// Returns the CPU time that the job has used on a machine so far.
+    pub fn cpu(&self, machine: usize) -> Duration {
+        let running = self.running_on(machine).map(|run| run.cpu);
+        running.fold(self.machines[machine].cpu, Duration::saturating_add)
+    }
+
+    /// Returns the CPU time that the job has used on all nodes so far.
+    pub fn node_cpu(&self) -> Duration {
+        let nodes = (1..self.machines.len()).map(|machine| self.cpu(machine));
+        nodes.fold(Duration::ZERO, Duration::saturating_add)
+    }
+
+    /// Explains what kept most work at home, if nodes contributed less than a fifth of the CPU time.
+    pub fn diagnosis(&self) -> Option<&'static str> {
+        if self.machines.len() == 1 {
+            return Some(Reason::NoNodes.diagnosis());
+        }
+        let (main, _) = self.home_cpu.iter().max_by_key(|(_, cpu)| **cpu)?;
+        (self.node_cpu() < self.home_cpu.values().sum::<Duration>() / 4).then_some(*main)
+    }
+}

@@ -1,0 +1,323 @@
+//! Tells the user what a spread job does: the status line, the summary, the timeline and the event log.
+//!
+//! The supervisor passes what it observes to the [`Reporter`]. Nothing here influences placement.
+
+mod ledger;
+mod reason;
+mod status_line;
+mod summary;
+mod timeline;
+
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::fd::BorrowedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::proc;
+use afield_link::machine::Cpus;
+use afield_link::wire::presentable;
+use afield_proto::activity::{GuestEvent, LogEntry, Traffic, location, outcome, program_name};
+use afield_proto::messages::Capacity;
+use afield_proto::text::strip_os_error_codes;
+
+use crate::agent::Connection;
+use crate::{Spread, caller, sys};
+use ledger::{Ledger, Origin, RUNS_MAX, Run};
+pub use reason::Reason;
+use status_line::StatusLine;
+
+/// Delay before the status line appears, so that short jobs leave the terminal alone.
+const STATUS_DELAY: Duration = Duration::from_millis(500);
+
+/// Interval between updates of the status line.
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Programs that take over the screen or set up the terminal. The status line is removed before they start,
+/// which avoids the flicker of removing it once they are found to use raw mode.
+const SCREEN_PROGRAMS: [&str; 16] = [
+    "clear", "dialog", "editor", "emacs", "less", "more", "nano", "nvim", "pager", "reset", "stty", "tput",
+    "tset", "vi", "vim", "whiptail",
+];
+
+/// How long the status line stays away after one of the [`SCREEN_PROGRAMS`] was executed.
+const SCREEN_PAUSE: Duration = Duration::from_secs(3);
+
+/// Maximum delay of log entries. Batching keeps short programs from waking the agent each time.
+const LOG_DELAY: Duration = Duration::from_millis(20);
+
+/// Whether a job shows a status line and a summary.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Verbosity {
+    /// Neither is shown.
+    #[default]
+    Quiet,
+    /// Both are shown if standard error is a terminal and the job is in the foreground.
+    OnTerminal,
+    /// The summary is always printed, and the status line is shown on a terminal.
+    Summary,
+    /// The summary is always printed, and there is no status line.
+    SummaryOnly,
+}
+
+/// The reports that the user wants about a spread job.
+#[derive(Debug, Clone, Default)]
+pub struct Reporting {
+    pub verbosity: Verbosity,
+    /// The file to which a Chrome trace is written when the job ends, with its path for messages.
+    pub timeline: Option<(PathBuf, Arc<File>)>,
+    /// How long the job waited in the queue.
+    pub queued: Duration,
+}
+
+/// Collects what happens to a job's programs, and produces the reports.
+#[derive(Debug)]
+pub struct Reporter {
+    options: Reporting,
+    began: Instant,
+    ledger: Ledger,
+    line: Option<StatusLine>,
+    /// When to update the status line; `None` if the job has none.
+    line_due: Option<Instant>,
+    log: Vec<LogEntry>,
+    log_due: Option<Instant>,
+}
+
+impl Reporter {
+    pub fn new(spread: &Spread) -> Self {
+        let options = spread.reporting.clone();
+        let names = spread.nodes.iter().map(|(_, name)| name.as_str());
+        let mut ledger = Ledger::new(names, options.timeline.is_some());
+        ledger.machines[0].cpus = Cpus::now().whole();
+        let has_line = matches!(options.verbosity, Verbosity::OnTerminal | Verbosity::Summary)
+            && io::stderr().is_terminal()
+            && std::env::var_os("TERM").is_some_and(|name| !name.is_empty() && name != "dumb");
+        Self {
+            options,
+            began: Instant::now(),
+            ledger,
+            line: None,
+            line_due: has_line.then(|| Instant::now() + STATUS_DELAY),
+            log: Vec::new(),
+            log_due: None,
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.options.queued + self.began.elapsed()
+    }
+
+    /// Records the size and distance of the job's node with this index.
+    pub fn node(&mut self, node: usize, capacity: &Capacity) {
+        if let Some(machine) = self.ledger.machines.get_mut(node + 1) {
+            machine.cpus = capacity.load.map_or(capacity.cpus, |load| load.cpus);
+            machine.round_trip = capacity.round_trip.unwrap_or_default();
+        }
+    }
+
+    /// Records that a process is about to run `command` on a node, or at home if `node` is `None`.
+    pub fn placed(&mut self, pid: u32, command: String, node: Option<usize>, reason: Reason) {
+        if SCREEN_PROGRAMS.contains(&program_name(&command)) {
+            self.hide_line(SCREEN_PAUSE);
+        }
+        if self.options.timeline.is_some()
+            && let Some(parent) = caller::parent(pid).and_then(|parent| self.ledger.running.get_mut(&parent))
+        {
+            parent.has_children = true;
+        }
+        if reason == Reason::FirstProcess && self.ledger.machines[0].programs == 0 {
+            self.log_placement(
+                std::process::id(),
+                0,
+                &format!("supervises the job of {pid}: {command}"),
+            );
+        }
+        let machine = node.map_or(0, |node| node + 1);
+        self.log_placement(pid, machine, &format!("{reason}: {command}"));
+        self.ledger
+            .begin(Run::new(pid, command, machine, reason, self.now()));
+    }
+
+    /// Starts recording a process that has migrated home from a job that was not spread.
+    pub fn adopted(&mut self, pid: u32, command: &str) {
+        let run = Run::new(pid, command.to_owned(), 0, Reason::Moved, self.now());
+        self.ledger.running.entry(pid).or_insert(run);
+    }
+
+    /// Records that a program that was assigned to a node runs at home instead.
+    pub fn stayed(&mut self, pid: u32, reason: Reason) {
+        if let Some(run) = self.ledger.stayed(pid, reason) {
+            let text = format!("{reason}: {}", run.command);
+            self.log_placement(pid, 0, &text);
+        }
+    }
+
+    /// Records that a program whose node was lost starts again on another node, or at home if `node` is `None`.
+    pub fn runs_again(&mut self, pid: u32, node: Option<usize>) {
+        if let Some(command) = self.ledger.lost(pid) {
+            self.placed(pid, command, node, Reason::Rerun);
+        }
+    }
+
+    /// Logs the decision to migrate a running program in order to balance the load.
+    pub fn rebalances(&mut self, pid: u32, node: Option<usize>) {
+        let name = &self.ledger.machines[node.map_or(0, |node| node + 1)].name;
+        let text = format!("expected to finish sooner {}", location(name));
+        self.add_to_log(LogEntry::Place(pid, text), Duration::ZERO);
+    }
+
+    /// Records the CPU time that a program has used on its current machine.
+    pub fn progress(&mut self, pid: u32, cpu: Duration) {
+        if let Some(run) = self.ledger.running.get_mut(&pid) {
+            run.cpu = run.cpu.max(cpu);
+        }
+    }
+
+    pub fn guest(&mut self, pid: u32, event: GuestEvent) {
+        self.ledger.apply(pid, event, self.now());
+    }
+
+    pub fn traffic(&mut self, traffic: Traffic) {
+        self.ledger.record_traffic(traffic);
+    }
+
+    /// Returns whether the process is known to run on a node.
+    pub fn is_guest(&self, pid: u32) -> bool {
+        self.ledger.running.get(&pid).is_some_and(|run| run.machine != 0)
+    }
+
+    /// Records the exit of the process behind `pidfd`.
+    pub fn exited(&mut self, pid: u32, pidfd: BorrowedFd<'_>) {
+        if self.ledger.running.contains_key(&pid) {
+            self.ended(pid, exit_status(pid, pidfd));
+        }
+    }
+
+    /// Records the exit of a process, with its `waitpid` status if that is known.
+    fn ended(&mut self, pid: u32, status: Option<i32>) {
+        // The agent logs the exits of guests.
+        if let Some(run) = self.ledger.running.get(&pid).filter(|run| run.machine == 0) {
+            let how = status.map_or_else(|| "status unknown".to_owned(), outcome);
+            let text = format!("at home: {how}: {}", run.command);
+            self.add_to_log(LogEntry::End(pid, text), LOG_DELAY);
+        }
+        self.ledger.end(pid, status, self.now());
+    }
+
+    fn log_placement(&mut self, pid: u32, machine: usize, text: &str) {
+        let text = format!("{}: {text}", location(&self.ledger.machines[machine].name));
+        // The entry for a node is to precede the agent's entry for the program's start there.
+        let delay = if machine == 0 { LOG_DELAY } else { Duration::ZERO };
+        self.add_to_log(LogEntry::Place(pid, text), delay);
+    }
+
+    fn add_to_log(&mut self, entry: LogEntry, delay: Duration) {
+        self.log.push(entry);
+        let due = Instant::now() + delay;
+        self.log_due = Some(self.log_due.map_or(due, |earlier| earlier.min(due)));
+    }
+
+    fn send_log(&mut self, agent: Option<&mut Connection>) {
+        self.log_due = None;
+        if let Some(agent) = agent {
+            agent.log(&self.log);
+        }
+        self.log.clear();
+    }
+
+    /// Removes the status line for at least `pause`.
+    pub fn hide_line(&mut self, pause: Duration) {
+        self.line = None;
+        self.line_due = self.line_due.map(|_| Instant::now() + pause);
+    }
+
+    /// Returns when [`run_timers`](Self::run_timers) must be called next.
+    pub fn next_timer(&self) -> Option<Instant> {
+        self.line_due.into_iter().chain(self.log_due).min()
+    }
+
+    /// Sends the log entries and updates the status line, if they are due. `is_watched` tells whether the
+    /// supervisor will notice a process's exit, which it does not for a guest's child that has moved home.
+    pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
+        let now = Instant::now();
+        if self.next_timer().is_none_or(|due| due > now) {
+            return;
+        }
+        let moved = self
+            .ledger
+            .running_on(0)
+            .filter(|run| matches!(run.origin, Origin::Moved(_)));
+        let is_gone = |pid: &u32| !is_watched(*pid) && proc::start_time(*pid).is_none();
+        for pid in moved.map(|run| run.pid).filter(is_gone).collect::<Vec<_>>() {
+            self.ended(pid, None);
+        }
+        self.send_log(agent);
+        if self.line_due.is_some_and(|due| due <= now) {
+            self.line_due = Some(now + STATUS_INTERVAL);
+            if self.line.is_none() && !is_in_background() {
+                self.line = StatusLine::start().ok();
+            }
+            if let Some(line) = &self.line {
+                line.show(&presentable(&summary::status(&self.ledger, self.now())));
+            }
+        }
+    }
+
+    /// Removes the status line, prints the summary and writes the timeline. If no summary is due, `verbose`
+    /// selects its first line.
+    pub fn finish(&mut self, status: i32, verbose: bool, agent: Option<&mut Connection>) {
+        self.line = None;
+        self.ledger.end_all(self.now());
+        let mut lines = summary::lines(&self.ledger, self.now());
+        let has_run = self.ledger.machines[0].programs > 0;
+        if has_run {
+            // The shell knows the job by the supervisor's pid.
+            let text = format!(
+                "at home: {}: spread job with {}",
+                outcome(status),
+                lines.join("; ")
+            );
+            self.log.push(LogEntry::End(std::process::id(), text));
+        }
+        self.send_log(agent);
+        match self.options.verbosity {
+            Verbosity::Summary | Verbosity::SummaryOnly => {}
+            Verbosity::OnTerminal if has_run && io::stderr().is_terminal() && !is_in_background() => {}
+            _ => lines.truncate(verbose.into()),
+        }
+        if let Some((path, file)) = &self.options.timeline {
+            if let Err(error) = timeline::write(&self.ledger, self.options.queued, BufWriter::new(&**file)) {
+                lines.push(strip_os_error_codes(&format!(
+                    "timeline {}: {error}",
+                    path.display()
+                )));
+            } else if self
+                .ledger
+                .finished
+                .as_ref()
+                .is_some_and(|runs| runs.len() == RUNS_MAX)
+            {
+                lines.push(format!("the timeline holds only the first {RUNS_MAX} programs"));
+            }
+        }
+        for line in lines {
+            let line = format!("afield: {}\n", line.replace(char::is_control, "?"));
+            let _ = io::stderr().write_all(line.as_bytes());
+        }
+    }
+}
+
+/// Returns whether standard error is the controlling terminal, and another process group is in its foreground.
+fn is_in_background() -> bool {
+    rustix::termios::tcgetpgrp(io::stderr()).is_ok_and(|group| group != rustix::process::getpgrp())
+}
+
+/// Returns the `waitpid` status of an exited process that is not the caller's child. `/proc` has it until the
+/// process is reaped, and the pidfd from then on (Linux 6.15).
+fn exit_status(pid: u32, pidfd: BorrowedFd<'_>) -> Option<i32> {
+    const EXIT_CODE_FIELD: usize = 52;
+    sys::reaped_status(pidfd)
+        .or_else(|| proc::stat_field(pid, EXIT_CODE_FIELD)?.trim().parse().ok())
+        .or_else(|| sys::reaped_status(pidfd))
+}

@@ -1,0 +1,89 @@
+//! The reasons why a program runs where it does, in words for the event log and the summary.
+
+use std::fmt;
+use std::time::Duration;
+
+use afield_proto::text::span;
+
+/// Why a program runs on its machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    FirstProcess,
+    BuildClient,
+    PinnedHome,
+    PinnedNode,
+    SharesMemory,
+    NoNodes,
+    Unreachable,
+    NoCapacity,
+    Memory,
+    Launcher,
+    Short,
+    /// The planner compared the expected run times at home and on the best node.
+    Estimated {
+        home: Duration,
+        node: Duration,
+    },
+    /// The process is traced, has other namespaces or credentials, or holds objects that cannot leave home.
+    TiedToHome,
+    Refused,
+    Rerun,
+    Inherited,
+    Moved,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match *self {
+            Self::FirstProcess => "the job's first process",
+            Self::BuildClient => "the client of a build server",
+            Self::PinnedHome => "listed in `stay`",
+            Self::PinnedNode => "listed in `go`",
+            Self::SharesMemory => "shares memory with other programs",
+            Self::NoNodes => "no node is configured",
+            Self::Unreachable => "no node is connected",
+            Self::NoCapacity => "no suitable node is free",
+            Self::Memory => "home is short of memory",
+            Self::Launcher => "executes other programs",
+            Self::Short => "expected to be short",
+            Self::TiedToHome => "cannot leave home",
+            Self::Refused => "its node did not run it",
+            Self::Rerun => "runs again because its node was lost",
+            Self::Inherited => "its parent runs there",
+            Self::Moved => "moved there",
+            Self::Estimated { home, node } => {
+                return write!(
+                    formatter,
+                    "expected {} at home, {} on a node",
+                    span(home),
+                    span(node)
+                );
+            }
+        })
+    }
+}
+
+impl Reason {
+    /// Explains to the user why a job stayed at home, if this reason applied to most of its work.
+    pub fn diagnosis(self) -> &'static str {
+        match self {
+            Self::FirstProcess | Self::BuildClient => {
+                "the command did most of the work itself; without --spread it runs on a node"
+            }
+            Self::PinnedHome | Self::PinnedNode => "the `stay` setting keeps the busiest programs at home",
+            Self::SharesMemory => "the programs share memory, so they must run on one machine",
+            Self::NoNodes => "no node is configured; `afield node add` adds one",
+            Self::Unreachable => "no node was connected in time (see `afield nodes`)",
+            Self::Memory | Self::NoCapacity => {
+                "no node had a free, suitable CPU and enough memory (see `afield nodes`)"
+            }
+            Self::Launcher => "most programs only started other programs",
+            Self::Short => "the programs were too short to gain from a node, or ran for the first time",
+            Self::Estimated { .. } => "home was expected to be as fast; run more programs at once (make -j)",
+            Self::TiedToHome => "the programs were traced, sandboxed or tied to objects at home",
+            Self::Refused => "the nodes did not run the programs sent to them (see `afield log`)",
+            Self::Rerun => "a node was lost, and its programs ran again at home",
+            Self::Inherited | Self::Moved => "the programs moved back home (see `afield log`)",
+        }
+    }
+}

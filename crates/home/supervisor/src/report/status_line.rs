@@ -1,0 +1,181 @@
+//! Shows a status line in the last row of a terminal to which the job writes too.
+//!
+//! The job's output does not pass through afield, so the row is taken away from the job instead: it is
+//! excluded from the scrolling region and from the window size. The row is returned while the job is in the
+//! background or a program has the terminal in raw mode. The resulting `SIGWINCH` makes that program redraw.
+//!
+//! A helper process in its own process group does the drawing. A blocked terminal therefore cannot stall the
+//! supervisor, and the terminal is restored even if the job is killed with `SIGKILL`.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsRawFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixStream};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::process::{self, Forked};
+use rustix::net::SendFlags;
+use rustix::process::{Pid, WaitOptions, getpgrp, getsid, setpgid, waitpid};
+use rustix::stdio::stderr;
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetwinsize};
+
+/// Interval between checks of the terminal's mode, size and foreground process group.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long the line stays away after the terminal was resized or used in raw mode.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Maximum time that the supervisor waits for the terminal to be restored.
+const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Minimum height of a terminal that can spare a row.
+const ROWS_MIN: u16 = 5;
+
+/// The supervisor's handle of the process that draws the status line. Dropping it restores the terminal.
+#[derive(Debug)]
+pub struct StatusLine {
+    helper: u32,
+    socket: UnixStream,
+}
+
+impl StatusLine {
+    /// Forks the helper process. The caller must be single-threaded and have all signals blocked.
+    pub fn start() -> io::Result<Self> {
+        let (socket, theirs) = UnixStream::pair()?;
+        socket.set_read_timeout(Some(RESTORE_TIME_MAX))?;
+        theirs.set_read_timeout(Some(CHECK_INTERVAL))?;
+        let job = getpgrp();
+        match process::fork().map_err(io::Error::from_raw_os_error)? {
+            Forked::Parent(helper) => Ok(Self { helper, socket }),
+            Forked::Child => {
+                process::close_all_but(&[2, theirs.as_raw_fd()]);
+                let _ = std::fs::write("/proc/self/comm", "afield-status");
+                let _ = setpgid(None, None);
+                serve(&theirs, job);
+                process::exit(0)
+            }
+        }
+    }
+
+    /// Replaces the line's text, unless the helper is blocked. `text` must not contain control characters.
+    pub fn show(&self, text: &str) {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let _ = rustix::net::send(&self.socket, format!("{text}\n").as_bytes(), flags);
+    }
+}
+
+impl Drop for StatusLine {
+    fn drop(&mut self) {
+        let _ = self.socket.shutdown(Shutdown::Write);
+        if matches!(self.socket.read(&mut [0]), Ok(0)) {
+            let _ = waitpid(Pid::from_raw(self.helper as i32), WaitOptions::empty());
+        }
+    }
+}
+
+/// Draws each line received from `socket` until the supervisor closes it.
+fn serve(socket: &UnixStream, job: Pid) {
+    let mut lines = BufReader::new(socket);
+    let mut row: Option<Row> = None;
+    let mut resume_at = Instant::now();
+    let mut needs_cleanup = false;
+    loop {
+        let mut text = String::new();
+        let is_over = match lines.read_line(&mut text) {
+            Ok(length) => length == 0,
+            Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+        };
+        let is_raw = !tcgetattr(stderr()).is_ok_and(|modes| modes.local_modes.contains(LocalModes::ICANON));
+        let is_available = !is_raw && tcgetpgrp(stderr()) == Ok(job);
+        if !is_available || row.as_ref().is_some_and(Row::is_resized) {
+            needs_cleanup |= row.take().is_some();
+            resume_at = Instant::now() + SETTLE_TIME;
+        }
+        // The old line may have been reflowed, or saved with the screen by a full-screen program.
+        if is_available && std::mem::take(&mut needs_cleanup) {
+            emit("\x1b7\x1b[r\x1b8\x1b[J");
+        }
+        if is_over {
+            return;
+        }
+        if !text.is_empty() && Instant::now() >= resume_at {
+            row = row.or_else(Row::reserve);
+            if let Some(row) = &mut row {
+                row.draw(text.trim_end());
+            }
+        }
+    }
+}
+
+/// The reserved last row of the terminal. Dropping it returns the row to the job.
+struct Row {
+    full: Winsize,
+    reduced: Winsize,
+    shown: String,
+    /// A bound abstract socket, which keeps other jobs on this terminal from reserving a row too.
+    _claim: UnixDatagram,
+}
+
+impl Row {
+    fn reserve() -> Option<Self> {
+        let name = format!("afield-status-{}", getsid(None).ok()?.as_raw_nonzero());
+        let claim = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
+        let full = tcgetwinsize(stderr())
+            .ok()
+            .filter(|size| size.ws_row >= ROWS_MIN && size.ws_col > 0)?;
+        let reduced = Winsize {
+            ws_row: full.ws_row - 1,
+            // The extra pixel distinguishes this size from that of a window that the user made one row shorter.
+            ws_ypixel: full.ws_ypixel - full.ws_ypixel / full.ws_row + 1,
+            ..full
+        };
+        tcsetwinsize(stderr(), reduced).ok()?;
+        // Going down and up scrolls if the cursor is in the last row. Unlike a newline, a vertical tab keeps
+        // the column. Setting the scrolling region moves the cursor, so it is saved and restored.
+        emit(&format!("\x0b\x1b[A\x1b7\x1b[1;{}r\x1b8", reduced.ws_row));
+        Some(Self {
+            full,
+            reduced,
+            shown: String::new(),
+            _claim: claim,
+        })
+    }
+
+    fn is_resized(&self) -> bool {
+        let key = |size: Winsize| (size.ws_row, size.ws_col, size.ws_ypixel);
+        tcgetwinsize(stderr()).map(key) != Ok(key(self.reduced))
+    }
+
+    fn draw(&mut self, text: &str) {
+        let mut width = 0;
+        let fits = |character: &char| {
+            // Assume the worst for characters that may be wide, so that the line never wraps.
+            width += if character.is_ascii() { 1 } else { 2 };
+            width < usize::from(self.full.ws_col)
+        };
+        let text: String = text.chars().take_while(fits).collect();
+        if text != self.shown {
+            emit(&format!(
+                "\x1b7\x1b[{}H\x1b[0;7m{text}\x1b[m\x1b[K\x1b8",
+                self.full.ws_row
+            ));
+            self.shown = text;
+        }
+    }
+}
+
+impl Drop for Row {
+    fn drop(&mut self) {
+        if self.is_resized() {
+            return emit("\x1b7\x1b[r\x1b8");
+        }
+        emit(&format!("\x1b7\x1b[r\x1b[{}H\x1b[m\x1b[K\x1b8", self.full.ws_row));
+        let _ = tcsetwinsize(stderr(), self.full);
+    }
+}
+
+/// Sends a sequence in one write, which the kernel does not interleave with the job's writes.
+fn emit(sequence: &str) {
+    let _ = io::stderr().write_all(sequence.as_bytes());
+}

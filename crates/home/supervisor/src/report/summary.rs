@@ -1,0 +1,81 @@
+//! The texts of a spread job's status line and summary.
+
+use std::time::Duration;
+
+use afield_proto::activity::location;
+use afield_proto::text::{bytes, span};
+
+use super::ledger::Ledger;
+
+/// Maximum number of nodes that the status line names. More are shown as one total.
+const NAMED_NODES_MAX: usize = 3;
+
+/// Returns the status line, with the most important parts first because it is cut to the terminal's width.
+pub fn status(ledger: &Ledger, now: Duration) -> String {
+    let count = |machine| ledger.running_on(machine).count();
+    let nodes = ledger.machines.len() - 1;
+    let running = match nodes > NAMED_NODES_MAX {
+        true => format!(
+            "{} at home, {} on {nodes} nodes",
+            count(0),
+            ledger.running.len() - count(0)
+        ),
+        false => list(ledger, 0..=nodes, |machine| count(machine).to_string()),
+    };
+    let transferred = ledger
+        .traffic()
+        .map_or(ledger.payload_bytes, |(sent, received)| sent + received);
+    format!(
+        "afield {}:{:02} | {running} | {} started | node CPU {:.1} s | {}",
+        now.as_secs() / 60,
+        now.as_secs() % 60,
+        programs(ledger),
+        ledger.node_cpu().as_secs_f64(),
+        bytes(transferred),
+    )
+}
+
+/// Returns the lines of the summary. The first says how many programs started where.
+pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
+    let nodes = 1..ledger.machines.len();
+    let counts = list(ledger, nodes.clone().chain([0]), |machine| {
+        ledger.machines[machine].programs.to_string()
+    });
+    let moved = match ledger.moves {
+        0 => String::new(),
+        moves => format!("; {moves} moved while they ran"),
+    };
+    let seconds = |cpu: Duration| format!("{:.2} s", cpu.as_secs_f64());
+    let shares = match nodes.len() {
+        0 | 1 => String::new(),
+        _ => format!(
+            " ({})",
+            list(ledger, nodes, |machine| seconds(ledger.cpu(machine)))
+        ),
+    };
+    let traffic = match ledger.traffic() {
+        Some((sent, received)) => format!("{} sent, {} received", bytes(sent), bytes(received)),
+        None => format!("{} transferred", bytes(ledger.payload_bytes)),
+    };
+    let mut lines = vec![
+        format!("{} programs, of these {counts}{moved}", programs(ledger)),
+        format!(
+            "nodes contributed {} of CPU time{shares} in {}",
+            seconds(ledger.node_cpu()),
+            span(now)
+        ),
+        traffic,
+    ];
+    lines.extend(ledger.diagnosis().map(|why| format!("little was spread: {why}")));
+    lines
+}
+
+fn programs(ledger: &Ledger) -> u64 {
+    ledger.machines.iter().map(|machine| machine.programs).sum()
+}
+
+/// Formats one value per machine: `2 at home, 5 on big`.
+fn list(ledger: &Ledger, machines: impl Iterator<Item = usize>, value: impl Fn(usize) -> String) -> String {
+    let part = |machine: usize| format!("{} {}", value(machine), location(&ledger.machines[machine].name));
+    machines.map(part).collect::<Vec<_>>().join(", ")
+}
