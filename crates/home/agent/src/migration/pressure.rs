@@ -53,7 +53,7 @@ pub(crate) fn evict(session: &Arc<Session>, pid: u32, bytes: u64, answer: Answer
                 Some(_) => drop(session.notice_once(pid, text.clone())),
                 None => agent.notify_job(deputy.job, &text),
             }
-            session.journal.record(events::Kind::Move, pid, text);
+            session.journal.record(events::Kind::Place, pid, text);
         };
         match Refuges::find(&agent, &session).move_anywhere(pid, bytes, false, || reply(Ok(()))) {
             Ok(to) => {

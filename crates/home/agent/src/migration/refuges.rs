@@ -81,6 +81,7 @@ impl<'a> Refuges<'a> {
                 best.free_bytes -= bytes;
                 (index, best.place.clone(), best.name.clone())
             };
+            crate::stats::events::evicts(self.agent, pid, &name);
             match self.migrate(pid, Destination::Node(&place, &name, &[]), retry()) {
                 Ok(to) => return Some(to),
                 Err(why) => debug!("cannot move process {pid} to {name}: {why}"),

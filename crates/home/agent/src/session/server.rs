@@ -76,6 +76,7 @@ impl Home for Server<'_> {
             status.no_root
         };
         self.session.files.layers_for(pid).executed(&arguments);
+        crate::stats::events::executed(&self.session, &deputy);
         let executed = ToDeputy::Exec {
             name,
             arguments,
@@ -321,6 +322,7 @@ impl Session {
             status.ending |= result.is_err();
         }
         let has_started = result.is_ok();
+        crate::stats::events::spawned(deputy, result.is_ok());
         self.send_message(deputy, 0, &ToDeputy::Spawned(result), None)?;
         if has_started {
             super::admission::confine(self, deputy)?;

@@ -314,8 +314,10 @@ impl Source for Natives<'_> {
         let news = process
             .execute_deputy(&image, &closed_on_execve, order, deputy)
             .inspect_err(|_| {
+                lock(&deputy.status).departure = Some(crate::stats::events::Departure::Home);
                 target.unregister(deputy.pid);
             })?;
+        crate::stats::events::left_home(target, deputy);
         target.deputies.remove_arriving(deputy.pid);
         // If the link is gone, the session ends and reports that.
         for signal in news {
