@@ -2,6 +2,7 @@
 
 mod access;
 mod audit;
+mod leaks;
 mod private_tmp;
 mod restricted;
 mod storage;

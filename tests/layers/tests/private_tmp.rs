@@ -25,6 +25,10 @@ print(server.getsockname(), os.pread(socket.recv_fds(server.accept()[0], 1, 1)[1
 END"#
         => "/tmp/socket b'passed'\n";
 
+    the_working_directory_has_its_visible_path: r#"
+        AFIELD_FILES_CACHE=false run --private-tmp sh -c 'cd /tmp; mkdir a; cd a; /bin/pwd; readlink /proc/self/cwd'"#
+        => "/tmp/a\n/tmp/a\n";
+
     random_changes_match_an_ordinary_file: r#"
         run --private-tmp python3 - <<'END'
 import mmap, os, random

@@ -26,7 +26,6 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         .or(layers.audit.as_ref().map(|path| &path.0));
     let mut view = View {
         no_network: options.no_network || layers.no_network,
-
         audit: audit.map(|path| resolve(&super::absolute(path.clone())).path),
         ..View::default()
     };
@@ -41,6 +40,11 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
                 "the working directory {} is hidden: start the job elsewhere, or add `--allow .`",
                 directory.display()
             )));
+        }
+        if rules.access(Path::new("/dev/null")) == Access::Hidden {
+            return Err(Failure::internal(
+                "a job needs /dev/null: hide single devices, or add `--allow /dev/null`",
+            ));
         }
         view.rules.push(rules);
     }

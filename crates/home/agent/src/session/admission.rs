@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
+use afield_abi::syscalls::nr;
 use afield_confine::files::Files;
 use afield_confine::processes::Job;
 use afield_confine::requests::{Filter, Verdict, allows_procedure};
@@ -11,8 +12,10 @@ use afield_confine::targets;
 use afield_home_sys::thread::lock;
 use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::{Frame, Kind};
+use afield_link::wire::{CallHeader, CallReply};
 use afield_proto::messages::ToDeputy;
 use rustix::io::Errno;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::confinement::reporting;
 use super::{Session, SessionError};
@@ -54,6 +57,9 @@ pub(super) fn admit<'a>(
         return Ok(Some(Cow::Borrowed(&frame.payload)));
     }
     confine(session, deputy)?;
+    if answer_getcwd(session, deputy, frame)? {
+        return Ok(None);
+    }
     let has_deputy = |pid| is_in_job(session, deputy, pid);
     let filter = Filter {
         guard: &session.confinement.guard,
@@ -96,6 +102,45 @@ pub(super) fn admit<'a>(
         }
     }
     Ok(None)
+}
+
+/// Answers `getcwd` if the deputy would return the path at which a layer stores the directory. Returns false for
+/// all other requests.
+fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Result<bool, SessionError> {
+    let size = match CallHeader::ref_from_prefix(&frame.payload) {
+        Ok((header, _)) if frame.kind == Kind::Call && header.number.get() == nr::GETCWD => {
+            header.arguments[1].get()
+        }
+        _ => return Ok(false),
+    };
+    let entered = lock(&deputy.status).entered.clone();
+    let initial = || {
+        Some(Arc::new(OwnedFd::from(
+            std::fs::File::open(format!("/proc/{}/cwd", deputy.pid)).ok()?,
+        )))
+    };
+    let Some(shown) = entered
+        .or_else(initial)
+        .and_then(|directory| session.files.shown_as(directory))
+    else {
+        return Ok(false);
+    };
+    let path = [shown.path.as_os_str().as_encoded_bytes(), &[0]].concat();
+    match session.pending.remove(frame.id) {
+        None => {}
+        Some(_) if !shown.is_linked => session.fail_call(frame.id, libc::ENOENT)?,
+        Some(_) if path.len() as u64 > size => session.fail_call(frame.id, libc::ERANGE)?,
+        Some(_) => {
+            let head = CallReply {
+                result: (path.len() as i64).into(),
+            };
+            session.streams.answered(frame.id);
+            session
+                .writer
+                .write_frame(Kind::CallReply, frame.id, &[head.as_bytes(), &path])?;
+        }
+    }
+    Ok(true)
 }
 
 /// Returns an `O_PATH` descriptor of an inode that a deputy may open with `flags`, or an errno.

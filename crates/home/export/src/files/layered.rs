@@ -8,9 +8,10 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use afield_abi::fuse::ROOT_INODE;
 use afield_link::invalidation::Change;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::inodes::{Identity, InodeTable, stat_descriptor};
+use super::inodes::{Identity, Inode, InodeTable, stat_descriptor};
 use super::{FileService, Result};
 use crate::chain::{File, Intent, Level, Next};
 use crate::coherence::InodeAccess;
@@ -146,6 +147,24 @@ impl FileService {
             inode: self.attributes(&stat).inode,
             path,
         })
+    }
+
+    /// If `link` is `/proc/PID/cwd` and a layer stores that directory elsewhere, returns the path that guests see.
+    pub(super) fn shown_working_directory(&self, link: &Inode) -> Option<PathBuf> {
+        if !self.inodes.chain.redirects() || link.name()?.as_c_str() != c"cwd" {
+            return None;
+        }
+        let process = self.descriptor(link.parent()?).ok()?;
+        if rustix::fs::fstatfs(&process).ok()?.f_type != rustix::fs::PROC_SUPER_MAGIC {
+            return None;
+        }
+        let directory =
+            rustix::fs::openat(&process, c"cwd", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+        let mut shown = self.shown_as(directory)?;
+        if !shown.is_linked {
+            shown.path.as_mut_os_string().push(" (deleted)");
+        }
+        Some(shown.path)
     }
 
     /// Reports a change to an inode, or to its entry `name`, to the other sessions that share the chain.

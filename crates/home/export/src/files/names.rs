@@ -215,11 +215,11 @@ impl FileService {
             return Err(Errno::INVAL);
         }
         let descriptor = self.inodes.descriptor(&node, &self.credentials)?;
-        reply.bytes(
-            self.layers_for(request.header.pid)
-                .read_link(&descriptor.file)?
-                .as_bytes(),
-        );
+        let target = self.layers_for(request.header.pid).read_link(&descriptor.file)?;
+        match self.shown_working_directory(&node) {
+            Some(path) => reply.bytes(path.as_os_str().as_encoded_bytes()),
+            None => reply.bytes(target.as_bytes()),
+        }
         Ok(())
     }
 
