@@ -196,6 +196,30 @@ fn processes_of_a_confined_job_communicate() {
             $start sh -c 'sleep 600 & kill $!; wait; timeout 0.1 sleep 600; echo $? > /dev/stdout' > ~/status
             grep 124 ~/status
         done
+        afield run --on node --scratch python3 ipc.py; test ! -e d
         afield run --on node sh -c 'kill 0; sleep 600' || test $? = 143"#;
     check(&["python3"], &format!("{LOCAL_IPC}{script}"));
+}
+
+#[test]
+fn a_node_is_added_with_a_restriction() {
+    check(
+        &[],
+        r#"
+        afield node remove node
+        line=$(AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node --invite | grep -o "afield://[^ ]*" | head -1)
+        afield node add lab "$line" --restrict
+        fails 'in [node.lab]' afield run --on lab cat ~/.ssh/id"#,
+    );
+}
+
+#[test]
+fn a_checkpoint_cannot_lift_a_restriction() {
+    check(
+        &[],
+        r#"
+        reader afield run --on node; ask hidden
+        afield move $job home
+        fails 'would not be confined' afield checkpoint $job; ask hidden; finish"#,
+    );
 }

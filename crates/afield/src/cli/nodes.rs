@@ -38,6 +38,9 @@ pub struct NodeAdd {
     /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
     #[arg(required_unless_present = "command", conflicts_with = "command")]
     pub address: Option<String>,
+    /// Give the node only the system's files, the toolchain and each job's working tree
+    #[arg(long)]
+    pub restrict: bool,
     /// Number of nodes that COMMAND can provide [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "address")]
     pub count: Option<u32>,

@@ -81,7 +81,17 @@ fn grants(options: &Options) -> afield_agent::Grants {
             || Settings::load(&options),
             |environment| Settings::of_environment(environment, &options),
         );
-        Ok(settings.map_err(|error| error.to_string())?.grant(place))
+        let settings = settings.map_err(|error| error.to_string())?;
+        let is_known = || {
+            settings
+                .spread_nodes()
+                .is_ok_and(|nodes| nodes.iter().any(|(known, _)| known == place))
+        };
+        match settings.grant(place) {
+            // Removing a node must not lift its restriction for commands that are still using it.
+            None if !is_known() => Err(format!("node {place} is not in the configuration")),
+            grant => Ok(grant),
+        }
     }))
 }
 

@@ -46,7 +46,7 @@ fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     // The test job reads the configuration, so the node is saved first and removed again if it fails.
     let saved_in = match &invitation {
         Some(invitation) => {
-            accept(invitation, name, &settings)?;
+            accept(invitation, name, choice.restrict, &settings)?;
             trusted.path()
         }
         None => {
@@ -113,6 +113,7 @@ fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
         Some(address) => ("address", toml::Value::from(address.as_str()).to_string()),
         None => ("command", toml::Value::from(choice.command.clone()).to_string()),
     }];
+    keys.extend(choice.restrict.then(|| ("restrict", "true".to_owned())));
     keys.extend(choice.count.map(|count| ("count", count.to_string())));
     keys.extend(
         choice
@@ -123,13 +124,21 @@ fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
 }
 
 /// Redeems an invitation and trusts the node that issued it.
-fn accept(invitation: &Invitation, name: &str, settings: &Settings) -> Result<(), Failure> {
+fn accept(invitation: &Invitation, name: &str, restrict: bool, settings: &Settings) -> Result<(), Failure> {
     let identity = Identity::load_or_make(&settings.key())?;
     let user = std::env::var("LOGNAME").or_else(|_| std::env::var("USER"));
     let user = user.map_or_else(|_| String::new(), |user| user + "@");
     let remark = format!("{user}{}", rustix::system::uname().nodename().to_string_lossy());
     let address = afield_dial::nodes::redeem(invitation, name, &identity, &remark)
         .map_err(|error| Failure::internal(strip_os_error_codes(&error.to_string())))?;
+    // The node must never be trusted without its restriction.
+    if restrict {
+        let keys = [
+            ("address", toml::Value::from(address.as_str()).to_string()),
+            ("restrict", "true".to_owned()),
+        ];
+        edit::add_node(&settings.file.0, name, &keys)?;
+    }
     let node = TrustedNode {
         name: name.to_owned(),
         address,
@@ -189,16 +198,17 @@ fn remove(name: &str, options: &Options) -> Result<u8, Failure> {
     let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
     // A configured node without a trusted key has no session.
     let places = nodes::places(&mut settings, &[name.to_owned()]).unwrap_or_default();
-    if settings.file.0.is_file() && edit::remove_node(&settings.file.0, name, true)? {
-        output(&format!(
-            "removed node {name} from {}\n",
-            settings.file.0.display()
-        ))?;
-    }
+    // The key goes first, because the table may hold a restriction.
     if is_trusted && trust::remove(&settings.trusted_nodes(), name)? {
         output(&format!(
             "removed node {name} from {}\n",
             settings.trusted_nodes().display()
+        ))?;
+    }
+    if settings.file.0.is_file() && edit::remove_node(&settings.file.0, name, true)? {
+        output(&format!(
+            "removed node {name} from {}\n",
+            settings.file.0.display()
         ))?;
     }
     if was_default {

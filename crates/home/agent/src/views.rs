@@ -95,7 +95,7 @@ impl Agent {
         let mut known = lock(&self.views.grants);
         match (clients, own) {
             (Some(Some(grant)), _) | (_, Some(Some(grant))) => _ = known.insert(place.clone(), grant),
-            (Some(None), Some(None)) => _ = known.remove(place),
+            (Some(None), _) => _ = known.remove(place),
             _ => {}
         }
         known.get(place).cloned()

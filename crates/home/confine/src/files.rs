@@ -68,6 +68,12 @@ impl Files<'_> {
                 file if self.guard.access(&layers.path(&file)?) < Access::Read => Err(Errno::NODATA),
                 file => checked(file, Access::Read),
             },
+            // Events on other terminals would reveal the timing of keystrokes.
+            Purpose::Watch
+                if self.guard.view().is_restricted() && layers.path(&file()?)?.starts_with("/dev") =>
+            {
+                Err(Errno::ACCESS)
+            }
             Purpose::Watch => {
                 let file = file()?;
                 self.check(&layers.path(&file)?, Access::Read)?;
