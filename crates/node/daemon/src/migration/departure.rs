@@ -40,6 +40,15 @@ pub(super) fn depart(
 ) -> Option<(Tracking, bool)> {
     // Guest memory is sent in large frames.
     afield_link::sys::keep_freed_memory();
+    let mount = &moves.supervisor.mount;
+    let _departure = match mount.files.home.retained.begin_departure(mount) {
+        Ok(departure) => departure,
+        Err(error) => {
+            let why = format!("its private temporary files cannot be copied to /tmp at home: {error}");
+            reply(answer, &Err(Refusal::new(why)));
+            return None;
+        }
+    };
     let (mut pages, image, given, guest) = match leave(moves, pid, &mut precopy) {
         Ok((guest, pages, image)) => {
             let given: Vec<u32> = guest.spawn.descriptors.iter().map(|open| open.number).collect();
