@@ -115,6 +115,12 @@ pub enum Command {
         #[arg(long)]
         writes: bool,
     },
+    /// Compute in memory for the checkpoint benchmark
+    #[command(hide = true)]
+    BenchCompute {
+        /// Size in MiB
+        mebibytes: u32,
+    },
     /// Relay connections to a local port
     #[command(hide = true)]
     BenchRelay {

@@ -6,6 +6,7 @@
 
 mod baseline;
 mod between_nodes;
+mod checkpoint;
 mod cluster;
 mod delay;
 mod figure;
@@ -34,6 +35,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 pub use between_nodes::exchange;
+pub use checkpoint::compute;
 use cluster::Cluster;
 pub use delay::{LinkProfile, relay_with_delay};
 use figure::{Figure, Unit};
@@ -78,7 +80,8 @@ pub trait Configuration {
                   requests requests-recv requests-threads accept send receive ping1 ping4k ping64k, and of\n\
                   the link alone link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
-                  status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move, drain, spread.\n\n\
+                  status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move,\n\
+                  checkpoint, drain, spread.\n\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -103,6 +106,9 @@ pub struct Bench {
     /// For `spread`: number of source files, each taking almost a second to compile
     #[arg(long, hide = true, default_value_t = 24, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub files: u32,
+    /// For `checkpoint`: the process's memory
+    #[arg(long, hide = true, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    pub memory: u32,
     /// Print a JSON array
     #[arg(long)]
     pub json: bool,
@@ -169,6 +175,8 @@ pub enum Name {
     Move,
     /// Drain of a node with 20 writing guests of 60 MiB, against a plain copy (only if named)
     Drain,
+    /// Checkpoint of a busy process of 1 GiB, against writing as many bytes to disk (only if named)
+    Checkpoint,
     /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
     /// icecc; also syscall overhead at home (only if named)
     Spread,
@@ -280,7 +288,14 @@ impl Name {
     fn is_special(self) -> bool {
         matches!(
             self,
-            Self::Rpc | Self::Messages | Self::Move | Self::Drain | Self::Spread | Self::Files | Self::Layers
+            Self::Rpc
+                | Self::Messages
+                | Self::Move
+                | Self::Checkpoint
+                | Self::Drain
+                | Self::Spread
+                | Self::Files
+                | Self::Layers
         ) || Self::FILES.contains(&self)
     }
 
@@ -314,7 +329,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             || name.has_sockets()
             || matches!(
                 name,
-                Name::Move | Name::Drain | Name::Spread | Name::Messages | Name::Layers
+                Name::Move | Name::Checkpoint | Name::Drain | Name::Spread | Name::Messages | Name::Layers
             )
     });
     if options.delay.is_some() && (!can_be_far || options.on.is_some()) {
@@ -377,14 +392,18 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             )?;
             continue;
         }
-        if name == Name::Move {
+        if matches!(name, Name::Move | Name::Checkpoint) {
             let near = LinkProfile {
                 delay: Duration::ZERO,
                 rate: None,
             };
             let own = far.is_none().then(|| Cluster::new(near)).transpose()?;
             if let Some(far) = far.as_ref().or(own.as_ref()) {
-                migration::bench(far, options.runs, options.json)?;
+                if name == Name::Checkpoint {
+                    checkpoint::bench(far, options)?;
+                } else {
+                    migration::bench(far, options.runs, options.json)?;
+                }
             }
             continue;
         }

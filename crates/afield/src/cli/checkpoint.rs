@@ -51,10 +51,10 @@ pub struct Restore {
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct Periodic {
-    /// Take checkpoints, and resume from the last if the node is lost (30s, 10m, 1h)
+    /// Save the job every TIME (10m); resume it if its node is lost
     #[arg(long, value_name = "TIME", value_parser = interval)]
     pub checkpoint_every: Option<Duration>,
-    /// Write these checkpoints to FILE, and keep it when the job ends
+    /// Save it to FILE, which stays when the job ends
     #[arg(long, value_name = "FILE", requires = "checkpoint_every")]
     pub checkpoint_file: Option<PathBuf>,
 }

@@ -46,10 +46,22 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
+/// If `pid` stands for a restored process, redirects the calling command to that process and its agent.
+pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
+    let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
+    *pid = inner;
+    if let Some(runtime) = runtime {
+        options.runtime_dir = Some(runtime.path().to_owned());
+    }
+    Ok(())
+}
+
 /// Writes a checkpoint of a process.
 pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Failure> {
     let (shown, directory) = (choice.pid, absolute(".".into()));
-    let (pid, runtime) = restore::enter(shown, &Settings::load(options)?.runtime()).map_err(failure)?;
+    let outer = Settings::load(options)?.runtime();
+    let (pid, runtime) = restore::enter(shown, &outer).map_err(failure)?;
+    let runtime = runtime.unwrap_or_else(|| afield_proto::agents::of_pid(&outer, pid));
     let name =
         proc::bytes(&format!("{pid}/comm")).map_err(|_| failure(format!("there is no process {shown}")))?;
     let default = format!(

@@ -91,7 +91,7 @@ pub fn main() -> u8 {
 }
 
 fn execute(cli: Cli) -> Result<u8, Failure> {
-    let Cli { common, command } = cli;
+    let Cli { common, mut command } = cli;
     let mut options = Options {
         // These paths are passed to the agent and the embedded node, which have other working directories.
         config: common.config.map(absolute),
@@ -103,8 +103,16 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
     if !matches!(command, Command::Run(_)) {
         sys::process::open_standard_descriptors();
     }
+    if let Command::Move(crate::cli::Move { pid, .. })
+    | Command::Explain(crate::cli::Explain { pid: Some(pid), .. })
+    | Command::Freeze { pid, .. }
+    | Command::Thaw { pid } = &mut command
+    {
+        checkpoint::follow(pid, &mut options)?;
+    }
     match command {
         Command::Run(run) => {
+            options.has_checkpoints = run.periodic.checkpoint_every.is_some();
             options.on = run.on;
             options.view = run.view;
             options.verbose = run.verbose;
@@ -202,6 +210,9 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             afield_bench::hold(mebibytes, writes).map_err(Failure::internal)?;
             Ok(0)
         }
+        Command::BenchCompute { mebibytes } => afield_bench::compute(mebibytes)
+            .map(|()| 0)
+            .map_err(Failure::internal),
         Command::BenchRelay { port } => {
             afield_bench::relay_to(port).map_err(Failure::internal)?;
             Ok(0)

@@ -76,8 +76,8 @@ pub fn run(
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
-        rerun: (options.retry > 0).then_some(Policy {
-            automatic: false,
+        rerun: (options.retry > 0 || options.has_checkpoints).then_some(Policy {
+            automatic: options.has_checkpoints,
             retries: options.retry,
         }),
         runtime: settings.runtime(),

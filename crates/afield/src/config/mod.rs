@@ -149,6 +149,8 @@ pub struct Options {
     pub spread: bool,
     pub portable: bool,
     pub retry: u32,
+    /// Whether `--checkpoint-every` is given. Until its first checkpoint, a lost job then starts again.
+    pub has_checkpoints: bool,
     pub view: crate::cli::ViewOptions,
     pub verbose: bool,
     pub idle_seconds_max: Option<u64>,

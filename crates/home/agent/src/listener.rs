@@ -16,7 +16,6 @@ use afield_proto::place::Place;
 use afield_proto::reports::{NodeStatus, Status};
 use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::sockopt;
 
 use crate::migration::{Destination, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::local_start::program_of;
@@ -85,12 +84,11 @@ impl Agent {
     }
 
     fn serve_client(self: &Arc<Self>, socket: UnixStream) -> Result<(), ChannelError> {
-        let peer = sockopt::socket_peercred(&socket)?;
-        if peer.uid != rustix::process::geteuid() {
+        let (pid, uid) = afield_home_sys::process::peer_of(socket.as_fd())?;
+        if uid != rustix::process::geteuid().as_raw() {
             return Ok(());
         }
         socket.set_read_timeout(Some(CLIENT_TIME_MAX))?;
-        let pid = peer.pid.as_raw_nonzero().get() as u32;
         let mut incoming = Incoming::default();
         let greeting: Greeting = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
         channel::send_control(socket.as_fd(), 0, &Greeting::ours(), None)?;

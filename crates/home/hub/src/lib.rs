@@ -35,7 +35,7 @@ use afield_link::packets::AUTHORITY_SILENCE_MAX;
 use afield_link::secure::Identity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 pub use agent::{Agent, Session};
 use cached_locks::CachedLocks;
@@ -295,8 +295,8 @@ impl Service {
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(errno) => return Err(errno.into()),
             };
-            let peer = sockopt::socket_peercred(&socket)?;
-            if peer.uid != rustix::process::geteuid() || self.clients.len() >= CLIENTS_MAX {
+            let (pid, uid) = afield_home_sys::process::peer_of(socket.as_fd())?;
+            if uid != rustix::process::geteuid().as_raw() || self.clients.len() >= CLIENTS_MAX {
                 continue;
             }
             let (mailbox, role) = match listener.and_then(|number| self.mail.listener(number)) {
@@ -305,7 +305,6 @@ impl Service {
             };
             let number = self.next_number;
             self.next_number += 1;
-            let pid = peer.pid.as_raw_nonzero().get() as u32;
             let data = epoll::EventData::new_u64(number);
             // Edge-triggered, so that a client that does not read costs nothing.
             let flags = epoll::EventFlags::IN

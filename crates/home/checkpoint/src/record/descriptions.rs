@@ -34,7 +34,7 @@ pub(super) struct OpenFile {
     holder: (u32, u32),
     file_type: FileType,
     /// The target of the link in `/proc/PID/fd`.
-    link: Vec<u8>,
+    pub link: Vec<u8>,
     /// The text in `/proc/PID/fdinfo`.
     info: String,
 }

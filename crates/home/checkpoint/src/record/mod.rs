@@ -76,6 +76,14 @@ impl Recorder {
                     let count = locks.len();
                     locks.extend(unassigned.extract_if(.., fits).map(|(_, lock)| (number, lock)));
                     match object {
+                        // The restored process opens these itself, under its new pid.
+                        _ if open.link.starts_with(format!("/proc/{pid}/").as_bytes()) => {
+                            Target::Portable(Inherited::Path {
+                                path: open.link,
+                                flags,
+                                offset,
+                            })
+                        }
                         Inherited::Handle { .. } => Target::Description(self.add_description(open)),
                         // Only a descriptor at home can take the lock again.
                         _ if locks.len() > count => {

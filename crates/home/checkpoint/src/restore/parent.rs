@@ -133,8 +133,9 @@ fn is_being_restored(pid: u32) -> bool {
 
 /// Prepares a command to act on process `pid`, which may be a restoring command or a process in the namespaces
 /// of one. In the latter case the command continues in a child inside those namespaces, with `/` as its working
-/// directory. Returns the pid and the agent's directory to use. The caller must be single-threaded.
-pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, RuntimeDir), Error> {
+/// directory. Returns the pid to use, and in that case the directory of the agent there.
+/// The caller must be single-threaded.
+pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {
     let deadline = Instant::now() + RESTORE_TIME_MAX;
     loop {
         match represented(pid) {
@@ -149,11 +150,11 @@ pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, RuntimeDir), Er
     let is_init = |pid: &u32| tree::status_numbers(*pid, "NSpid:").last() == Some(&1);
     let inner = match tree::status_numbers(pid, "NSpid:")[..] {
         [_, .., inner] if ancestors.find(is_init).and_then(represented).is_some() => inner,
-        _ => return Ok((pid, afield_proto::agents::of_pid(runtime, pid))),
+        _ => return Ok((pid, None)),
     };
     namespaces::join(pid).context(format_args!("entering the namespaces of process {pid}"))?;
     match fork()? {
         Some(child) => die(process::reap(child).unwrap_or(i32::from(EXIT_OWN_FAILURE) << 8)),
-        None => Ok((inner, namespaces::runtime(runtime)?)),
+        None => Ok((inner, Some(namespaces::runtime(runtime)?))),
     }
 }

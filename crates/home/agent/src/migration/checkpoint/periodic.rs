@@ -78,13 +78,20 @@ impl Scheduled {
             exit: false,
         };
         let mut series = Series::new(agent, request, 0, Some(self));
-        let (mut delay, mut failures, mut is_first) = (FIRST_DELAY, 0, !self.log.schedule.is_resumed);
+        let (mut delay, mut failures, mut may_warn) = (FIRST_DELAY, 0, !self.log.schedule.is_resumed);
         while !process::ends_within(pidfd, delay.min(interval)) && !lock(&self.last).is_final {
             let guest = agent
                 .find_guest(pid)
                 .filter(|(deputy, _)| lock(&deputy.status).started);
             if guest.is_none() && proc::link(&format!("{pid}/exe")).ok() == proc::link("self/exe").ok() {
                 // The job is queued or starting.
+                continue;
+            }
+            if guest
+                .as_ref()
+                .is_some_and(|(deputy, _)| crate::migration::swap::file_of(deputy).is_some())
+            {
+                // The job is frozen to disk, and does no work that could be lost.
                 continue;
             }
             let notify = |text: String| {
@@ -104,19 +111,17 @@ impl Scheduled {
                         journal.rule_out(afield_rerun::Severity::Final, "it has a checkpoint");
                     }
                     // Standard input stays the same pipe when the job resumes.
+                    let is_new = may_warn;
                     for loss in saved
                         .losses
                         .iter()
-                        .filter(|loss| is_first && !loss.contains("standard input"))
+                        .filter(|loss| is_new && !loss.contains("standard input"))
                     {
+                        may_warn = false;
                         notify(format!("if the job resumes from a checkpoint: {loss}"));
                     }
                     // However short the interval, the job runs undisturbed for half of it.
-                    (delay, failures, is_first) = (
-                        interval.saturating_sub(begun.elapsed()).max(interval / 2),
-                        0,
-                        false,
-                    );
+                    (delay, failures) = (interval.saturating_sub(begun.elapsed()).max(interval / 2), 0);
                 }
                 Err(refusal) => {
                     tracing::debug!(pid, "no checkpoint taken: {refusal}");
