@@ -34,7 +34,12 @@ pub fn encode(text: &str, original: &[u8]) -> Vec<u8> {
     let converted = from_utf16(original);
     let original = converted.as_deref().unwrap_or(original);
     let body = original.strip_prefix(BYTE_ORDER_MARK).unwrap_or(original);
-    let known: HashMap<String, &[u8]> = lines(body).map(|line| (decode_line(line), line)).collect();
+    // The last line gains a line end when another is appended.
+    let mut terminated = body.to_vec();
+    if !body.ends_with(b"\n") {
+        terminated.push(b'\n');
+    }
+    let known: HashMap<String, &[u8]> = lines(&terminated).map(|line| (decode_line(line), line)).collect();
     let has_crlf = lines(body).next().is_some_and(|line| line.ends_with(b"\r\n"));
     let mut bytes = original[..original.len() - body.len()].to_vec();
     for line in text.split_inclusive('\n') {
