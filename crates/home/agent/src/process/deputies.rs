@@ -93,6 +93,8 @@ pub struct EntryStatus {
     pub dumps: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
+    /// The node has yet to report the `execve` of the job's first program, which is logged as its start.
+    pub awaits_first_exec: bool,
     /// Why the deputy is leaving its session, if the guest has exited or migrated home.
     pub departure: Option<crate::stats::events::Departure>,
     /// The deputy was created for a fork that was cancelled.

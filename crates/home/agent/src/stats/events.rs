@@ -47,9 +47,10 @@ pub(crate) fn registered(session: &Session, deputy: &DeputyEntry) {
         log(session, Kind::Start, deputy, &format!("forked by {parent}"));
         return notify(deputy, GuestEvent::Forked(parent));
     }
-    let status = lock(&deputy.status);
+    let mut status = lock(&deputy.status);
     // A process that is already running arrives by a move, which is logged as such.
     if !status.started {
+        status.awaits_first_exec = true;
         let command = status.command.clone();
         drop(status);
         log(session, Kind::Start, deputy, &command);
@@ -66,9 +67,8 @@ pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
 
 /// Reports that a guest has executed the command that its deputy's entry now holds.
 pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
-    let status = lock(&deputy.status);
-    // A job's first program is part of its start event.
-    if status.started {
+    let mut status = lock(&deputy.status);
+    if !std::mem::take(&mut status.awaits_first_exec) {
         let command = status.command.clone();
         drop(status);
         log(session, Kind::Exec, deputy, &command);

@@ -180,6 +180,7 @@ impl Source for Stored<'_> {
         if let Some(why) = target.register(deputy).map_err(|error| error.to_string())? {
             return Err(target.gone(&why));
         }
+        crate::stats::events::restored(target, deputy);
         target.deputies.remove_arriving(pid);
         // If this fails, the deputy has died, and the session kills its guest.
         let _ = deputy.send_first_message(handoff);
