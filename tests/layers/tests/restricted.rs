@@ -111,6 +111,7 @@ fn a_node_cannot_widen_the_grant_of_later_jobs() {
         PATH=$PWD/bin:$PATH fails 'No such file' afield run --on node cat bin/id
         fails 'No such file' afield run --on node cat $TMPDIR/other; rm $TMPDIR/other
         fails Read-only afield run --on node touch .git/hooks/pre-commit
+        fails Read-only afield run --on node --audit log rm log
         fails busy afield run --on node mv .git old
         grant "write = ['/']"
         fails Read-only afield run --on node touch $XDG_CONFIG_HOME/afield/config.toml

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use afield_view::{Access, Restriction, Rules, View};
 
-use crate::paths::{SYSTEM, resolve};
+use crate::paths::{SYSTEM, protection, resolve};
 
 /// The entries of `/dev` that a restricted node may see. It cannot open the terminals in `pts`.
 const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";
@@ -148,6 +148,8 @@ impl Grant {
         }
         if !view.rules.contains(&self.protected) {
             view.rules.push(self.protected.clone());
+            view.rules
+                .extend(view.audit.clone().map(|audit| protection(&[audit], &[])));
         }
         let mut restriction = Restriction {
             node: self.node.clone(),
