@@ -3,6 +3,7 @@
 mod access;
 mod audit;
 mod leaks;
+mod moves;
 mod private_tmp;
 mod restricted;
 mod storage;

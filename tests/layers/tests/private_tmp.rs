@@ -76,3 +76,14 @@ fn data_stays_on_the_node_and_follows_the_job() {
         "made\n0\n7 400 1 2 unlinked\ncopied\n0\n0\n1\n",
     );
 }
+
+#[test]
+fn the_node_frees_deleted_files() {
+    let script = r#"
+        mkfifo ready go
+        run --private-tmp sh -c 'seq 99999 > /tmp/f; : > ready; : < go; rm /tmp/f; : < ready' &
+        : < ready; kept=$(find /proc/[0-9]*/fd -lname "$TMPDIR/#*" 2> /dev/null || :); tail -1 ${kept:?}; : > go
+        while [[ $(readlink $kept) = $TMPDIR/* ]]; do sleep 0.05; done
+        : > ready; wait $!"#;
+    check("private_tmp", Place::Tcp, script, "99999\n");
+}

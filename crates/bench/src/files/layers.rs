@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io::{self, Write as _};
+use std::process::Command;
 use std::time::Instant;
 
 use serde::Serialize;
 
-use super::{Files, run};
+use super::Files;
 use crate::figure::median;
 use crate::{Bench, Failure, repeat};
 
@@ -102,5 +103,18 @@ impl Files<'_> {
             run(afield(&["changes", "--discard", "--scratch-dir", "scratch"])?)?;
         }
         Ok(elapsed.as_secs_f64() * 1e3)
+    }
+}
+
+/// Runs a command, and shows its messages only if it fails.
+fn run(mut command: Command) -> Result<(), Failure> {
+    let output = command.output().map_err(Failure::workload_command)?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(Failure::workload_command(format!(
+            "{command:?} ended with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim_end()
+        ))),
     }
 }

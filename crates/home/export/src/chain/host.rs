@@ -19,7 +19,7 @@ use crate::files::{proc_path, sys};
 /// Flags added to every open.
 const OPEN_ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
 
-/// What the kernel appends to the path of an unlinked file.
+/// The suffix that the kernel appends to the path of an unlinked file.
 const DELETED: &[u8] = b" (deleted)";
 
 impl Object for OwnedFd {}

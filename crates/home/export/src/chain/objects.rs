@@ -119,7 +119,7 @@ pub struct Listed {
 /// It is called for change notifications with a global lock held, and must not block.
 pub type NameMap = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
-/// What a request is about to do with a file.
+/// The use that a request is about to make of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// Read its metadata or, for a directory, look up a name.
@@ -130,7 +130,7 @@ pub enum Intent {
     Change,
 }
 
-/// What a request is about to do with a directory entry.
+/// The use that a request is about to make of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryIntent {
     /// Look it up.

@@ -45,11 +45,11 @@ struct Retained {
     /// Whether writes carry their data to home, because a spill has begun. Held while data is sent, so that
     /// older data never follows newer. The thread that delivers replies does not take it.
     is_mirrored: Mutex<bool>,
-    /// Lookups that the kernel has forgotten. Home is not told, so that the inode keeps its ID.
+    /// Lookups that the kernel has forgotten. Home is not notified, so that the inode keeps its ID.
     lookups: AtomicU64,
 }
 
-/// What to do when home has executed a request.
+/// The action to take when home has executed a request.
 #[derive(Debug)]
 enum Awaited {
     Create,
