@@ -301,6 +301,10 @@ impl Reporter {
                 lines.push(format!("the timeline holds only the first {RUNS_MAX} programs"));
             }
         }
+        // The terminal has echoed Ctrl-C without a newline.
+        if status == libc::SIGINT && !lines.is_empty() && io::stderr().is_terminal() {
+            let _ = io::stderr().write_all(b"\n");
+        }
         for line in lines {
             let line = format!("afield: {}\n", line.replace(char::is_control, "?"));
             let _ = io::stderr().write_all(line.as_bytes());

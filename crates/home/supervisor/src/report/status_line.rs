@@ -147,20 +147,23 @@ impl Row {
         tcgetwinsize(stderr()).map(key) != Ok(key(self.reduced))
     }
 
-    fn draw(&mut self, text: &str) {
-        let mut width = 0;
-        let fits = |character: &char| {
-            // Assume the worst for characters that may be wide, so that the line never wraps.
-            width += if character.is_ascii() { 1 } else { 2 };
-            width < usize::from(self.full.ws_col)
+    /// Draws as many of the fields in `text` as fit.
+    fn draw(&mut self, mut text: &str) {
+        // Assume the worst for characters that may be wide, so that the line never wraps.
+        let width = |text: &str| {
+            text.chars()
+                .map(|one| 2 - usize::from(one.is_ascii()))
+                .sum::<usize>()
         };
-        let text: String = text.chars().take_while(fits).collect();
+        while width(text) >= usize::from(self.full.ws_col) {
+            text = text.rsplit_once(" | ").map_or("", |(fields, _)| fields);
+        }
         if text != self.shown {
             emit(&format!(
                 "\x1b7\x1b[{}H\x1b[0;7m{text}\x1b[m\x1b[K\x1b8",
                 self.full.ws_row
             ));
-            self.shown = text;
+            text.clone_into(&mut self.shown);
         }
     }
 }

@@ -7,20 +7,21 @@ use afield_proto::text::{bytes, span};
 
 use super::ledger::Ledger;
 
-/// Maximum number of nodes that the status line names. More are shown as one total.
-const NAMED_NODES_MAX: usize = 3;
+/// Maximum width of the status line's list of machines. Beyond it, the nodes are shown as one total.
+const MACHINES_WIDTH_MAX: usize = 44;
 
 /// Returns the status line, with the most important parts first because it is cut to the terminal's width.
 pub fn status(ledger: &Ledger, now: Duration) -> String {
     let count = |machine| ledger.running_on(machine).count();
     let nodes = ledger.machines.len() - 1;
-    let running = match nodes > NAMED_NODES_MAX {
+    let by_name = list(ledger, 0..=nodes, |machine| count(machine).to_string());
+    let running = match by_name.len() > MACHINES_WIDTH_MAX {
         true => format!(
-            "{} at home, {} on {nodes} nodes",
+            "{} at home, {} on nodes",
             count(0),
             ledger.running.len() - count(0)
         ),
-        false => list(ledger, 0..=nodes, |machine| count(machine).to_string()),
+        false => by_name,
     };
     let transferred = ledger
         .traffic()
@@ -46,7 +47,8 @@ pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
         moves => format!("; {moves} moved while they ran"),
     };
     let seconds = |cpu: Duration| format!("{:.2} s", cpu.as_secs_f64());
-    let shares = match nodes.len() {
+    let nodes = nodes.filter(|machine| !ledger.cpu(*machine).is_zero());
+    let shares = match nodes.clone().count() {
         0 | 1 => String::new(),
         _ => format!(
             " ({})",
@@ -60,11 +62,10 @@ pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
     let mut lines = vec![
         format!("{} programs, of these {counts}{moved}", programs(ledger)),
         format!(
-            "nodes contributed {} of CPU time{shares} in {}",
-            seconds(ledger.node_cpu()),
-            span(now)
+            "nodes contributed {} of CPU time{shares}",
+            seconds(ledger.node_cpu())
         ),
-        traffic,
+        format!("{traffic} in {}", span(now)),
     ];
     lines.extend(ledger.diagnosis().map(|why| format!("little was spread: {why}")));
     lines

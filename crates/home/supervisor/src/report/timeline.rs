@@ -33,7 +33,11 @@ impl Lanes {
     /// Occupies the first free lane for `run`, and returns its number.
     fn assign(&mut self, run: &Run) -> usize {
         let length = run.end - run.ready;
-        let waits = (run.has_children || length > SAMPLED_AFTER) && run.cpu < length / 20;
+        // A program without children may only be starved by an overloaded machine, hence its lower limit.
+        let waits = match run.has_children {
+            true => run.cpu < length / 20,
+            false => length > SAMPLED_AFTER && run.cpu < length / 100,
+        };
         let (lanes, first) = match waits {
             true => (&mut self.waiting, LANES_MAX / 2),
             false => (&mut self.computing, 0),
