@@ -5,7 +5,7 @@ use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Stylize};
 use ratatui::widgets::{Block, BorderType, Padding};
 
-/// What the user's terminal can display.
+/// The display features of the user's terminal.
 #[derive(Debug, Clone, Copy)]
 pub struct Capabilities {
     pub colour: bool,
