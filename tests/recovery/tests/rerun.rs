@@ -313,7 +313,7 @@ fn an_outage_fences_only_what_home_has_given_up() {
         .wait()
         .expect_exit(0);
     assert_eq!(rerun.wait().output(), "new\n");
-    assert!(read(&arena, "notices").contains("no contact for"));
+    until("a notice", || read(&arena, "notices").find("no contact for"));
     arena.set_network_up(true);
     assert_eq!(waiter.wait().output(), "new\n");
     let outcome = holder.wait();

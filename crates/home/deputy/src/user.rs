@@ -51,14 +51,11 @@ impl Deputy {
         }
     }
 
-    /// Prints a message that must reach the user while the job waits. On a terminal it gets its own line,
-    /// whatever modes the program has set.
+    /// Prints a message about an outage to standard error, unless that is the terminal, which has its own.
     pub(crate) fn print_outage(&self, text: &str) {
-        match self.stderr().and_then(|stderr| lock(&self.handles).get(stderr)) {
-            Some(stderr) if stderr.kind != FileKind::Terminal || self.terminal.is_none() => {
-                self.print_to_user(text)
-            }
-            _ => crate::terminal::print(text),
+        let stderr = self.stderr().and_then(|stderr| lock(&self.handles).get(stderr));
+        if stderr.is_some_and(|stderr| stderr.kind != FileKind::Terminal || self.terminal.is_none()) {
+            self.print_to_user(text);
         }
     }
 

@@ -481,7 +481,7 @@ pub enum ToDeputy {
     /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
     /// may be retried.
     SessionEnded(String),
-    /// Print a change in the node's reachability on the job's standard error, or else on its terminal.
+    /// Print a change in the node's reachability on the job's standard error, unless that is its terminal.
     Outage(String),
     /// Close the inherited files that the guest has closed and the deputy has retained for a rerun.
     CloseRetained,

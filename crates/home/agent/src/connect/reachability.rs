@@ -23,6 +23,10 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
+/// Silence after which an outage is also reported on a standard error that is not a terminal. Replacing a
+/// stalled connection takes less, and should leave no trace in the output.
+const LONG_SILENCE: Duration = Duration::from_secs(10);
+
 /// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
 /// node turns out to be unreachable.
 const SIGNALS_MAX: usize = 64;
@@ -31,6 +35,8 @@ const SIGNALS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct Reachability {
     is_lost: AtomicBool,
+    /// Whether the current outage has been reported on the standard error of jobs.
+    is_long: AtomicBool,
     /// The last time data arrived from the node before it became unreachable.
     last_received: Mutex<Option<Instant>>,
     /// Signals sent in the last few seconds, which the node may not have received.
@@ -70,6 +76,9 @@ impl Session {
         };
         let is_lost = is_without_contact(&status);
 
+        if is_lost && status.silent >= LONG_SILENCE && !self.contact.is_long.swap(true, Ordering::Relaxed) {
+            self.notify_jobs(|job| ToDeputy::Outage(self.unreachable_message(status.silent, job)))?;
+        }
         if self.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
             return Ok(());
         }
@@ -80,13 +89,16 @@ impl Session {
                 .map_or(0, |heard| (now - heard).as_secs());
             let text = format!("node {}: in contact again after {away} s", self.name);
             self.journal.record(Kind::Link, 0, text.clone());
-            return self.notify_jobs(|_| text.clone());
+            if self.contact.is_long.swap(false, Ordering::Relaxed) {
+                self.notify_jobs(|_| ToDeputy::Outage(text.clone()))?;
+            }
+            return self.notify_jobs(|_| ToDeputy::TerminalNotice(text.clone()));
         }
         let heard = now.checked_sub(status.silent).unwrap_or(now);
         *lock(&self.contact.last_received) = Some(heard);
         let text = format!("node {}: no contact", self.name);
         self.journal.record(Kind::Link, 0, text);
-        self.notify_jobs(|job| self.unreachable_message(status.silent, job))?;
+        self.notify_jobs(|job| ToDeputy::TerminalNotice(self.unreachable_message(status.silent, job)))?;
         let signals = std::mem::take(&mut *lock(&self.contact.signals));
         for (sent, deputy, signal) in signals {
             if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
@@ -107,18 +119,22 @@ impl Session {
         match self.without_contact() {
             Some(silent) => {
                 let text = self.unreachable_message(silent, deputy.job);
-                self.send_message(deputy, 0, &ToDeputy::Outage(text), None)
+                let message = match self.contact.is_long.load(Ordering::Relaxed) {
+                    true => ToDeputy::Outage(text),
+                    false => ToDeputy::TerminalNotice(text),
+                };
+                self.send_message(deputy, 0, &message, None)
             }
             None => Ok(()),
         }
     }
 
     /// Prints a message for each job that waits for the node. The others start again elsewhere, and say so then.
-    fn notify_jobs(&self, text: impl Fn(u32) -> String) -> Result<(), SessionError> {
+    fn notify_jobs(&self, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
         for deputy in self.all_deputies().iter().filter(|deputy| {
             deputy.pid == deputy.job && !crate::recovery::is_recoverable(self, &deputy.job_record)
         }) {
-            self.send_message(deputy, 0, &ToDeputy::Outage(text(deputy.job)), None)?;
+            self.send_message(deputy, 0, &message(deputy.job), None)?;
         }
         Ok(())
     }
