@@ -259,7 +259,7 @@ fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
     // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.
     format!(
-        "A={}; until $A ps | grep -q '{node}  *running .* [s]leep 1000$'; do dash -c ': >> log; exec sleep 1000' & done; ",
+        "A={}; until $A ps | grep -q '{node}  *running .* [s]leep 1000$'; do dash -c ': >> log; exec sleep 1000;' & done; ",
         afield.display()
     )
 }
