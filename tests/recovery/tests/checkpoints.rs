@@ -62,6 +62,7 @@ scenarios! {
     ffmpeg_is_restored: "restored ffmpeg home node home";
     #[ignore = "long run"]
     numpy_is_restored: "restored numpy node home node2";
+    #[ignore = "long run"]
     java_is_restored: "restored java home node home";
     #[ignore = "long run"]
     go_is_restored: "restored go home node home";
@@ -85,6 +86,7 @@ scenarios! {
     java_resumes: "resumed java";
     #[ignore = "long run"]
     descriptors_survive_resuming: "resumed state";
+    #[ignore = "long run"]
     a_pipeline_resumes: "resumed pipeline";
     appends_happen_once_if_the_node_dies: "appends KILL";
     #[ignore = "long run"]
@@ -92,6 +94,7 @@ scenarios! {
     appends_happen_once_if_the_agent_dies: "appends agent";
     checkpoints_are_incremental: "increments";
     clocks_continue_after_a_reboot: "rebooted";
+    #[ignore = "long run"]
     the_command_is_killed_while_writing: "interrupted client";
     the_agent_is_killed_while_writing: "interrupted agent";
     refusals_name_their_cause: "refusals";

@@ -65,7 +65,7 @@ pub struct ResumeJob {
     /// Descriptor of the job's standard error, or -1
     #[arg(long)]
     pub stderr: i32,
-    /// What was lost
+    /// Description of the loss, for the user
     #[arg(long)]
     pub reason: String,
 }

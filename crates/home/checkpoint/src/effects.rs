@@ -1,4 +1,4 @@
-//! What a job with periodic checkpoints has done since its last one, as far as resuming it must know.
+//! Records a job's appends and reads since its last periodic checkpoint, which matter when it resumes.
 //!
 //! The agent keeps a *resume file* for each such job, so that the job can resume even if the agent dies. It holds
 //! lines of JSON: the schedule, then the length of each file that the job has opened for appending.
@@ -28,7 +28,7 @@ static LOGS: Mutex<BTreeMap<u32, Weak<EffectLog>>> = Mutex::new(BTreeMap::new())
 /// When a file was opened for appending, in microseconds since the Unix epoch, with its path and length.
 type Append = (u64, Vec<u8>, u64);
 
-/// What a job has done since the checkpoint from which it resumes.
+/// A job's appends and reads since the checkpoint from which it resumes.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The files that the job has opened for appending, each with its earlier length.

@@ -82,7 +82,7 @@ pub(crate) struct Zombie {
     pub status: i32,
 }
 
-/// What a descriptor refers to. Indices refer to the tables in [`State`].
+/// The object behind a saved descriptor. Indices refer to the tables in [`State`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
     /// An open file description at home, which several processes may share.

@@ -14,7 +14,7 @@ use crate::{Effects, tree};
 /// Maximum time to wait until the pids of the lost job's other processes are free.
 const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// What a job's first deputy contributes to a restore after it has lost its node.
+/// The open files and other state with which a job's first deputy restores the job after losing its node.
 #[derive(Debug)]
 pub struct Resumption {
     /// The files that the deputy had open.

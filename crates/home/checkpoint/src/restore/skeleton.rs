@@ -30,7 +30,7 @@ use crate::sys;
 /// A skeleton's pid and the descriptors that it would hold as a deputy, or the reason why its setup failed.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
-/// What the processes of a restore inherit from the restoring command.
+/// The open files and settings that restored processes inherit from the restoring command.
 pub(super) struct Skeletons<'a> {
     state: &'a State,
     files: &'a Files<'a>,
