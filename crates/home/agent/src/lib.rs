@@ -327,7 +327,6 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     // Unblock threads that wait for the main thread to start a process.
     drop(received);
     agent.logins.stop();
-    agent.jobs().freezer.thaw_all();
     let deadline = Instant::now() + 2 * event_loop::SHUTDOWN_TIMEOUT;
     agent.pending_sessions.end(deadline);
     let sessions = agent.sessions();
@@ -344,6 +343,8 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     }
     agent.save_access_history();
     agent.views.remove_directories();
+    // Only now, so that no thaw waits for a node.
+    agent.jobs().freezer.thaw_all();
     // Kill the children only now: the final messages to remote nodes may travel over ssh.
     nodes.values_mut().for_each(end_node);
     agent

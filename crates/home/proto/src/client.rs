@@ -187,6 +187,13 @@ pub fn await_turn(
     loop {
         match answer {
             Answer::Turn(QueueStatus::Waits(position)) => waits(&position),
+            Answer::Turn(turn @ QueueStatus::Begin(None)) => {
+                // The agent preempts a job at home with ptrace, which Yama may restrict.
+                if let Ok(agent) = rustix::net::sockopt::socket_peercred(&conversation.socket) {
+                    afield_home_sys::signals::allow_tracer(agent.pid.as_raw_nonzero().get() as u32);
+                }
+                return Ok(turn);
+            }
             Answer::Turn(turn) => return Ok(turn),
             _ => return Err(conversation.invalid_reply()),
         }

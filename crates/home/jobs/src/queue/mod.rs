@@ -32,7 +32,7 @@ const WAITING_MAX: u64 = 16_384;
 /// Total size of the command lines in a listing of the queue, which has to fit into one frame.
 const LISTED_BYTES_MAX: usize = 7 << 20;
 
-/// What one dispatcher shares with other threads.
+/// The state that one dispatcher shares with other threads.
 struct Dispatcher {
     /// An eventfd that wakes the dispatcher.
     event: OwnedFd,
@@ -87,7 +87,7 @@ impl JobQueue {
         Ok(queue)
     }
 
-    /// Queues the job of process `pid`, which is told its position and its turn through `socket`.
+    /// Queues the job of process `pid`, which receives its position and its turn through `socket`.
     pub fn submit(&self, pid: u32, request: QueueRequest, socket: UnixStream) {
         let job = Arc::new(Job::new(pid, request, socket));
         // Running jobs need descriptors too.
