@@ -343,6 +343,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     }
     agent.save_access_history();
     agent.views.remove_directories();
+    afield_layers::remove_private_files();
     // Only now, so that no thaw waits for a node.
     agent.jobs().freezer.thaw_all();
     // Kill the children only now: the final messages to remote nodes may travel over ssh.

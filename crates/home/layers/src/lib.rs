@@ -19,6 +19,8 @@ use afield_export::chain::{Chain, Next, Result, WeakChain};
 use afield_view::{Access, Guard, View};
 use rustix::io::Errno;
 
+pub use private_tmp::remove_private_files;
+
 /// Builds the chain for a session with the view of `guard`. It is empty if the view has no file layers.
 pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
     let mut chain = shared_layers(guard.view())?;

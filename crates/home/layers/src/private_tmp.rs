@@ -9,8 +9,8 @@ use std::ffi::{CString, OsStr};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use afield_export::chain::{
     Attribute, Chain, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, Next, Object, Result,
@@ -19,6 +19,14 @@ use afield_export::chain::{
 use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
+
+/// The private directories that this process has created and not yet removed, each with the path of its store.
+static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
+
+/// Removes the private temporary files of all jobs. Call before exiting, when sessions may not have been dropped.
+pub fn remove_private_files() {
+    remove_stores(|_| true);
+}
 
 pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
     if let Some(settings) = &view.private_tmp {
@@ -86,13 +94,18 @@ impl Redirect {
         fs::mkdir(&settings.store, Mode::RWXU)?;
         fs::mkdir(&root_path, Mode::RWXU)?;
         fs::chmod(&root_path, Mode::from_raw_mode(0o1777))?;
+        let root = host_file(fs::open(
+            &root_path,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?);
+        STORES
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((settings.store.clone(), root.clone()));
         Ok(Self {
             settings: settings.clone(),
-            root: host_file(fs::open(
-                &root_path,
-                OFlags::PATH | OFlags::CLOEXEC,
-                Mode::empty(),
-            )?),
+            root,
             root_path,
         })
     }
@@ -119,10 +132,17 @@ impl Redirect {
 
 impl Drop for Redirect {
     fn drop(&mut self) {
-        let store = &self.settings.store;
-        let removed = std::fs::remove_dir_all(store).or_else(|_| {
-            make_removable(&self.root);
-            std::fs::remove_dir_all(store)
+        remove_stores(|store| store == self.settings.store);
+    }
+}
+
+fn remove_stores(select: impl Fn(&Path) -> bool) {
+    // Holding the lock keeps the process from exiting while another thread is still removing files.
+    let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
+    for (store, root) in stores.extract_if(.., |(store, _)| select(store)) {
+        let removed = std::fs::remove_dir_all(&store).or_else(|_| {
+            make_removable(&root);
+            std::fs::remove_dir_all(&store)
         });
         if let Err(error) = removed {
             tracing::warn!("cannot remove {}: {error}", store.display());
