@@ -34,7 +34,7 @@ const EXIT_TIME: Duration = Duration::from_millis(50);
 /// Time for which a node must outlive a program that was killed there before the death counts as its own.
 const KILL_TIME: Duration = Duration::from_secs(1);
 
-/// What the agent keeps for recovering one job.
+/// The agent's state for running one job again after the loss of its node.
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
@@ -62,7 +62,7 @@ impl JobRecovery {
     }
 }
 
-/// What a session keeps for recovering its jobs.
+/// A session's state for undoing and fencing the changes of lost guests.
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,

@@ -30,7 +30,7 @@ pub fn file_id(file: BorrowedFd<'_>) -> Option<FileId> {
         .map(|status| (status.st_dev, status.st_ino))
 }
 
-/// What a program uses an inherited descriptor for.
+/// The purpose for which a program uses an inherited descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Reading from a pipe.

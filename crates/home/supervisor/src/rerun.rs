@@ -22,7 +22,7 @@ pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What a lost program asks of its supervisor. The value is XORed with the fallback token to mark the `execve`.
+/// A lost program's query to its supervisor. The value is XORed with the fallback token to mark the `execve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Which machine is best? It may be home.

@@ -47,7 +47,7 @@ fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
             break;
         }
         assert!(round < rounds(20, 400), "only {hits} programs were lost");
-        arena.prepare("rm done");
+        std::fs::remove_file(arena.work().join("done")).unwrap();
         arena.run(&arena.afield(&["nodes"]));
         let prefix = format!("AFIELD_GO={} $A run --spread", random.choose(sent).unwrap());
         let job = arena.start(&script(&arena, &command(&prefix)));

@@ -18,7 +18,7 @@ use super::effects::is_job_server;
 use super::{journal, journal_fd};
 use crate::Deputy;
 
-/// What a program inherited from the process that is now its deputy.
+/// The state that a program inherited from the process that is now its deputy.
 pub(crate) struct InitialState {
     /// The description of the process that the node received.
     pub(crate) spawn: Spawn,

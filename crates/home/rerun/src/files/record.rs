@@ -26,7 +26,7 @@ pub struct Recorder {
     owned: Mutex<Owned>,
 }
 
-/// What a program may change without further entries in the undo log.
+/// The files that a program may change without further entries in the undo log.
 #[derive(Debug, Default)]
 struct Owned {
     /// The directory entries that it has created.
@@ -62,7 +62,7 @@ impl Recorder {
         );
     }
 
-    /// Rules out a rerun if a change could not be recorded. The change itself goes ahead.
+    /// Rules out a rerun if a change could not be recorded. The change is made regardless.
     fn check<T, E: Into<io::Error>>(&self, result: std::result::Result<T, E>) -> Option<T> {
         let reason = |error: E| format!("its changes to files cannot be undone: {}", error.into());
         result

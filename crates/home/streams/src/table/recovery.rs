@@ -1,4 +1,4 @@
-//! What the stream table does for programs that may have to run again ([`afield_rerun`]).
+//! Records and discards stream data for programs that may have to run again ([`afield_rerun`]).
 
 use std::os::fd::AsFd;
 
