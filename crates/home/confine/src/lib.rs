@@ -5,5 +5,6 @@ pub mod grant;
 pub mod kernel;
 pub mod paths;
 pub mod processes;
+pub mod program;
 pub mod requests;
 pub mod targets;

@@ -15,7 +15,7 @@ const HEADER_BYTES: u64 = 18;
 const PLAIN_BLOCK_BYTES: u64 = 4096;
 const STORED_BLOCK_BYTES: u64 = PLAIN_BLOCK_BYTES + OVERHEAD_BYTES as u64;
 
-/// Largest plaintext size, chosen so that ciphertext offsets fit in an `off_t`.
+/// Maximum plaintext size, chosen so that ciphertext offsets fit in an `off_t`.
 const SIZE_MAX: u64 = 1 << 62;
 
 type FileId = [u8; 16];

@@ -16,7 +16,7 @@ use crate::journal::{Entry, FileCopy, Initial, Journal, Snapshot, split, time};
 use crate::store::in_tree;
 use crate::{At, Error, Store};
 
-/// What jobs did to a path.
+/// The effect that jobs had on a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Added,
@@ -35,7 +35,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What happened to a path at home after a job had changed it in the layer.
+/// A change at home to a path that a job had already changed in the layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error("created at home")]
@@ -166,7 +166,7 @@ impl Store {
 impl Surveyor<'_> {
     fn descend(&self, parent: &Pair, path: &Path) -> io::Result<Pair> {
         let child = |item: &Option<Item>| item.as_ref().map_or(Ok(None), |item| item.child(split(path).1));
-        // What a user installed into a directory of root's belongs to root, as after `sudo make install`.
+        // A file that a user installed in root's directory belongs to root, as after `sudo make install`.
         let new_owner = match (&parent.home, self.other_user) {
             (Some(Item { stat, .. }), Some(user)) => {
                 (stat.stx_uid != user && stat.stx_mode & 0o002 == 0).then_some((stat.stx_uid, stat.stx_gid))

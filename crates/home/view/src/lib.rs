@@ -117,6 +117,11 @@ impl View {
         !self.no_network && self.restrictions.iter().all(|restriction| restriction.network)
     }
 
+    /// Returns whether the job may see files that do not exist at home, because of a scratch or encryption layer.
+    pub fn has_own_files(&self) -> bool {
+        self.scratch.is_some() || !self.encrypt.is_empty()
+    }
+
     /// Returns whether any path may be hidden or read-only.
     pub fn limits_paths(&self) -> bool {
         self.rule_sets().next().is_some()

@@ -390,6 +390,15 @@ impl Session {
             let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
             return Ok(());
         }
+        if request.view.has_own_files() {
+            let spawn = &mut request.spawn;
+            spawn.program = afield_confine::program::find(
+                &self.files,
+                &spawn.program,
+                &spawn.environment,
+                &spawn.directory,
+            );
+        }
         match self.prefetch_for_spawn(&request.spawn) {
             Ok(program) => lock(&entry.status).program = program,
             // The job learns the reason like any other, during or after its registration.

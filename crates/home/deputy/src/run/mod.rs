@@ -197,6 +197,8 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
     let name = command.first().cloned().unwrap_or_default();
     let program = match &job.program {
         Some(path) => path.clone().into_vec(),
+        // The agent searches through the layers.
+        None if job.view.has_own_files() => name.clone(),
         None => program::find(&name, snapshot.variable(b"PATH"))?,
     };
     let attempt = Attempt {
@@ -217,6 +219,10 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
             errno: libc::ENOEXEC, ..
         }) if !program::is_elf(&program) => {
             let mut arguments = vec![b"/bin/sh".to_vec(), program];
+            if job.view.has_own_files() {
+                // The script's path is not known here, so the shell repeats the search.
+                arguments.splice(1..1, [b"-c".to_vec(), br#"exec "$0" "$@""#.to_vec()]);
+            }
             arguments.extend_from_slice(&command[1..]);
             attempt.make(&mut snapshot, b"/bin/sh".to_vec(), arguments)
         }
