@@ -1,7 +1,7 @@
 //! `afield changes`, which lists, applies or drops what jobs have stored in a scratch layer.
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
 use afield_scratch::{Change, Error, Store, printable};
@@ -19,12 +19,16 @@ const PATHS_MAX: usize = 20;
 pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     let directory = storage::store(choice.scratch_dir.as_deref(), settings);
     let failure = |error| explain(error, &directory);
-    let paths: Vec<PathBuf> = choice.paths.iter().map(|path| canonical(path)).collect();
-    if choice.discard && paths.is_empty() {
+    if choice.discard && choice.paths.is_empty() {
         Store::discard_all(&directory).map_err(failure)?;
         return Ok(report("discarded all changes"));
     }
     let store = Store::open(&directory, choice.keep || choice.discard).map_err(failure)?;
+    let paths: Vec<PathBuf> = choice
+        .paths
+        .iter()
+        .map(|path| canonical(path, store.as_ref()))
+        .collect();
     let (verb, count) = match store {
         Some(store) if choice.keep => ("kept", store.keep(&paths, choice.force)),
         Some(store) if choice.discard => ("discarded", store.discard(&paths)),
@@ -45,13 +49,21 @@ fn report(text: &str) -> u8 {
     0
 }
 
-/// Resolves the symbolic links above `path`. Its last component may itself be a link that a job changed.
-fn canonical(path: &Path) -> PathBuf {
-    let path = absolute(path.to_owned());
-    match path.parent().zip(path.file_name()) {
-        Some((parent, name)) => resolve(parent).path.join(name),
-        None => resolve(&path).path,
+/// Resolves home's symbolic links in `path`, except those that a job has removed or replaced.
+fn canonical(path: &Path, store: Option<&Store>) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    let is_replaced = |path: &Path| store.is_some_and(|store| store.journal().is_hidden(path));
+    for component in absolute(path.to_owned()).components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        resolved.push(component);
+        if !resolved.ancestors().any(is_replaced) {
+            resolved = resolve(&resolved).path;
+        }
     }
+    resolved
 }
 
 fn list(store: &Store, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failure> {

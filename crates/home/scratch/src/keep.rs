@@ -140,7 +140,8 @@ impl Keeper<'_> {
         for (change, source) in sources() {
             if !self.placed.contains_key(&source.stat.stx_ino)
                 && let Some((path, home)) = self.reusable(change, source).at(&change.path)?
-                && !postponed.contains(&*path)
+                // Other hard links must get the change, even if the old name stays for now.
+                && (home.links > 1 || !postponed.contains(&*path))
             {
                 self.placed.insert(source.stat.stx_ino, (path.clone(), home.id));
                 updates.push((path, home, source));
