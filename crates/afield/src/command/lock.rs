@@ -106,10 +106,9 @@ pub fn lock(choice: Lock, options: &Options) -> Result<u8, Failure> {
     std::thread::spawn(move || {
         let why = lock.wait_until_lost();
         lost.store(true, Ordering::Relaxed);
-        let _ = writeln!(
-            io::stderr(),
-            "afield: lock {name} is lost, terminating its command: {why}"
-        );
+        // One write, so that a notice about the link cannot land inside the line.
+        let line = format!("afield: lock {name} is lost, terminating its command: {why}\n");
+        let _ = io::stderr().write_all(line.as_bytes());
         let _ = kill_process(pid, Signal::TERM);
         std::thread::sleep(END_TIME_MAX);
         let _ = kill_process(pid, Signal::KILL);
