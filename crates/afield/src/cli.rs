@@ -571,7 +571,7 @@ mod tests {
             arguments.push("-h");
             let text = parse(&arguments).unwrap_err().to_string();
             // The top-level help needs a line for each command.
-            let most = if page.is_empty() { 34 } else { 24 };
+            let most = if page.is_empty() { 39 } else { 24 };
             assert!(text.lines().count() <= most, "{text}");
             assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         }
@@ -586,29 +586,34 @@ Run an unmodified program's computing on another machine
 Usage: afield [OPTIONS] <COMMAND>
 
 Commands:
-  run       Run a command with its computing on a node
-  ps        List processes on nodes
-  move      Move a running process to a node, or home
-  explain   Show why a process waits for home, or a program goes to a node
-  lock      Run a command while it holds a lock
-  locks     List locks, their holders and waiters
-  mail      Send and receive messages
-  name      Register and find services
-  log       Show the event log in causal order
-  top       Watch nodes and the processes on them
-  nodes     List nodes with their load
-  queue     List or change queued jobs
-  node      Add or remove a node, or lend this machine's CPUs
-  agent     The home daemon (started on demand)
-  key       Show this machine's key
-  trust     List or change which nodes and homes are trusted
-  doctor    Check what afield needs of this machine
-  syscalls  List system calls and where each is executed
-  bench     Benchmark afield's overhead
-  config    Show the configuration
-  setup     Install shell completions, manual pages, and a systemd unit for a node
-  version   Show the version
-  help      Print this message or the help of the given subcommand(s)
+  run         Run a command with its computing on a node
+  ps          List processes on nodes
+  move        Move a running process to a node, or home
+  checkpoint  Save a running process to a file
+  restore     Continue a saved process
+  freeze      Pause a process and its descendants, without its parent seeing a stop
+  thaw        Continue a frozen process and its descendants
+  explain     Show why a process waits for home, or a program goes to a node
+  changes     List, keep or discard the file changes of `run --scratch`
+  lock        Run a command while it holds a lock
+  locks       List locks, their holders and waiters
+  mail        Send and receive messages
+  name        Register and find services
+  log         Show the event log in causal order
+  top         Watch nodes and the processes on them
+  nodes       List nodes with their load
+  queue       List or change queued jobs
+  node        Add or remove a node, or lend this machine's CPUs
+  agent       The home daemon (started on demand)
+  key         Show this machine's key
+  trust       List or change which nodes and homes are trusted
+  doctor      Check what afield needs of this machine
+  syscalls    List system calls and where each is executed
+  bench       Benchmark afield's overhead
+  config      Show the configuration
+  setup       Install shell completions, manual pages, and a systemd unit for a node
+  version     Show the version
+  help        Print this message or the help of the given subcommand(s)
 
 Options:
       --config <FILE>      Configuration file

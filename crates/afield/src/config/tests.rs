@@ -173,10 +173,12 @@ fn every_value_is_documented() {
             table = format!("{}.", name.trim_end_matches(']'));
         } else if let Some((key, _)) = line.split_once(" = ") {
             let variable = format!("{table}{key}").replace('.', "_").to_uppercase();
-            assert!(
-                page.contains(&format!("| `{table}{key}` | `AFIELD_{variable}` |")),
-                "{table}{key}"
-            );
+            let row = match table.as_str() {
+                // These keys have no environment variables.
+                "layers." => format!("`layers.{key}`"),
+                _ => format!("| `{table}{key}` | `AFIELD_{variable}` |"),
+            };
+            assert!(page.contains(&row), "{table}{key}");
         }
     }
 }
