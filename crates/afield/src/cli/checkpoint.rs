@@ -52,10 +52,15 @@ pub struct Restore {
 #[derive(Debug, Clone, Default, Args)]
 pub struct Periodic {
     /// Save the job every TIME (10m); resume it if its node is lost
-    #[arg(long, value_name = "TIME", value_parser = interval)]
+    #[arg(long, value_name = "TIME", value_parser = interval, hide_short_help = true)]
     pub checkpoint_every: Option<Duration>,
     /// Save it to FILE, which stays when the job ends
-    #[arg(long, value_name = "FILE", requires = "checkpoint_every")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "checkpoint_every",
+        hide_short_help = true
+    )]
     pub checkpoint_file: Option<PathBuf>,
 }
 

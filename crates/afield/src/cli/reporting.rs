@@ -16,10 +16,10 @@ pub struct ReportOptions {
     #[arg(short, long)]
     quiet: bool,
     /// With --spread: print the summary even without a terminal
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     summary: bool,
     /// With --spread: write a Chrome trace, for Perfetto
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
     timeline: Option<PathBuf>,
 }
 
