@@ -76,7 +76,7 @@ impl Home for Server<'_> {
             status.no_root
         };
         self.session.files.layers_for(pid).executed(&arguments);
-        crate::stats::events::executed(&self.session, &deputy);
+        crate::stats::events::executed(self.session, &deputy);
         let executed = ToDeputy::Exec {
             name,
             arguments,

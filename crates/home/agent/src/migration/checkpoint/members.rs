@@ -30,7 +30,7 @@ const EXIT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Where a process runs.
 pub(super) enum Location<'a> {
-    Home(Native),
+    Home(Box<Native>),
     Node(Box<Guests<'a>>, &'a Arc<Session>),
 }
 
@@ -89,7 +89,7 @@ impl<'a> Members<'a> {
             Some((deputy, session)) => {
                 Location::Node(Box::new(Guests::new(session, None, &deputy)?), check(session)?)
             }
-            None => Location::Home(Native::new(self.agent, pid)?),
+            None => Location::Home(Box::new(Native::new(self.agent, pid)?)),
         };
         Ok(vacant.insert(Member {
             location,
