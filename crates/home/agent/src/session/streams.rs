@@ -47,12 +47,12 @@ pub(crate) struct LinkPiggyback {
 
 impl Piggyback for LinkPiggyback {
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames) {
-        // Stream data may refer to a change, so changes are collected after it and sent before it.
-        self.streams.write_updates(&mut news.streams);
-        self.facts.piggyback(&mut news.changes);
-        if let Some(files) = &self.files {
-            files.piggyback(about, news);
-        }
+        self.streams.piggyback(news, |news| {
+            self.facts.piggyback(&mut news.changes);
+            if let Some(files) = &self.files {
+                files.piggyback(about, news);
+            }
+        });
     }
 }
 

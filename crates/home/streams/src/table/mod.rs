@@ -60,6 +60,7 @@ use std::sync::{Arc, Mutex, Weak};
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::thread::lock;
 use afield_link::fd_channel::FdChannel;
+use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams;
 use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use tracing::{debug, warn};
@@ -704,7 +705,7 @@ impl Streams {
     }
 
     /// Appends pending stream updates for the node to `payload`.
-    pub fn write_updates(&self, payload: &mut Vec<u8>) {
+    fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
         }
@@ -815,6 +816,13 @@ impl Streams {
                 return;
             }
         }
+    }
+
+    /// Collects the updates that precede the next frame on the link. Stream data may refer to a change of a
+    /// file, so `add_changes` runs after the data is read, although its result is sent first.
+    pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
+        self.write_updates(&mut news.streams);
+        add_changes(news);
     }
 }
 

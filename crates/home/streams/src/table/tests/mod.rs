@@ -544,29 +544,17 @@ fn urgent_data_disables_updates() {
 }
 
 /// Simulates a process that changes files and then writes to a guest while the agent is collecting changes.
-#[derive(Debug)]
-struct Changer(TcpStream, TcpStream);
-
-impl Piggyback for Changer {
-    fn piggyback(&self, _about: Option<u64>, _news: &mut Going) {
-        (&self.0).write_all(b"changed").unwrap();
-        while self.1.peek(&mut [0; 7]).unwrap() < 7 {}
-    }
-}
-
 #[test]
 fn update_precedes_change_notification() {
     let (guest, peer) = pair();
     let streams = Arc::new(Streams::new(None).unwrap());
     begin(&streams, &guest);
     stream_updates(&streams);
-    let teller = LinkPiggyback {
-        facts: Arc::default(),
-        files: Some(Arc::new(Changer(peer, guest))),
-        streams: Arc::clone(&streams),
-    };
-    let mut news = Going::default();
-    teller.piggyback(None, &mut news);
+    let mut news = PiggybackFrames::default();
+    streams.piggyback(&mut news, |_| {
+        (&peer).write_all(b"changed").unwrap();
+        while guest.peek(&mut [0; 7]).unwrap() < 7 {}
+    });
     assert!(news.streams.is_empty());
     let payload = stream_updates(&streams);
     assert_eq!(only(&payload).data, b"changed");
