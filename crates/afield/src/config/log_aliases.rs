@@ -25,7 +25,7 @@ const ALIASES: &[(&str, &[&str])] = &[
         "afield_home::agent::requests",
         &["afield_agent::session::requests"],
     ),
-    ("afield_mount", &["afield_store"]),
+    ("afield_mount", &["afield_store", "afield_fuse"]),
     ("afield_node", &["afield_daemon"]),
 ];
 

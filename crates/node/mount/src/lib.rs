@@ -21,5 +21,6 @@
 
 pub mod facts;
 pub mod fs;
-pub mod leases;
 pub mod session;
+
+pub use afield_fuse::leases;

@@ -31,7 +31,6 @@
 //! may read `stat`, `maps`, `exe` or `fd/N` of a process that may be in `execve` (see `deferred`).
 
 pub mod coherent;
-pub mod connections;
 pub mod contents;
 mod create_lookup;
 pub mod deferred;
@@ -41,16 +40,12 @@ pub mod home;
 pub mod local_home;
 pub mod mapped;
 pub mod mount_points;
-pub mod owners;
 pub mod page_snapshots;
 pub mod path_walk;
 pub mod prefetch;
 pub mod proc;
-mod request_buffers;
-pub mod revalidator;
 mod terminal;
 pub mod write_behind;
-mod write_coalescing;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,6 +54,12 @@ use std::time::Instant;
 use afield_abi::fuse::{
     CopyRangeRequest, EXPIRE_ONLY_MINOR, InitReply, InitRequest, InterruptRequest, Opcode, ROOT_INODE,
     ReplyHeader, RequestHeader, SharedReadReply, VERSION_MAJOR, VERSION_MINOR, init_flag,
+};
+use afield_fuse::request_buffers::RequestBuffer;
+use afield_fuse::write_coalescing;
+pub use afield_fuse::{
+    HANDLE, HIDDEN, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections, owners,
+    revalidator,
 };
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::fd_channel::FdChannel;
@@ -76,22 +77,7 @@ use crate::session::{Shared, TracerCommand};
 use coherent::Delivery;
 use coherent::kernel_cache::Invalidation;
 use connections::{Connections, connection_of};
-use request_buffers::RequestBuffer;
 use write_behind::WriteResult;
-
-/// Maximum size of a single FUSE read or write.
-pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
-
-/// Inode ID bit that marks home-side objects, such as sockets and inherited files.
-pub const HANDLE: u64 = 1 << 63;
-/// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
-pub const HIDDEN: u64 = 1 << 62;
-/// Inode ID bit that marks special files opened at home.
-pub const SPECIAL: u64 = 1 << 61;
-/// Inode ID bit that marks `/proc` entries that depend on the caller.
-pub const PROC: u64 = 1 << 60;
-/// The inode ID bits reserved for the session. Home must not use them.
-pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
 
 /// Devices that the node provides locally, because they have no state at home.
 pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
@@ -168,9 +154,6 @@ pub trait Driver {
     /// Returns the positive errno to reply with.
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>;
 }
-
-/// Buffer size that fits the largest FUSE request.
-pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
 
 /// Maximum number of FUSE requests served in one pass over the kernel's queue. It exceeds the queue's length
 /// at any one time, but lets the serving thread return to its other work.

@@ -34,10 +34,8 @@ mod attributes;
 pub mod barrier;
 mod effects;
 mod file_handles;
-pub mod kernel_cache;
 pub mod listing;
 mod new_files;
-pub mod notifier;
 pub mod opens;
 pub mod prefetch;
 pub mod query_cache;
@@ -57,6 +55,7 @@ use afield_abi::fuse::{
     OPEN_ASYNC, Opcode, OpenReply, OpenRequest, ReadRequest, ReleaseRequest, RequestHeader, open_reply_flag,
     release_flag,
 };
+pub use afield_fuse::{kernel_cache, notifier};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::invalidation::FOREVER_SECONDS;
 use tracing::debug;

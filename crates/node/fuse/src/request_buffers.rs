@@ -15,8 +15,8 @@ use afield_guests::sys::{self, memory};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
 
-use super::{REQUEST_BYTES, RESERVED_BITS, TRANSFER_BYTES_MAX};
 use crate::leases::{LENGTH_MAX, LENGTH_MIN, SharedBuffer, SharedBuffers};
+use crate::{REQUEST_BYTES, RESERVED_BITS, TRANSFER_BYTES_MAX};
 
 /// Size of the headers that precede the data in a write request.
 pub const WRITE_HEAD_BYTES: usize = size_of::<RequestHeader>() + size_of::<WriteRequest>();
@@ -86,7 +86,7 @@ mod tests {
     use zerocopy::IntoBytes;
 
     use super::*;
-    use crate::fs::HANDLE;
+    use crate::HANDLE;
 
     /// Builds a request with `data_bytes` bytes after the write headers.
     fn request(opcode: Opcode, node: u64, data_bytes: usize) -> Vec<u8> {

@@ -13,7 +13,7 @@ use afield_guests::sys::namespaces;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-use super::kernel_cache::Invalidation;
+use crate::kernel_cache::Invalidation;
 
 /// The descriptors that the notifier thread uses to invalidate kernel caches.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub struct NotifierDescriptors {
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub liveness: OwnedFd,
     /// The channel to the helper that looks files up so that the kernel refreshes their attributes
-    /// ([`Revalidator`](crate::fs::revalidator::Revalidator)).
+    /// ([`Revalidator`](crate::revalidator::Revalidator)).
     pub revalidator: OwnedFd,
 }
 
@@ -54,7 +54,7 @@ const ANY_NAME: &[u8] = b"\x7f";
 
 /// Sends notifications to the node's kernel through one of the sandbox's FUSE devices.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct KernelNotifier<'a>(pub BorrowedFd<'a>);
+pub struct KernelNotifier<'a>(pub BorrowedFd<'a>);
 
 impl KernelNotifier<'_> {
     /// Writes a notification to the FUSE device. Returns false if the kernel has not cached its target or the
@@ -103,7 +103,7 @@ impl KernelNotifier<'_> {
     }
 
     /// Applies an invalidation if that cannot block. Returns whether it is complete.
-    pub(super) fn try_invalidate(&self, notice: &Invalidation) -> bool {
+    pub fn try_invalidate(&self, notice: &Invalidation) -> bool {
         match notice {
             // An uncached inode may be in the middle of a lookup; finding out requires the parent directory's
             // lock.
@@ -117,7 +117,7 @@ impl KernelNotifier<'_> {
 
     /// Sends a cache invalidation to the node's kernel. The call may block until pending FUSE requests
     /// finish, so their replies must still be delivered meanwhile.
-    pub(super) fn invalidate(&self, notice: &Invalidation) {
+    pub fn invalidate(&self, notice: &Invalidation) {
         let (node, places, offset) = match notice {
             Invalidation::Name { directory, name } => return self.invalidate_entry(*directory, name, 0),
             Invalidation::Anchor { directory, name } => {

@@ -1,8 +1,8 @@
 //! Coalesces small consecutive writes into one request.
 //!
-//! This applies to asynchronous writes ([`write_behind`](super::write_behind)) that start where the previous
+//! This applies to asynchronous writes (write-behind) that start where the previous
 //! one ended, from the same caller and through the same open file. Each is held briefly at its position in
-//! link order ([`Writer::hold_frame`]), and writes that follow within [`COALESCE_INTERVAL`] are appended to it. Any
+//! link order ([`Writer::hold_frame`]), and writes that follow within `COALESCE_INTERVAL` are appended to it. Any
 //! other frame is sent after it. The caller thus also avoids waiting for the socket write, which takes longer
 //! than all other work on its request.
 
@@ -14,8 +14,8 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::stream::{LinkError, Writer};
 use zerocopy::FromBytes;
 
-use super::lock;
-use super::request_buffers::WRITE_HEAD_BYTES;
+use crate::lock;
+use crate::request_buffers::WRITE_HEAD_BYTES;
 
 /// Maximum interval between writes that are coalesced.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(1);

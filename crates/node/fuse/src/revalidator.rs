@@ -17,7 +17,7 @@ use afield_guests::sys::process::{close_all_but, exit_now};
 use rustix::fs::{AtFlags, StatxFlags};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::fs::connections::{self, ConnectionSet};
+use crate::connections::{self, ConnectionSet};
 
 /// Prefix of the dummy names that a helper process looks up in the root of a FUSE mount, to make the kernel
 /// refresh an inode's attributes. The inode ID follows the prefix.

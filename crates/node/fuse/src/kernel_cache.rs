@@ -9,8 +9,8 @@ use std::collections::{HashMap, HashSet};
 use afield_abi::fuse::{Attributes, ROOT_INODE};
 use afield_link::invalidation::{Change, FreshAttributes};
 
-use crate::fs::HANDLE;
-use crate::fs::connections::ConnectionSet;
+use crate::HANDLE;
+use crate::connections::ConnectionSet;
 
 /// Maximum number of directory entries that the kernel may cache. Further names are looked up on every use.
 const NAMES_MAX: usize = 1 << 20;

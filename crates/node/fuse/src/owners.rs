@@ -13,7 +13,7 @@ use afield_abi::fuse::{
 };
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::lock;
+use crate::lock;
 
 /// The user and group IDs of home that are mapped in the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

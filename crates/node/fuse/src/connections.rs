@@ -25,8 +25,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::request_buffers::RequestBuffer;
 use crate::leases::SharedBuffer;
+use crate::request_buffers::RequestBuffer;
 
 /// Bit position of the connection index in request IDs and poll handles.
 const SHIFT: u32 = 48;

@@ -1,0 +1,37 @@
+//! The interface between the FUSE server and the node's kernel.
+//!
+//! * [`connections`], [`request_buffers`]: reading requests from the FUSE devices, and writing replies.
+//! * [`leases`], [`write_coalescing`]: passing a request's data on with few copies and frames.
+//! * [`owners`]: file owners that the sandbox's user namespace cannot represent.
+//! * [`kernel_cache`]: the record of what the kernel caches.
+//! * [`notifier`], [`revalidator`]: invalidating and refreshing those caches.
+
+pub mod connections;
+pub mod kernel_cache;
+pub mod leases;
+pub mod notifier;
+pub mod owners;
+pub mod request_buffers;
+pub mod revalidator;
+pub mod write_coalescing;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Maximum size of a single FUSE read or write.
+pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
+/// Buffer size that fits the largest FUSE request.
+pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
+/// Inode ID bit that marks home-side objects, such as sockets and inherited files.
+pub const HANDLE: u64 = 1 << 63;
+/// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
+pub const HIDDEN: u64 = 1 << 62;
+/// Inode ID bit that marks special files opened at home.
+pub const SPECIAL: u64 = 1 << 61;
+/// Inode ID bit that marks `/proc` entries that depend on the caller.
+pub const PROC: u64 = 1 << 60;
+/// The inode ID bits reserved for the session. Home must not use them.
+pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
