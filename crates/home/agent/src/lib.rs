@@ -526,7 +526,7 @@ impl Agent {
         if let Some(session) = &*slot
             && !session.is_over()
         {
-            if session.is_connected() || !session.all_deputies().is_empty() {
+            if connect::reachability::is_connected(session) || !session.all_deputies().is_empty() {
                 return Ok(Arc::clone(session));
             }
             // The disconnected session has no guests to resume, and a fresh connection shows at once whether

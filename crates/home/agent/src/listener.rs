@@ -17,12 +17,14 @@ use afield_proto::reports::{NodeStatus, Status};
 use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use crate::connect::reachability;
 use crate::migration::{Destination, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::local_start::program_of;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::placement::returning::MonitoredJob;
 use crate::session::Session;
-use crate::stats::explain::Job;
+use crate::stats::explain::{self, Job};
+use crate::stats::measure;
 use crate::{Agent, Event, now_ms};
 
 /// Read timeout for a client's next message.
@@ -146,7 +148,9 @@ impl Agent {
                 // A process may have run on several nodes. Use its current or most recent one.
                 let of_session = || {
                     let sessions = self.sessions();
-                    let known = sessions.iter().filter_map(|session| session.explain(pid));
+                    let known = sessions
+                        .iter()
+                        .filter_map(|session| explain::in_session(session, pid));
                     known.max_by_key(|explained| (!explained.ended, explained.moves.0))
                 };
                 let explained = self.returned.explain(pid).or_else(of_session);
@@ -178,7 +182,7 @@ impl Agent {
                     .session(&place, 0, &place_name, &[], None)
                     .map_err(|error| error.to_string())
                     .and_then(|session| {
-                        let measured = session.measure(calls.min(MEASURED_MAX));
+                        let measured = measure::null_calls(&session, calls.min(MEASURED_MAX));
                         measured.map_err(|error| error.to_string())
                     });
                 channel::send_control(socket.as_fd(), 0, &Answer::Measured(measured), None)
@@ -329,7 +333,7 @@ impl Agent {
                     name: session.name.clone(),
                     own_name: session.welcome.name.clone(),
                     cpus: session.welcome.cpus,
-                    without_contact: session.without_contact(),
+                    without_contact: reachability::silence(session),
                 })
                 .collect(),
         }
@@ -376,7 +380,7 @@ impl Agent {
         }
         // Connecting again could take many seconds. The supervisor has other machines.
         let is_silent = |session: &Arc<Session>| {
-            session.name == request.place_name && !session.is_over() && !session.is_connected()
+            session.name == request.place_name && !session.is_over() && !reachability::is_connected(session)
         };
         if request.supervisor.is_some()
             && let Some(session) = self.sessions().into_iter().find(is_silent)

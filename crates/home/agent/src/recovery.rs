@@ -19,6 +19,7 @@ use afield_rerun::{Journal, Severity};
 use afield_streams::table::Exit;
 use afield_view::View;
 
+use crate::connect::reachability;
 use crate::process::deputies::DeputyEntry;
 use crate::session::event_loop::SHUTDOWN_TIMEOUT;
 use crate::session::{Session, SessionError};
@@ -135,7 +136,7 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
 /// Evicts the jobs that should not wait for a node without contact. Call periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     fence_orphans(session);
-    let Some(silent) = session.without_contact() else {
+    let Some(silent) = reachability::silence(session) else {
         for job in jobs(session) {
             confirm_closes(session, &job);
             confirm_kill(session, &job);
@@ -322,7 +323,7 @@ fn fence_orphans(session: &Session) {
         .writer
         .status()
         .map_or(Duration::ZERO, |status| status.silent);
-    let is_connected = session.is_connected();
+    let is_connected = reachability::is_connected(session);
     let mut orphans = lock(&session.recovery.orphans);
     if !is_connected {
         orphans

@@ -54,138 +54,141 @@ fn is_without_contact(status: &Status) -> bool {
     status.silent >= SILENCE_MAX || status.down.is_some_and(|down| down >= DOWN_MAX)
 }
 
-impl Session {
-    /// Returns how long the node has been silent, if it has been reported as unreachable.
-    pub(crate) fn without_contact(&self) -> Option<Duration> {
-        self.contact
-            .is_lost()
-            .then(|| self.writer.status().map(|status| status.silent))
-            .flatten()
+/// Returns how long the node has been silent, if it has been reported as unreachable.
+pub(crate) fn silence(session: &Session) -> Option<Duration> {
+    session
+        .contact
+        .is_lost()
+        .then(|| session.writer.status().map(|status| status.silent))
+        .flatten()
+}
+
+/// Returns whether the link is connected and has recently received data.
+pub(crate) fn is_connected(session: &Session) -> bool {
+    let status = session.writer.status();
+    status.is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
+}
+
+/// Checks whether the node is reachable and notifies its jobs of any change.
+pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
+    let Some(status) = session.writer.status() else {
+        return Ok(());
+    };
+    let is_lost = is_without_contact(&status);
+
+    if is_lost && status.silent >= LONG_SILENCE && !session.contact.is_long.swap(true, Ordering::Relaxed) {
+        notify_jobs(session, |job| {
+            ToDeputy::Outage(unreachable_message(session, status.silent, job))
+        })?;
     }
-
-    /// Returns whether the link is connected and has recently received data.
-    pub(crate) fn is_connected(&self) -> bool {
-        let status = self.writer.status();
-        status.is_none_or(|status| status.down.is_none() && !is_without_contact(&status))
+    if session.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
+        return Ok(());
     }
-
-    /// Checks whether the node is reachable and notifies its jobs of any change.
-    pub(crate) fn watch_contact(&self) -> Result<(), SessionError> {
-        let Some(status) = self.writer.status() else {
-            return Ok(());
-        };
-        let is_lost = is_without_contact(&status);
-
-        if is_lost && status.silent >= LONG_SILENCE && !self.contact.is_long.swap(true, Ordering::Relaxed) {
-            self.notify_jobs(|job| ToDeputy::Outage(self.unreachable_message(status.silent, job)))?;
+    let now = Instant::now();
+    if !is_lost {
+        let away = lock(&session.contact.last_received)
+            .take()
+            .map_or(0, |heard| (now - heard).as_secs());
+        let text = format!("node {}: in contact again after {away} s", session.name);
+        session.journal.record(Kind::Link, 0, text.clone());
+        if session.contact.is_long.swap(false, Ordering::Relaxed) {
+            notify_jobs(session, |_| ToDeputy::Outage(text.clone()))?;
         }
-        if self.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
-            return Ok(());
-        }
-        let now = Instant::now();
-        if !is_lost {
-            let away = lock(&self.contact.last_received)
-                .take()
-                .map_or(0, |heard| (now - heard).as_secs());
-            let text = format!("node {}: in contact again after {away} s", self.name);
-            self.journal.record(Kind::Link, 0, text.clone());
-            if self.contact.is_long.swap(false, Ordering::Relaxed) {
-                self.notify_jobs(|_| ToDeputy::Outage(text.clone()))?;
-            }
-            return self.notify_jobs(|_| ToDeputy::TerminalNotice(text.clone()));
-        }
-        let heard = now.checked_sub(status.silent).unwrap_or(now);
-        *lock(&self.contact.last_received) = Some(heard);
-        let text = format!("node {}: no contact", self.name);
-        self.journal.record(Kind::Link, 0, text);
-        self.notify_jobs(|job| ToDeputy::TerminalNotice(self.unreachable_message(status.silent, job)))?;
-        let signals = std::mem::take(&mut *lock(&self.contact.signals));
-        for (sent, deputy, signal) in signals {
-            if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
-                self.act_on_signal(&deputy, signal)?;
-            }
-        }
-        Ok(())
+        return notify_jobs(session, |_| ToDeputy::TerminalNotice(text.clone()));
     }
-
-    fn unreachable_message(&self, silent: Duration, job: u32) -> String {
-        let (name, seconds) = (&self.name, silent.as_secs());
-        // Mention `kill` because programs such as editors read Ctrl-C as a character.
-        format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
-    }
-
-    /// Notifies a newly started job if its node is currently unreachable.
-    pub(crate) fn notify_if_unreachable(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
-        match self.without_contact() {
-            Some(silent) => {
-                let text = self.unreachable_message(silent, deputy.job);
-                let message = match self.contact.is_long.load(Ordering::Relaxed) {
-                    true => ToDeputy::Outage(text),
-                    false => ToDeputy::TerminalNotice(text),
-                };
-                self.send_message(deputy, 0, &message, None)
-            }
-            None => Ok(()),
+    let heard = now.checked_sub(status.silent).unwrap_or(now);
+    *lock(&session.contact.last_received) = Some(heard);
+    let text = format!("node {}: no contact", session.name);
+    session.journal.record(Kind::Link, 0, text);
+    notify_jobs(session, |job| {
+        ToDeputy::TerminalNotice(unreachable_message(session, status.silent, job))
+    })?;
+    let signals = std::mem::take(&mut *lock(&session.contact.signals));
+    for (sent, deputy, signal) in signals {
+        if let Some(deputy) = deputy.upgrade().filter(|_| sent > heard) {
+            act_on_signal(session, &deputy, signal)?;
         }
     }
+    Ok(())
+}
 
-    /// Prints a message for each job that waits for the node. The others start again elsewhere, and say so then.
-    fn notify_jobs(&self, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
-        for deputy in self.all_deputies().iter().filter(|deputy| {
-            deputy.pid == deputy.job && !crate::recovery::is_recoverable(self, &deputy.job_record)
-        }) {
-            self.send_message(deputy, 0, &message(deputy.job), None)?;
-        }
-        Ok(())
-    }
+fn unreachable_message(session: &Session, silent: Duration, job: u32) -> String {
+    let (name, seconds) = (&session.name, silent.as_secs());
+    // Mention `kill` because programs such as editors read Ctrl-C as a character.
+    format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
+}
 
-    /// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
-    /// handled.
-    pub(crate) fn handle_signal_if_unreachable(
-        &self,
-        deputy: &Arc<DeputyEntry>,
-        signal: i32,
-    ) -> Result<bool, SessionError> {
-        if !JOB_CONTROL_SIGNALS.contains(&signal) {
-            return Ok(false);
+/// Notifies a newly started job if its node is currently unreachable.
+pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> Result<(), SessionError> {
+    match silence(session) {
+        Some(silent) => {
+            let text = unreachable_message(session, silent, deputy.job);
+            let message = match session.contact.is_long.load(Ordering::Relaxed) {
+                true => ToDeputy::Outage(text),
+                false => ToDeputy::TerminalNotice(text),
+            };
+            session.send_message(deputy, 0, &message, None)
         }
-        if self.contact.is_lost() {
-            // The last check may be a second old, and a guest that is reachable again handles its own
-            // signals.
-            self.watch_contact()?;
-        }
-        if self.contact.is_lost() {
-            self.act_on_signal(deputy, signal)?;
-            return Ok(true);
-        }
-        let mut signals = lock(&self.contact.signals);
-        let now = Instant::now();
-        signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
-        if signals.len() < SIGNALS_MAX {
-            signals.push_back((now, Arc::downgrade(deputy), signal));
-        }
-        Ok(false)
+        None => Ok(()),
     }
+}
 
-    /// Applies a signal's default action (terminate or stop) to a deputy.
-    fn act_on_signal(&self, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
-        if signal != libc::SIGTSTP {
-            // The guest is killed when the node learns of the deputy's exit.
-            return self.send_message(deputy, 0, &ToDeputy::Exit { status: signal }, None);
-        }
-        lock(&deputy.status).stopping = true;
-        self.node.hold(deputy.pid)?;
-        let signal = signal as u32;
-        self.send_message(
-            deputy,
-            0,
-            &ToDeputy::Stop {
-                signal,
-                agent: std::process::id(),
-            },
-            None,
-        )
+/// Prints a message for each job that waits for the node. The others start again elsewhere, and say so then.
+fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
+    for deputy in session.all_deputies().iter().filter(|deputy| {
+        deputy.pid == deputy.job && !crate::recovery::is_recoverable(session, &deputy.job_record)
+    }) {
+        session.send_message(deputy, 0, &message(deputy.job), None)?;
     }
+    Ok(())
+}
+
+/// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
+/// handled.
+pub(crate) fn handle_signal_if_unreachable(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    signal: i32,
+) -> Result<bool, SessionError> {
+    if !JOB_CONTROL_SIGNALS.contains(&signal) {
+        return Ok(false);
+    }
+    if session.contact.is_lost() {
+        // The last check may be a second old, and a guest that is reachable again handles its own
+        // signals.
+        check(session)?;
+    }
+    if session.contact.is_lost() {
+        act_on_signal(session, deputy, signal)?;
+        return Ok(true);
+    }
+    let mut signals = lock(&session.contact.signals);
+    let now = Instant::now();
+    signals.retain(|(sent, ..)| now - *sent < 2 * SILENCE_MAX);
+    if signals.len() < SIGNALS_MAX {
+        signals.push_back((now, Arc::downgrade(deputy), signal));
+    }
+    Ok(false)
+}
+
+/// Applies a signal's default action (terminate or stop) to a deputy.
+fn act_on_signal(session: &Session, deputy: &DeputyEntry, signal: i32) -> Result<(), SessionError> {
+    if signal != libc::SIGTSTP {
+        // The guest is killed when the node learns of the deputy's exit.
+        return session.send_message(deputy, 0, &ToDeputy::Exit { status: signal }, None);
+    }
+    lock(&deputy.status).stopping = true;
+    session.node.hold(deputy.pid)?;
+    let signal = signal as u32;
+    session.send_message(
+        deputy,
+        0,
+        &ToDeputy::Stop {
+            signal,
+            agent: std::process::id(),
+        },
+        None,
+    )
 }
 
 /// The signals with which users terminate or stop jobs.

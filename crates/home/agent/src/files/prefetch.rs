@@ -50,67 +50,68 @@ impl ProgramTracker {
     }
 }
 
-impl Session {
-    /// Sends replies to the requests that a program is predicted to make next. Called before its current
-    /// request is answered.
-    pub(crate) fn prefetch_for_request(&self, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
-        let deputy = self.deputy(requester_pid(request));
-        let program = self.files.executed(request, reply);
-        let asking = deputy.and_then(|deputy| {
-            let mut status = lock(&deputy.status);
-            if let Some(program) = &program {
-                status.program.open(program);
-            }
-            status.program.current().cloned()
-        });
-        self.files.record_request(asking.as_ref(), request, reply);
-        if let Some(program) = program {
-            return self.answer_early(&program);
+/// Sends replies to the requests that a program is predicted to make next. Called before its current
+/// request is answered.
+pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+    let deputy = session.deputy(requester_pid(request));
+    let program = session.files.executed(request, reply);
+    let asking = deputy.and_then(|deputy| {
+        let mut status = lock(&deputy.status);
+        if let Some(program) = &program {
+            status.program.open(program);
         }
-        let send = |answers: PrefetchBatch| self.send_early(&answers);
-        self.files.prefetch_siblings(request, send)?;
-        self.files
-            .prefetch_sequential(asking.as_ref(), request, reply, send)?;
-        Ok(self
-            .files
-            .prefetch_listings(asking.as_ref(), request, reply, send)?)
+        status.program.current().cloned()
+    });
+    session.files.record_request(asking.as_ref(), request, reply);
+    if let Some(program) = program {
+        return for_program(session, &program);
     }
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    session.files.prefetch_siblings(request, send)?;
+    session
+        .files
+        .prefetch_sequential(asking.as_ref(), request, reply, send)?;
+    Ok(session
+        .files
+        .prefetch_listings(asking.as_ref(), request, reply, send)?)
+}
 
-    /// Sends the node the files needed to start a job's program, before it asks. Returns a tracker that
-    /// attributes the job's initial file requests to that program.
-    pub(crate) fn prefetch_for_spawn(&self, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
-        let mut executed = ProgramTracker::default();
-        let send = |answers: PrefetchBatch| self.send_early(&answers);
-        self.files
-            .prefetch_working_directory((spawn.pid, &spawn.directory), send)?;
-        let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
-        let path = directory.join(std::ffi::OsStr::from_bytes(&spawn.program));
-        if let Ok(path) = std::fs::canonicalize(path) {
-            let program = path.into_os_string().into_vec().into();
-            executed.open(&program);
-            self.answer_early(&program)?;
-        }
-        Ok(executed)
+/// Sends the node the files needed to start a job's program, before it asks. Returns a tracker that
+/// attributes the job's initial file requests to that program.
+pub(crate) fn for_spawn(session: &Session, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
+    let mut executed = ProgramTracker::default();
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    session
+        .files
+        .prefetch_working_directory((spawn.pid, &spawn.directory), send)?;
+    let directory = Path::new(std::ffi::OsStr::from_bytes(&spawn.directory));
+    let path = directory.join(std::ffi::OsStr::from_bytes(&spawn.program));
+    if let Ok(path) = std::fs::canonicalize(path) {
+        let program = path.into_os_string().into_vec().into();
+        executed.open(&program);
+        for_program(session, &program)?;
     }
+    Ok(executed)
+}
 
-    /// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
-    /// them all.
-    pub(crate) fn prefetch_acls(&self, node: u64) -> Result<(), SessionError> {
-        let send = |answers: PrefetchBatch| self.send_early(&answers);
-        Ok(self.files.prefetch_acls(node, send)?)
-    }
+/// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
+/// them all.
+pub(crate) fn sibling_acls(session: &Session, node: u64) -> Result<(), SessionError> {
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    Ok(session.files.prefetch_acls(node, send)?)
+}
 
-    fn answer_early(&self, program: &Program) -> Result<(), SessionError> {
-        let send = |answers: PrefetchBatch| self.send_early(&answers);
-        Ok(self.files.prefetch_program(program, send)?)
-    }
+fn for_program(session: &Session, program: &Program) -> Result<(), SessionError> {
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    Ok(session.files.prefetch_program(program, send)?)
+}
 
-    fn send_early(&self, answers: &PrefetchBatch) -> Result<(), LinkError> {
-        let answer = ReplyContext {
-            file: None,
-            trailer: &mut |payload: &mut Vec<u8>| self.files.prefetch_trailer(answers, payload),
-        };
-        self.writer
-            .write_frame_then(Kind::Prefetch, 0, &[&answers.payload], answer)
-    }
+fn send_batch(session: &Session, answers: &PrefetchBatch) -> Result<(), LinkError> {
+    let answer = ReplyContext {
+        file: None,
+        trailer: &mut |payload: &mut Vec<u8>| session.files.prefetch_trailer(answers, payload),
+    };
+    session
+        .writer
+        .write_frame_then(Kind::Prefetch, 0, &[&answers.payload], answer)
 }

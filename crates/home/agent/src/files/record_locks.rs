@@ -93,187 +93,187 @@ impl WaitingThread {
 /// Stack size of a thread that waits for a file lock.
 const STACK_BYTES: usize = 64 << 10;
 
-impl Session {
-    /// Sends the reply to a file request, or starts the work that must precede the reply.
-    pub(crate) fn finish_file(
-        self: &Arc<Self>,
-        id: u64,
-        asker: u32,
-        outcome: Outcome,
-        validity: Option<Validity>,
-        reply: &mut Vec<u8>,
-    ) -> Result<(), SessionError> {
-        match outcome {
-            Outcome::NoReply => {
-                self.pending.remove(id);
-                Ok(())
-            }
-            Outcome::Reply => self.reply_then(id, asker, reply, validity),
-            Outcome::RecordLock {
-                unique,
-                pid,
-                node,
-                descriptor,
-                kind,
-                lock: record,
-                owner: _,
-            } => {
-                let Some(deputy) = self.deputy(pid) else {
-                    self.pending.remove(id);
-                    return match kind {
-                        LockKind::Unlock => Ok(()),
-                        _ => self.answer_file(id, unique, libc::ENOLCK),
-                    };
-                };
-                let record = LockRecord::from_kernel(&record);
-                self.begin_record_lock(id, &deputy, unique, node, descriptor, kind, record)
-            }
-            Outcome::Flush { pid, node, owner: _ } => {
-                let Some(deputy) = self.deputy(pid) else {
-                    return self.reply_then(id, asker, reply, validity);
-                };
-                let held = {
-                    let mut status = lock(&deputy.status);
-                    let before = status.lock_files.len();
-                    status.lock_files.retain(|&(of, _)| of != node);
-                    before != status.lock_files.len()
-                };
-                if !held {
-                    return self.reply_then(id, asker, reply, validity);
-                }
-                self.pending.remove(id);
-                let waiting = PendingLock::Flush {
-                    deputy: Arc::clone(&deputy),
-                    // The file state appended to the reply may be stale by the time the deputy answers.
-                    reply: without_trailer(std::mem::take(reply)),
-                };
-                self.pending.insert(id, Outstanding::File(waiting))?;
-                self.send_message(&deputy, id, &ToDeputy::Unlock { node }, None)
-            }
-            Outcome::Directory {
-                pid,
-                descriptor,
-                occupied,
-            } => {
-                if let Some(deputy) = self.deputy(pid) {
-                    let started = {
-                        let mut status = lock(&deputy.status);
-                        status.directory = vec![occupied];
-                        if !self.confinement.view().is_plain() {
-                            status.entered = descriptor.try_clone().ok().map(Into::into);
-                        }
-                        status.started
-                    };
-                    // A deputy that is still starting is already in this directory.
-                    if started {
-                        self.send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
-                    }
-                }
-                self.reply_file(id, reply)
-            }
-            Outcome::JobStart { pid, occupied } => {
-                if let Some(deputy) = self.deputy(pid) {
-                    lock(&deputy.status).directory = vec![occupied];
-                }
-                self.pending.remove(id);
-                Ok(())
-            }
-            Outcome::Wait(wait) => self.begin_wait(id, wait),
+/// Sends the reply to a file request, or starts the work that must precede the reply.
+pub(crate) fn finish_file(
+    session: &Arc<Session>,
+    id: u64,
+    asker: u32,
+    outcome: Outcome,
+    validity: Option<Validity>,
+    reply: &mut Vec<u8>,
+) -> Result<(), SessionError> {
+    match outcome {
+        Outcome::NoReply => {
+            session.pending.remove(id);
+            Ok(())
         }
-    }
-
-    /// Sends the reply to a file request, with a trailer that reports file changes made while the reply was
-    /// prepared.
-    fn reply_then(
-        &self,
-        id: u64,
-        asker: u32,
-        reply: &[u8],
-        validity: Option<Validity>,
-    ) -> Result<(), SessionError> {
-        self.pending.remove(id);
-        let answer = ReplyContext {
-            file: validity.and_then(|validity| validity.hot_inode()),
-            trailer: &mut |payload: &mut Vec<u8>| self.files.trailer(validity, payload),
-        };
-        Ok(self
-            .writer
-            .write_data_then(asker, Kind::FileReply, id, &[reply], answer)?)
-    }
-
-    fn reply_file(&self, id: u64, reply: &[u8]) -> Result<(), SessionError> {
-        self.pending.remove(id);
-        Ok(self.writer.write_frame(Kind::FileReply, id, &[reply])?)
-    }
-
-    #[expect(clippy::too_many_arguments, reason = "the fields of the outcome")]
-    fn begin_record_lock(
-        &self,
-        id: u64,
-        deputy: &Arc<DeputyEntry>,
-        unique: u64,
-        node: u64,
-        descriptor: OwnedFd,
-        kind: LockKind,
-        record: LockRecord,
-    ) -> Result<(), SessionError> {
-        let access = match rustix::fs::fcntl_getfl(&descriptor) {
-            Ok(flags) => flags.bits() & libc::O_ACCMODE as u32,
-            Err(errno) => {
-                self.pending.remove(id);
-                return self.answer_file(id, unique, errno.raw_os_error());
-            }
-        };
-        let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
-        // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
-        // on its descriptor nor by its own cancellation.
-        let mut status = lock(&deputy.status);
-        let waiting = match unlock {
-            true => PendingLock::Unlock(Arc::clone(deputy)),
-            false => PendingLock::Record {
-                deputy: Arc::clone(deputy),
-                unique,
-                test,
-            },
-        };
-        if unlock {
-            self.unlocks.expect(id, deputy.pid);
-        }
-        if self.replace_beginning(id, waiting)? {
-            self.unlocks.done(id);
-            return self.answer_file(id, unique, libc::EINTR);
-        }
-        let is_new = status.lock_files.insert((node, access));
-        let request = LockRequest {
+        Outcome::Reply => reply_then(session, id, asker, reply, validity),
+        Outcome::RecordLock {
+            unique,
+            pid,
             node,
-            access,
-            descriptor: is_new,
+            descriptor,
+            kind,
+            lock: record,
+            owner: _,
+        } => {
+            let Some(deputy) = session.deputy(pid) else {
+                session.pending.remove(id);
+                return match kind {
+                    LockKind::Unlock => Ok(()),
+                    _ => session.answer_file(id, unique, libc::ENOLCK),
+                };
+            };
+            let record = LockRecord::from_kernel(&record);
+            begin_record_lock(session, id, &deputy, unique, node, descriptor, kind, record)
+        }
+        Outcome::Flush { pid, node, owner: _ } => {
+            let Some(deputy) = session.deputy(pid) else {
+                return reply_then(session, id, asker, reply, validity);
+            };
+            let held = {
+                let mut status = lock(&deputy.status);
+                let before = status.lock_files.len();
+                status.lock_files.retain(|&(of, _)| of != node);
+                before != status.lock_files.len()
+            };
+            if !held {
+                return reply_then(session, id, asker, reply, validity);
+            }
+            session.pending.remove(id);
+            let waiting = PendingLock::Flush {
+                deputy: Arc::clone(&deputy),
+                // The file state appended to the reply may be stale by the time the deputy answers.
+                reply: without_trailer(std::mem::take(reply)),
+            };
+            session.pending.insert(id, Outstanding::File(waiting))?;
+            session.send_message(&deputy, id, &ToDeputy::Unlock { node }, None)
+        }
+        Outcome::Directory {
+            pid,
+            descriptor,
+            occupied,
+        } => {
+            if let Some(deputy) = session.deputy(pid) {
+                let started = {
+                    let mut status = lock(&deputy.status);
+                    status.directory = vec![occupied];
+                    if !session.confinement.view().is_plain() {
+                        status.entered = descriptor.try_clone().ok().map(Into::into);
+                    }
+                    status.started
+                };
+                // A deputy that is still starting is already in this directory.
+                if started {
+                    session.send_message(&deputy, 0, &ToDeputy::Directory, Some(descriptor))?;
+                }
+            }
+            reply_file(session, id, reply)
+        }
+        Outcome::JobStart { pid, occupied } => {
+            if let Some(deputy) = session.deputy(pid) {
+                lock(&deputy.status).directory = vec![occupied];
+            }
+            session.pending.remove(id);
+            Ok(())
+        }
+        Outcome::Wait(wait) => begin_wait(session, id, wait),
+    }
+}
+
+/// Sends the reply to a file request, with a trailer that reports file changes made while the reply was
+/// prepared.
+fn reply_then(
+    session: &Session,
+    id: u64,
+    asker: u32,
+    reply: &[u8],
+    validity: Option<Validity>,
+) -> Result<(), SessionError> {
+    session.pending.remove(id);
+    let answer = ReplyContext {
+        file: validity.and_then(|validity| validity.hot_inode()),
+        trailer: &mut |payload: &mut Vec<u8>| session.files.trailer(validity, payload),
+    };
+    Ok(session
+        .writer
+        .write_data_then(asker, Kind::FileReply, id, &[reply], answer)?)
+}
+
+fn reply_file(session: &Session, id: u64, reply: &[u8]) -> Result<(), SessionError> {
+    session.pending.remove(id);
+    Ok(session.writer.write_frame(Kind::FileReply, id, &[reply])?)
+}
+
+#[expect(clippy::too_many_arguments, reason = "the fields of the outcome")]
+fn begin_record_lock(
+    session: &Session,
+    id: u64,
+    deputy: &Arc<DeputyEntry>,
+    unique: u64,
+    node: u64,
+    descriptor: OwnedFd,
+    kind: LockKind,
+    record: LockRecord,
+) -> Result<(), SessionError> {
+    let access = match rustix::fs::fcntl_getfl(&descriptor) {
+        Ok(flags) => flags.bits() & libc::O_ACCMODE as u32,
+        Err(errno) => {
+            session.pending.remove(id);
+            return session.answer_file(id, unique, errno.raw_os_error());
+        }
+    };
+    let (test, unlock) = (kind == LockKind::Get, kind == LockKind::Unlock);
+    // Hold the lock until the message is sent, so that it is overtaken neither by a request that relies
+    // on its descriptor nor by its own cancellation.
+    let mut status = lock(&deputy.status);
+    let waiting = match unlock {
+        true => PendingLock::Unlock(Arc::clone(deputy)),
+        false => PendingLock::Record {
+            deputy: Arc::clone(deputy),
+            unique,
             test,
-            wait: kind == LockKind::SetWait,
-            record,
-        };
-        let message = ToDeputy::Lock(request);
-        self.send_message(deputy, id, &message, is_new.then_some(descriptor))
+        },
+    };
+    if unlock {
+        session.guests.unlocks.expect(id, deputy.pid);
     }
-
-    /// Records which deputy or thread the file lock request `id` now waits for, replacing its initial state
-    /// `Beginning`. If the request was cancelled meanwhile, removes it and returns `true`.
-    fn replace_beginning(&self, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
-        if let Some(Outstanding::File(PendingLock::Beginning(true))) = self.pending.remove(id) {
-            return Ok(true);
-        }
-        self.pending.insert(id, Outstanding::File(waiting))?;
-        Ok(false)
+    if replace_beginning(session, id, waiting)? {
+        session.guests.unlocks.done(id);
+        return session.answer_file(id, unique, libc::EINTR);
     }
+    let is_new = status.lock_files.insert((node, access));
+    let request = LockRequest {
+        node,
+        access,
+        descriptor: is_new,
+        test,
+        wait: kind == LockKind::SetWait,
+        record,
+    };
+    let message = ToDeputy::Lock(request);
+    session.send_message(deputy, id, &message, is_new.then_some(descriptor))
+}
 
-    fn begin_wait(self: &Arc<Self>, id: u64, wait: LockWait) -> Result<(), SessionError> {
-        let thread = Arc::new(WaitingThread::default());
-        let unique = wait.unique();
-        if self.replace_beginning(id, PendingLock::Thread(Arc::clone(&thread)))? {
-            return self.answer_file(id, unique, libc::EINTR);
-        }
-        let session = Arc::clone(self);
-        let work = move || {
+/// Records which deputy or thread the file lock request `id` now waits for, replacing its initial state
+/// `Beginning`. If the request was cancelled meanwhile, removes it and returns `true`.
+fn replace_beginning(session: &Session, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
+    if let Some(Outstanding::File(PendingLock::Beginning(true))) = session.pending.remove(id) {
+        return Ok(true);
+    }
+    session.pending.insert(id, Outstanding::File(waiting))?;
+    Ok(false)
+}
+
+fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), SessionError> {
+    let thread = Arc::new(WaitingThread::default());
+    let unique = wait.unique();
+    if replace_beginning(session, id, PendingLock::Thread(Arc::clone(&thread)))? {
+        return session.answer_file(id, unique, libc::EINTR);
+    }
+    let work = {
+        let session = Arc::clone(session);
+        move || {
             *lock(&thread.tid) = Some(process::thread_id());
             let mut reply = Vec::new();
             if thread.flag.is_set() {
@@ -283,64 +283,68 @@ impl Session {
             }
             *lock(&thread.tid) = None;
             // The link's reader threads detect a closed link.
-            let _ = session.reply_file(id, &reply);
-        };
-        if std::thread::Builder::new()
-            .stack_size(STACK_BYTES)
-            .spawn(work)
-            .is_err()
-        {
-            self.pending.remove(id);
-            return self.answer_file(id, unique, libc::ENOLCK);
+            let _ = reply_file(&session, id, &reply);
         }
-        Ok(())
+    };
+    if std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(work)
+        .is_err()
+    {
+        session.pending.remove(id);
+        return session.answer_file(id, unique, libc::ENOLCK);
     }
+    Ok(())
+}
 
-    /// Handles a deputy's reply to a record lock request.
-    pub(crate) fn finish_lock(&self, id: u64, result: Result<LockRecord, i32>) -> Result<(), SessionError> {
-        let (unique, test) = match self.pending.remove(id) {
-            Some(Outstanding::File(PendingLock::Record { unique, test, .. })) => (unique, test),
-            Some(Outstanding::File(PendingLock::Unlock(_))) => {
-                self.unlocks.done(id);
-                return Ok(());
-            }
-            _ => return Ok(()),
-        };
-        match result {
-            Ok(found) if test => {
-                let reply = get_lock_reply(unique, &found.to_kernel());
-                Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
-            }
-            Ok(_) => self.answer_file(id, unique, 0),
-            Err(errno) => self.answer_file(id, unique, errno),
+/// Handles a deputy's reply to a record lock request.
+pub(crate) fn finish_lock(
+    session: &Session,
+    id: u64,
+    result: Result<LockRecord, i32>,
+) -> Result<(), SessionError> {
+    let (unique, test) = match session.pending.remove(id) {
+        Some(Outstanding::File(PendingLock::Record { unique, test, .. })) => (unique, test),
+        Some(Outstanding::File(PendingLock::Unlock(_))) => {
+            session.guests.unlocks.done(id);
+            return Ok(());
         }
+        _ => return Ok(()),
+    };
+    match result {
+        Ok(found) if test => {
+            let reply = get_lock_reply(unique, &found.to_kernel());
+            Ok(session.writer.write_frame(Kind::FileReply, id, &[&reply])?)
+        }
+        Ok(_) => session.answer_file(id, unique, 0),
+        Err(errno) => session.answer_file(id, unique, errno),
     }
+}
 
-    /// Sends the reply to FUSE flush request `id`, which was held back until the deputy had released its
-    /// record locks on the closed file.
-    pub(crate) fn finish_unlock(&self, id: u64) -> Result<(), SessionError> {
-        match self.pending.remove(id) {
-            Some(Outstanding::File(PendingLock::Flush { reply, .. })) => self.reply_file(id, &reply),
-            _ => Ok(()),
-        }
+/// Sends the reply to FUSE flush request `id`, which was held back until the deputy had released its
+/// record locks on the closed file.
+pub(crate) fn finish_unlock(session: &Session, id: u64) -> Result<(), SessionError> {
+    match session.pending.remove(id) {
+        Some(Outstanding::File(PendingLock::Flush { reply, .. })) => reply_file(session, id, &reply),
+        _ => Ok(()),
     }
+}
 
-    /// Completes a pending lock request whose deputy has exited.
-    pub(crate) fn finish_waiting(
-        &self,
-        id: u64,
-        waiting: PendingLock,
-        errno: i32,
-    ) -> Result<(), SessionError> {
-        match waiting {
-            PendingLock::Record { unique, .. } => self.answer_file(id, unique, errno),
-            PendingLock::Flush { reply, .. } => self.reply_file(id, &reply),
-            PendingLock::Unlock(_) => {
-                self.unlocks.done(id);
-                Ok(())
-            }
-            PendingLock::Beginning(_) | PendingLock::Thread(_) => Ok(()),
+/// Completes a pending lock request whose deputy has exited.
+pub(crate) fn finish_waiting(
+    session: &Session,
+    id: u64,
+    waiting: PendingLock,
+    errno: i32,
+) -> Result<(), SessionError> {
+    match waiting {
+        PendingLock::Record { unique, .. } => session.answer_file(id, unique, errno),
+        PendingLock::Flush { reply, .. } => reply_file(session, id, &reply),
+        PendingLock::Unlock(_) => {
+            session.guests.unlocks.done(id);
+            Ok(())
         }
+        PendingLock::Beginning(_) | PendingLock::Thread(_) => Ok(()),
     }
 }
 

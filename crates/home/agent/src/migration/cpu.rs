@@ -71,24 +71,25 @@ impl Faults {
     }
 }
 
-impl Session {
-    /// Handles a node's report that a guest needs a machine with different CPU features. The guest stays
-    /// stopped until it has migrated or home replies.
-    pub(crate) fn needs_cpu(self: &Arc<Self>, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
-        let (Some(agent), Some(guest)) = (self.agent.get().and_then(Weak::upgrade), self.deputy(pid)) else {
-            return Ok(self.node.keep_cpu(pid)?);
-        };
-        // One thread per guest, whatever the node sends.
-        if lock(&guest.status).needs_cpu.replace(self.number) == Some(self.number) {
-            return Ok(());
-        }
-        let session = Arc::clone(self);
-        let work = move || {
+/// Handles a node's report that a guest needs a machine with different CPU features. The guest stays
+/// stopped until it has migrated or home replies.
+pub(crate) fn needs_cpu(session: &Arc<Session>, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
+    let (Some(agent), Some(guest)) = (session.agent.get().and_then(Weak::upgrade), session.deputy(pid))
+    else {
+        return Ok(session.node.keep_cpu(pid)?);
+    };
+    // One thread per guest, whatever the node sends.
+    if lock(&guest.status).needs_cpu.replace(session.number) == Some(session.number) {
+        return Ok(());
+    }
+    let work = {
+        let session = Arc::clone(session);
+        move || {
             let handled = match need {
                 CpuNeed::Instruction { address, origin } => {
-                    session.find_instruction(&agent, &guest, address, origin)
+                    find_instruction(&session, &agent, &guest, address, origin)
                 }
-                CpuNeed::NativeFlag(flag) => session.compile_natively(&agent, &guest, &flag),
+                CpuNeed::NativeFlag(flag) => compile_natively(&session, &agent, &guest, &flag),
             };
             lock(&guest.status)
                 .needs_cpu
@@ -96,67 +97,67 @@ impl Session {
             if let Err(error) = handled.and_then(|()| Ok(session.node.keep_cpu(pid)?)) {
                 session.end(&error);
             }
-        };
-        spawn("cpu", work).or_else(|_| Ok(self.node.keep_cpu(pid)?))
-    }
+        }
+    };
+    spawn("cpu", work).or_else(|_| Ok(session.node.keep_cpu(pid)?))
+}
 
-    fn find_instruction(
-        &self,
-        agent: &Arc<Agent>,
-        guest: &DeputyEntry,
-        address: u64,
-        origin: Features,
-    ) -> Result<(), SessionError> {
-        let pid = guest.pid;
-        let missing = (origin | local_cpu().features)
-            - agent
-                .faults
-                .record(Fault { pid, address }, self.welcome.cpu.features);
-        if missing.is_empty() {
-            return Ok(());
-        }
-        if let Some(supervisor) = &guest.job_record.supervisor {
-            supervisor.tell_missing_instruction(guest.job);
-        }
-        let stays = lock(&guest.status).stays;
-        let moved = match stays {
-            true => Err("it has to stay on its node (--stay, or an earlier move failed)".to_owned()),
-            false => agent.move_to_features(pid, missing),
-        };
-        moved.or_else(|why| self.notice(pid, &sigill_message(pid, missing, &why)))
+fn find_instruction(
+    session: &Session,
+    agent: &Arc<Agent>,
+    guest: &DeputyEntry,
+    address: u64,
+    origin: Features,
+) -> Result<(), SessionError> {
+    let pid = guest.pid;
+    let missing = (origin | local_cpu().features)
+        - agent
+            .faults
+            .record(Fault { pid, address }, session.welcome.cpu.features);
+    if missing.is_empty() {
+        return Ok(());
     }
+    if let Some(supervisor) = &guest.job_record.supervisor {
+        supervisor.tell_missing_instruction(guest.job);
+    }
+    let stays = lock(&guest.status).stays;
+    let moved = match stays {
+        true => Err("it has to stay on its node (--stay, or an earlier move failed)".to_owned()),
+        false => agent.move_to_features(pid, missing),
+    };
+    moved.or_else(|why| session.notice(pid, &sigill_message(pid, missing, &why)))
+}
 
-    fn compile_natively(
-        &self,
-        agent: &Arc<Agent>,
-        guest: &DeputyEntry,
-        flag: &str,
-    ) -> Result<(), SessionError> {
-        let (pid, cpu) = (guest.pid, &self.welcome.cpu_model);
-        if compare(&self.welcome.cpu) == CpuMatch::Same {
-            return Ok(());
-        }
-        if guest.job_record.supervisor.is_none() {
-            let text = format!(
-                "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
-            );
-            return self.notice(pid, &text);
-        }
-        // The program has not run yet, so it has not adapted to the node's CPU.
-        let Err(why) = agent.migrate(
-            pid,
-            Destination::Home(ReturnReason::Call(&presentable(flag)), None),
-            true,
-            (RetryPolicy::for_each(), &mut |_| Ok(())),
-        ) else {
-            return Ok(());
-        };
-        if self.deputy(pid).is_some() {
-            self.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
-            self.node.kill(pid)?;
-        }
-        Ok(())
+fn compile_natively(
+    session: &Session,
+    agent: &Arc<Agent>,
+    guest: &DeputyEntry,
+    flag: &str,
+) -> Result<(), SessionError> {
+    let (pid, cpu) = (guest.pid, &session.welcome.cpu_model);
+    if compare(&session.welcome.cpu) == CpuMatch::Same {
+        return Ok(());
     }
+    if guest.job_record.supervisor.is_none() {
+        let text = format!(
+            "options such as -march=native refer to its CPU ({cpu}), which differs from this machine's; name the architecture, or use `afield run --spread`"
+        );
+        return session.notice(pid, &text);
+    }
+    // The program has not run yet, so it has not adapted to the node's CPU.
+    let Err(why) = agent.migrate(
+        pid,
+        Destination::Home(ReturnReason::Call(&presentable(flag)), None),
+        true,
+        (RetryPolicy::for_each(), &mut |_| Ok(())),
+    ) else {
+        return Ok(());
+    };
+    if session.deputy(pid).is_some() {
+        session.notice(pid, &format!("killed process {pid}, because {flag} would compile for the node's CPU ({cpu}) and it cannot come home: {why}; add the program that started it to `stay`"))?;
+        session.node.kill(pid)?;
+    }
+    Ok(())
 }
 
 impl Agent {

@@ -114,176 +114,177 @@ fn attach_tracer(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>)
     }
 }
 
-impl Session {
-    /// Handles a system call that only works at home: migrates the guest, or fails the call with `errno`.
-    pub(crate) fn call_home(
-        self: &Arc<Self>,
-        deputy: &Arc<DeputyEntry>,
-        id: u64,
-        header: &CallHeader,
-        errno: i32,
-    ) -> Result<(), SessionError> {
-        let number = header.number.get();
-        let agent = self.agent.get().and_then(Weak::upgrade);
-        // At home, performance counters for another guest would only measure its deputy.
-        let counts_guest =
-            number == nr::PERF_EVENT_OPEN && self.deputy(header.arguments[1].get() as u32).is_some();
-        let is_worth_it = may_succeed_at_home(deputy.pid, header);
-        let may_come =
-            !counts_guest && !lock(&deputy.status).stays && is_worth_it && self.confinement.view().is_plain();
-        let Some(agent) = agent.filter(|_| may_come) else {
-            // If the guest may not lock the memory at home either, use the errno of the node's kernel.
-            let errno = match is_worth_it || !LOCKING.contains(&number) {
-                true => errno,
-                false => libc::ENOMEM,
-            };
-            return self.refuse(deputy.pid, id, (number, errno));
+/// Handles a system call that only works at home: migrates the guest, or fails the call with `errno`.
+pub(crate) fn call_home(
+    session: &Arc<Session>,
+    deputy: &Arc<DeputyEntry>,
+    id: u64,
+    header: &CallHeader,
+    errno: i32,
+) -> Result<(), SessionError> {
+    let number = header.number.get();
+    let agent = session.agent.get().and_then(Weak::upgrade);
+    // At home, performance counters for another guest would only measure its deputy.
+    let counts_guest =
+        number == nr::PERF_EVENT_OPEN && session.deputy(header.arguments[1].get() as u32).is_some();
+    let is_worth_it = may_succeed_at_home(deputy.pid, header);
+    let may_come =
+        !counts_guest && !lock(&deputy.status).stays && is_worth_it && session.confinement.view().is_plain();
+    let Some(agent) = agent.filter(|_| may_come) else {
+        // If the guest may not lock the memory at home either, use the errno of the node's kernel.
+        let errno = match is_worth_it || !LOCKING.contains(&number) {
+            true => errno,
+            false => libc::ENOMEM,
         };
-        self.pending
-            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+        return refuse(session, deputy.pid, id, (number, errno));
+    };
+    session
+        .pending
+        .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+    let work = {
         let (session, guest, other) = (
-            Arc::clone(self),
+            Arc::clone(session),
             Arc::clone(deputy),
             PtracePeer::of(deputy, header),
         );
-        let work = move || session.bring(&agent, (&guest, other), id, (number, errno));
-        let started = std::thread::Builder::new()
-            .stack_size(listener::STACK_BYTES)
-            .spawn(work);
-        if started.is_err() && self.pending.remove(id).is_some() {
-            return self.fail_call(id, errno);
-        }
-        Ok(())
+        move || bring(&session, &agent, (&guest, other), id, (number, errno))
+    };
+    let started = std::thread::Builder::new()
+        .stack_size(listener::STACK_BYTES)
+        .spawn(work);
+    if started.is_err() && session.pending.remove(id).is_some() {
+        return session.fail_call(id, errno);
     }
+    Ok(())
+}
 
-    fn bring(
-        self: &Arc<Self>,
-        agent: &Arc<Agent>,
-        (guest, other): (&Arc<DeputyEntry>, Option<PtracePeer>),
-        id: u64,
-        (number, errno): (u32, i32),
-    ) {
-        let name = syscalls::row(number).map_or("", |row| row.name);
-        let is_afield = |pid: u32| {
-            let sessions = agent.sessions();
-            pid != guest.pid && sessions.iter().any(|session| session.deputy(pid).is_some())
-        };
-        let bring = |pid| {
-            agent.bring_home(
-                pid,
-                ReturnReason::Call(name),
-                (RetryPolicy::for_each(), &mut |_| Ok(())),
-            )
-        };
-        let brought = match other.filter(|other| is_afield(other.pid())) {
-            Some(PtracePeer::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
-            Some(PtracePeer::Tracer(pid, thread)) => {
-                let mut bring_tracer = |group: &[ThreadId]| {
-                    let traced = group.first();
-                    let mut trace = |tracer: &[ThreadId]| {
-                        if let Some(thread) = thread {
-                            attach_tracer(pid, tracer.iter().find(|other| other.inner == thread), traced);
-                        }
-                        Ok(())
-                    };
-                    if !is_afield(pid) {
-                        // The two share memory, and have come together.
-                        return trace(group);
+fn bring(
+    session: &Arc<Session>,
+    agent: &Arc<Agent>,
+    (guest, other): (&Arc<DeputyEntry>, Option<PtracePeer>),
+    id: u64,
+    (number, errno): (u32, i32),
+) {
+    let name = syscalls::row(number).map_or("", |row| row.name);
+    let is_afield = |pid: u32| {
+        let sessions = agent.sessions();
+        pid != guest.pid && sessions.iter().any(|session| session.deputy(pid).is_some())
+    };
+    let bring = |pid| {
+        agent.bring_home(
+            pid,
+            ReturnReason::Call(name),
+            (RetryPolicy::for_each(), &mut |_| Ok(())),
+        )
+    };
+    let brought = match other.filter(|other| is_afield(other.pid())) {
+        Some(PtracePeer::Traced(pid)) => bring(pid).and_then(|_| bring(guest.pid)),
+        Some(PtracePeer::Tracer(pid, thread)) => {
+            let mut bring_tracer = |group: &[ThreadId]| {
+                let traced = group.first();
+                let mut trace = |tracer: &[ThreadId]| {
+                    if let Some(thread) = thread {
+                        attach_tracer(pid, tracer.iter().find(|other| other.inner == thread), traced);
                     }
-                    let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
-                    let brought = agent.migrate(
-                        pid,
-                        Destination::Home(ReturnReason::Call(name), Some(&mut trace)),
-                        false,
-                        how,
-                    );
-                    brought.map(drop).map_err(|why| {
-                        tracing::info!(pid, "it cannot trace process {}: {why}", guest.pid);
-                        // An error means that the link is gone, and the job with it.
-                        let _ = self.unsupported(pid, number, errno);
-                        FailedCall { call: number, errno }
-                    })
+                    Ok(())
                 };
+                if !is_afield(pid) {
+                    // The two share memory, and have come together.
+                    return trace(group);
+                }
                 let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
-                agent.migrate(
-                    guest.pid,
-                    Destination::Home(ReturnReason::Call(name), Some(&mut bring_tracer)),
+                let brought = agent.migrate(
+                    pid,
+                    Destination::Home(ReturnReason::Call(name), Some(&mut trace)),
                     false,
                     how,
-                )
-            }
-            None => bring(guest.pid),
-        };
-        let Err(why) = brought else {
-            return;
-        };
-        if !self.deputies.contains(guest) {
-            // It has left with its group, and makes the call again.
-            return;
+                );
+                brought.map(drop).map_err(|why| {
+                    tracing::info!(pid, "it cannot trace process {}: {why}", guest.pid);
+                    // An error means that the link is gone, and the job with it.
+                    let _ = session.unsupported(pid, number, errno);
+                    FailedCall { call: number, errno }
+                })
+            };
+            let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut |_| Ok(()));
+            agent.migrate(
+                guest.pid,
+                Destination::Home(ReturnReason::Call(name), Some(&mut bring_tracer)),
+                false,
+                how,
+            )
         }
-        if !lock(&guest.status).stays {
-            self.explain_stay(guest.pid, name, &why);
-        }
-        tracing::info!(
-            pid = guest.pid,
-            "{name} is possible only at home, and it stays on {}: {why}",
-            self.name
-        );
-        if self.pending.remove(id).is_some()
-            && let Err(error) = self.refuse(guest.pid, id, (number, errno))
-        {
-            self.end(&error);
-        }
+        None => bring(guest.pid),
+    };
+    let Err(why) = brought else {
+        return;
+    };
+    if !session.deputies.contains(guest) {
+        // It has left with its group, and makes the call again.
+        return;
     }
-
-    /// Fails a guest's system call that only works at home, when the guest is not migrating there. Notifies
-    /// the user, except for memory locking, which the node may still perform.
-    fn refuse(&self, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
-        if !LOCKING.contains(&number) {
-            self.unsupported(pid, number, errno)?;
-        }
-        self.fail_call(id, errno)
+    if !lock(&guest.status).stays {
+        session.explain_stay(guest.pid, name, &why);
     }
+    tracing::info!(
+        pid = guest.pid,
+        "{name} is possible only at home, and it stays on {}: {why}",
+        session.name
+    );
+    if session.pending.remove(id).is_some()
+        && let Err(error) = refuse(session, guest.pid, id, (number, errno))
+    {
+        session.end(&error);
+    }
+}
 
-    /// Handles a guest that is about to dump core, migrating it home if possible. `core` is its dump size
-    /// limit in bytes.
-    pub(crate) fn crashes(self: &Arc<Self>, pid: u32, core: u64) -> Result<(), SessionError> {
-        let agent = self.agent.get().and_then(Weak::upgrade);
-        let guest = self.deputy(pid).filter(|guest| !lock(&guest.status).stays);
-        let (Some(agent), Some(guest), true) = (
-            agent,
-            guest,
-            is_dumped(core) && self.confinement.view().is_plain(),
-        ) else {
-            return Ok(self.node.dies(pid)?);
-        };
-        if std::mem::replace(&mut lock(&guest.status).crashes, true) {
-            return Ok(());
-        }
-        let work = move || {
-            if let Err(why) = agent.migrate(
-                pid,
-                Destination::Home(ReturnReason::Call("a core dump"), None),
-                true,
-                (RetryPolicy::for_each(), &mut |_| Ok(())),
-            ) {
-                tracing::info!(pid, "its memory is dumped on its node: {why}");
-                lock(&guest.status).crashes = false;
-                // The guest may have migrated to another node meanwhile. If a link is gone, so are its
-                // guests.
-                for session in agent.sessions() {
-                    if session.deputy(pid).is_some() {
-                        let _ = session.node.dies(pid);
-                    }
+/// Fails a guest's system call that only works at home, when the guest is not migrating there. Notifies
+/// the user, except for memory locking, which the node may still perform.
+fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
+    if !LOCKING.contains(&number) {
+        session.unsupported(pid, number, errno)?;
+    }
+    session.fail_call(id, errno)
+}
+
+/// Handles a guest that is about to dump core, migrating it home if possible. `core` is its dump size
+/// limit in bytes.
+pub(crate) fn handle_crash(session: &Arc<Session>, pid: u32, core: u64) -> Result<(), SessionError> {
+    let agent = session.agent.get().and_then(Weak::upgrade);
+    let guest = session.deputy(pid).filter(|guest| !lock(&guest.status).stays);
+    let (Some(agent), Some(guest), true) = (
+        agent,
+        guest,
+        is_dumped(core) && session.confinement.view().is_plain(),
+    ) else {
+        return Ok(session.node.dies(pid)?);
+    };
+    if std::mem::replace(&mut lock(&guest.status).crashes, true) {
+        return Ok(());
+    }
+    let work = move || {
+        if let Err(why) = agent.migrate(
+            pid,
+            Destination::Home(ReturnReason::Call("a core dump"), None),
+            true,
+            (RetryPolicy::for_each(), &mut |_| Ok(())),
+        ) {
+            tracing::info!(pid, "its memory is dumped on its node: {why}");
+            lock(&guest.status).crashes = false;
+            // The guest may have migrated to another node meanwhile. If a link is gone, so are its
+            // guests.
+            for session in agent.sessions() {
+                if session.deputy(pid).is_some() {
+                    let _ = session.node.dies(pid);
                 }
             }
-        };
-        let started = std::thread::Builder::new()
-            .stack_size(listener::STACK_BYTES)
-            .spawn(work);
-        match started {
-            Ok(_) => Ok(()),
-            Err(_) => Ok(self.node.dies(pid)?),
         }
+    };
+    let started = std::thread::Builder::new()
+        .stack_size(listener::STACK_BYTES)
+        .spawn(work);
+    match started {
+        Ok(_) => Ok(()),
+        Err(_) => Ok(session.node.dies(pid)?),
     }
 }

@@ -18,7 +18,7 @@ mod home;
 pub(crate) mod home_calls;
 pub(crate) mod in_progress;
 pub(crate) mod memory;
-mod native;
+pub(crate) mod native;
 mod node;
 pub(crate) mod pressure;
 mod refuges;

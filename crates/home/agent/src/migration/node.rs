@@ -119,7 +119,7 @@ impl Target for Node<'_> {
     fn run(&mut self, pids: &[u32]) {
         self.copies.retain(|pid| !pids.contains(pid));
         for &pid in pids {
-            self.session.adopt_privileges(pid);
+            adopt_privileges(self.session, pid);
             // If the link is gone, the session ends and reports that.
             let _ = self.session.node.run(pid);
         }
@@ -134,18 +134,16 @@ impl Target for Node<'_> {
     }
 }
 
-impl Session {
-    /// If the agent runs as root and a newly migrated guest has different credentials, makes home check the
-    /// guest's file accesses against the guest's credentials. The effect is as if the guest had changed them
-    /// on the node.
-    fn adopt_privileges(&self, pid: u32) {
-        let of = |pid: u32| Privileges::of(pid as i32).ok();
-        if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {
-            self.files.set_mixed_credentials();
-            self.files.rights_changed(pid);
-            // If the link is gone, the session ends and reports that.
-            let _ = self.node.rights_differ();
-        }
+/// If the agent runs as root and a newly migrated guest has different credentials, makes home check the
+/// guest's file accesses against the guest's credentials. The effect is as if the guest had changed them
+/// on the node.
+fn adopt_privileges(session: &Session, pid: u32) {
+    let of = |pid: u32| Privileges::of(pid as i32).ok();
+    if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {
+        session.files.set_mixed_credentials();
+        session.files.rights_changed(pid);
+        // If the link is gone, the session ends and reports that.
+        let _ = session.node.rights_differ();
     }
 }
 

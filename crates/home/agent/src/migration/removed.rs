@@ -60,30 +60,32 @@ pub(super) fn is_alias(path: &Path) -> bool {
         .is_some_and(|name| name.as_bytes().starts_with(ALIAS_PREFIX.as_bytes()))
 }
 
-impl Session {
-    /// Returns an `O_PATH` descriptor of a guest's file, found by its FUSE node id or, if `node` is 0, by
-    /// path and inode number. The error is a noun phrase to embed in a message.
-    pub(super) fn guests_file(&self, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
-        let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
-        let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
-        match node {
-            0 => self.mapped_file(path, inode).ok_or_else(removed),
-            node => self.files.path_descriptor(node).map_err(failed),
-        }
+/// Returns an `O_PATH` descriptor of a guest's file, found by its FUSE node id or, if `node` is 0, by
+/// path and inode number. The error is a noun phrase to embed in a message.
+pub(super) fn guests_file(session: &Session, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
+    let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
+    let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
+    match node {
+        0 => mapped_file(session, path, inode).ok_or_else(removed),
+        node => session.files.path_descriptor(node).map_err(failed),
     }
+}
 
-    /// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
-    pub(super) fn mapped_file(&self, path: &[u8], inode: u64) -> Option<OwnedFd> {
-        if !self.confinement.view().is_plain() {
-            return self.files.find_mapped(as_path(path), inode);
-        }
-        let is_it = |file: &OwnedFd| {
-            rustix::fs::fstat(file)
-                .is_ok_and(|status| self.files.inode_shown(status.st_dev, status.st_ino) == inode)
-        };
-        let by_number = || self.files.find_in_use(directory_above(as_path(path))?.1, inode);
-        open_path(as_path(path)).filter(is_it).or_else(by_number)
+/// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
+pub(super) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
+    if !session.confinement.view().is_plain() {
+        return session.files.find_mapped(as_path(path), inode);
     }
+    let is_it = |file: &OwnedFd| {
+        rustix::fs::fstat(file)
+            .is_ok_and(|status| session.files.inode_shown(status.st_dev, status.st_ino) == inode)
+    };
+    let by_number = || {
+        session
+            .files
+            .find_in_use(directory_above(as_path(path))?.1, inode)
+    };
+    open_path(as_path(path)).filter(is_it).or_else(by_number)
 }
 
 /// Looks for an unlinked, mapped file among the descriptors of process `pid`.

@@ -81,12 +81,12 @@ impl Outcome {
     }
 }
 
-impl Session {
-    /// Migrates all guests off the node in the background, and replies with the number that remain.
-    pub(crate) fn vacate(self: &Arc<Self>, answer: Answer<u32>) {
-        let agent = self.agent.get().and_then(Weak::upgrade);
-        let session = Arc::clone(self);
-        let work = move || {
+/// Migrates all guests off the node in the background, and replies with the number that remain.
+pub(crate) fn begin(session: &Arc<Session>, answer: Answer<u32>) {
+    let agent = session.agent.get().and_then(Weak::upgrade);
+    let work = {
+        let session = Arc::clone(session);
+        move || {
             let reply = || {
                 if let Err(error) = answer.send(&(session.deputies.count() as u32)) {
                     debug!("node {}: {error}", session.name);
@@ -104,11 +104,11 @@ impl Session {
                 agent.vacate(scope, &session, &refuges);
                 reply();
             });
-        };
-        if let Err(error) = spawn("vacate", work) {
-            // The node's wait for the reply times out.
-            debug!("node {}: {error}", self.name);
         }
+    };
+    if let Err(error) = spawn("vacate", work) {
+        // The node's wait for the reply times out.
+        debug!("node {}: {error}", session.name);
     }
 }
 

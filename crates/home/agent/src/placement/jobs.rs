@@ -12,6 +12,7 @@ use afield_proto::place::Place;
 use afield_proto::reports::{Process, State};
 
 use crate::Agent;
+use crate::connect::reachability;
 use crate::migration::swap;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
@@ -126,7 +127,10 @@ impl Cluster for Sessions {
                 .copied()
                 .filter(|&pid| session.deputy(pid).is_some())
                 .collect();
-            if !there.is_empty() && session.node.pause(id, there).is_ok() && session.is_connected() {
+            if !there.is_empty()
+                && session.node.pause(id, there).is_ok()
+                && reachability::is_connected(&session)
+            {
                 // The node's tracer answers this after it has interrupted the guests.
                 let _ = session.node.guests();
             }

@@ -28,51 +28,52 @@ pub(crate) fn is_sharing(header: &CallHeader) -> bool {
     }
 }
 
-impl Session {
-    pub(crate) fn share_at_home(
-        self: &Arc<Self>,
-        deputy: &Arc<DeputyEntry>,
-        id: u64,
-        header: &CallHeader,
-    ) -> Result<(), SessionError> {
-        let (pid, number) = (deputy.pid, header.number.get());
-        let name = match number {
-            nr::MMAP => "shared memory",
-            _ => syscalls::row(number).map_or("", |row| row.name),
-        };
-        // With the result 0 the node makes the call. Most mapped files have a single user.
-        let (errno, outcome) = match number == nr::MMAP && header.arguments[0].get() == Mapped::File as u64 {
-            true => (0, "its file mapping is not atomic with those on other machines"),
-            false => (libc::EPERM, "the call fails"),
-        };
-        let Some(supervisor) = &deputy.job_record.supervisor else {
-            return self.fail_call(id, 0);
-        };
-        if self.confinement.view().is_restricted() {
-            // The process cannot come home, but the program's next run can start there.
-            supervisor.tell_shares(deputy.job);
-            self.notice_once(pid, format!("process {pid} cannot come home from a restricted node for {name}, so {outcome}; name the program in `stay`"))?;
-            return self.fail_call(id, errno);
-        }
-        let refuse = move |session: &Self| {
-            let text = format!(
-                "process {pid} cannot come home for {name} (`-v` says why), so {outcome}; name the program in `stay`"
-            );
-            session.notice_once(pid, text)?;
-            session.fail_call(id, errno)
-        };
-        let agent = self.agent.get().and_then(Weak::upgrade);
-        let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
-            return refuse(self);
-        };
-        // Calls of a preloaded library say nothing about the program's next run.
-        if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
-            supervisor.tell_shares(deputy.job);
-        }
-        self.pending
-            .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-        let session = Arc::clone(self);
-        let work = move || {
+pub(crate) fn share_at_home(
+    session: &Arc<Session>,
+    deputy: &Arc<DeputyEntry>,
+    id: u64,
+    header: &CallHeader,
+) -> Result<(), SessionError> {
+    let (pid, number) = (deputy.pid, header.number.get());
+    let name = match number {
+        nr::MMAP => "shared memory",
+        _ => syscalls::row(number).map_or("", |row| row.name),
+    };
+    // With the result 0 the node makes the call. Most mapped files have a single user.
+    let (errno, outcome) = match number == nr::MMAP && header.arguments[0].get() == Mapped::File as u64 {
+        true => (0, "its file mapping is not atomic with those on other machines"),
+        false => (libc::EPERM, "the call fails"),
+    };
+    let Some(supervisor) = &deputy.job_record.supervisor else {
+        return session.fail_call(id, 0);
+    };
+    if session.confinement.view().is_restricted() {
+        // The process cannot come home, but the program's next run can start there.
+        supervisor.tell_shares(deputy.job);
+        session.notice_once(pid, format!("process {pid} cannot come home from a restricted node for {name}, so {outcome}; name the program in `stay`"))?;
+        return session.fail_call(id, errno);
+    }
+    let refuse = move |session: &Session| {
+        let text = format!(
+            "process {pid} cannot come home for {name} (`-v` says why), so {outcome}; name the program in `stay`"
+        );
+        session.notice_once(pid, text)?;
+        session.fail_call(id, errno)
+    };
+    let agent = session.agent.get().and_then(Weak::upgrade);
+    let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
+        return refuse(session);
+    };
+    // Calls of a preloaded library say nothing about the program's next run.
+    if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
+        supervisor.tell_shares(deputy.job);
+    }
+    session
+        .pending
+        .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
+    let work = {
+        let session = Arc::clone(session);
+        move || {
             let moved = agent.bring_home(
                 pid,
                 ReturnReason::Call(name),
@@ -84,10 +85,10 @@ impl Session {
             {
                 session.end(&error);
             }
-        };
-        if spawn("rendezvous", work).is_err() && self.pending.remove(id).is_some() {
-            return self.fail_call(id, libc::ENOMEM);
         }
-        Ok(())
+    };
+    if spawn("rendezvous", work).is_err() && session.pending.remove(id).is_some() {
+        return session.fail_call(id, libc::ENOMEM);
     }
+    Ok(())
 }

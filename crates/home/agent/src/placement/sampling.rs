@@ -13,6 +13,7 @@ use afield_sched::Sampler;
 
 use super::spread::Supervisor;
 use crate::Agent;
+use crate::connect::reachability;
 use crate::listener::STACK_BYTES;
 use crate::session::Session;
 
@@ -138,7 +139,7 @@ fn report(supervisor: &Supervisor, index: usize, session: &Session) {
             }),
         );
         supervisor.report_progress(session);
-    } else if !session.is_over() && !session.is_connected() {
+    } else if !session.is_over() && !reachability::is_connected(session) {
         supervisor.report_node(index, Err(format!("node {}: no contact", session.name)));
     }
 }

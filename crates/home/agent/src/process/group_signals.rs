@@ -10,6 +10,7 @@ use afield_home_sys::thread::lock;
 use rustix::process::Pid;
 
 use super::deputies::DeputyEntry;
+use crate::connect::reachability;
 use crate::session::{Session, SessionError};
 
 /// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
@@ -18,49 +19,51 @@ const BY_THE_KERNEL: i32 = 0x80;
 /// Terminal signals that kill most programs and that no later signal cancels.
 const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
 
-impl Session {
-    /// Forwards a signal received by a deputy to its guest.
-    pub(crate) fn pass_signal(&self, deputy: &Arc<DeputyEntry>, info: Vec<u8>) -> Result<(), SessionError> {
-        let word = |at: usize| {
-            let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
-            bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
-        };
-        let (signal, code) = (word(0), word(8));
-        if self.handle_signal_if_unreachable(deputy, signal)? {
-            return Ok(());
-        }
-        if !FATAL.contains(&signal) {
-            return Ok(self.node.signal(deputy.pid, info)?);
-        }
-        // Already forwarded. The kernel also merges multiple pending instances of a signal.
-        if lock(&deputy.status).early_signals.remove(&signal) {
-            return Ok(());
-        }
-        if code == BY_THE_KERNEL {
-            for other in self.with_the_same_pending(deputy, signal) {
-                let is_reported = {
-                    let mut status = lock(&other.status);
-                    // For a migrating guest, the signal is buffered when its deputy reports it.
-                    status.buffered_messages.is_none() && status.early_signals.insert(signal)
-                };
-                if is_reported {
-                    self.node.signal(other.pid, info.clone())?;
-                }
+/// Forwards a signal received by a deputy to its guest.
+pub(crate) fn forward(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    info: Vec<u8>,
+) -> Result<(), SessionError> {
+    let word = |at: usize| {
+        let bytes = info.get(at..).and_then(|rest| rest.first_chunk::<4>());
+        bytes.map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+    };
+    let (signal, code) = (word(0), word(8));
+    if reachability::handle_signal_if_unreachable(session, deputy, signal)? {
+        return Ok(());
+    }
+    if !FATAL.contains(&signal) {
+        return Ok(session.node.signal(deputy.pid, info)?);
+    }
+    // Already forwarded. The kernel also merges multiple pending instances of a signal.
+    if lock(&deputy.status).early_signals.remove(&signal) {
+        return Ok(());
+    }
+    if code == BY_THE_KERNEL {
+        for other in deputies_with_pending(session, deputy, signal) {
+            let is_reported = {
+                let mut status = lock(&other.status);
+                // For a migrating guest, the signal is buffered when its deputy reports it.
+                status.buffered_messages.is_none() && status.early_signals.insert(signal)
+            };
+            if is_reported {
+                session.node.signal(other.pid, info.clone())?;
             }
         }
-        Ok(self.node.signal(deputy.pid, info)?)
     }
+    Ok(session.node.signal(deputy.pid, info)?)
+}
 
-    fn with_the_same_pending(&self, deputy: &Arc<DeputyEntry>, signal: i32) -> Vec<Arc<DeputyEntry>> {
-        let Some(group) = group_of(deputy.pid) else {
-            return Vec::new();
-        };
-        let mut others = self.all_deputies();
-        others.retain(|other| {
-            other.pid != deputy.pid && group_of(other.pid) == Some(group) && is_pending(other.pid, signal)
-        });
-        others
-    }
+fn deputies_with_pending(session: &Session, deputy: &Arc<DeputyEntry>, signal: i32) -> Vec<Arc<DeputyEntry>> {
+    let Some(group) = group_of(deputy.pid) else {
+        return Vec::new();
+    };
+    let mut others = session.all_deputies();
+    others.retain(|other| {
+        other.pid != deputy.pid && group_of(other.pid) == Some(group) && is_pending(other.pid, signal)
+    });
+    others
 }
 
 fn group_of(pid: u32) -> Option<Pid> {

@@ -3,7 +3,7 @@
 pub(crate) mod deputies;
 pub(crate) mod exiting;
 pub(crate) mod facts;
-mod group_signals;
+pub(crate) mod group_signals;
 pub(crate) mod placeholders;
 pub(crate) mod shared;
 pub(crate) mod spares;

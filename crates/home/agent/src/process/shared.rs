@@ -63,80 +63,84 @@ impl SharedObjects {
     }
 }
 
-impl Session {
-    /// Asks a deputy for a duplicate of the descriptor `handle`, which its guest is about to pass to another
-    /// guest.
-    pub(crate) fn share(&self, deputy: &Arc<DeputyEntry>, id: u64, handle: u64) -> Result<(), SessionError> {
-        {
-            let objects = lock(&self.shared.objects);
-            if objects.contains_key(&handle) {
-                drop(objects);
-                return self.complete_operation(id);
-            }
-            if objects.len() >= OBJECTS_MAX {
-                drop(objects);
-                return self.fail_operation(id, libc::ETOOMANYREFS);
-            }
+/// Asks a deputy for a duplicate of the descriptor `handle`, which its guest is about to pass to another
+/// guest.
+pub(crate) fn share(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    id: u64,
+    handle: u64,
+) -> Result<(), SessionError> {
+    {
+        let objects = lock(&session.guests.shared.objects);
+        if objects.contains_key(&handle) {
+            drop(objects);
+            return session.complete_operation(id);
         }
-        self.streams.hold(handle, Holder::Agent);
-        self.pending
-            .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
-        self.send_message(deputy, id, &ToDeputy::Share { handle }, None)
+        if objects.len() >= OBJECTS_MAX {
+            drop(objects);
+            return session.fail_operation(id, libc::ETOOMANYREFS);
+        }
     }
+    session.streams.hold(handle, Holder::Agent);
+    session
+        .pending
+        .insert(id, Outstanding::Share(Arc::clone(deputy), handle))?;
+    session.send_message(deputy, id, &ToDeputy::Share { handle }, None)
+}
 
-    /// Stores the duplicate descriptor that a deputy has sent for sharing.
-    pub(crate) fn keep_shared(
-        &self,
-        deputy: &Arc<DeputyEntry>,
-        id: u64,
-        result: Result<(), i32>,
-        descriptor: Option<OwnedFd>,
-    ) -> Result<(), SessionError> {
-        if let Some(waiter) = lock(&self.shared.fetches).remove(&id) {
-            // The waiter may just have timed out.
-            let _ = waiter.send(descriptor);
-            return Ok(());
-        }
-        let handle = self.pending.with(id, |what| match what {
-            Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
-            // The requested stream has been closed.
-            Some(Outstanding::Stream(of, _)) if Arc::ptr_eq(of, deputy) => Some(None),
-            _ => None,
-        });
-        let Some(handle) = handle else {
-            tracing::warn!(
-                pid = deputy.pid,
-                id,
-                "a deputy shared an object that was not requested"
-            );
-            return Ok(());
-        };
-        self.pending.remove(id);
-        let Some(handle) = handle else {
-            return Ok(());
-        };
-        match (result, descriptor) {
-            (Ok(()), Some(descriptor)) => {
-                lock(&self.shared.objects).insert(handle, descriptor);
-                lock(&deputy.status).lent.insert(handle);
-                self.complete_operation(id)
-            }
-            (Ok(()), None) => self.fail_operation(id, libc::EBADF),
-            (Err(errno), _) => self.fail_operation(id, errno),
-        }
+/// Stores the duplicate descriptor that a deputy has sent for sharing.
+pub(crate) fn store(
+    session: &Session,
+    deputy: &Arc<DeputyEntry>,
+    id: u64,
+    result: Result<(), i32>,
+    descriptor: Option<OwnedFd>,
+) -> Result<(), SessionError> {
+    if let Some(waiter) = lock(&session.guests.shared.fetches).remove(&id) {
+        // The waiter may just have timed out.
+        let _ = waiter.send(descriptor);
+        return Ok(());
     }
+    let handle = session.pending.with(id, |what| match what {
+        Some(Outstanding::Share(of, handle)) if Arc::ptr_eq(of, deputy) => Some(Some(*handle)),
+        // The requested stream has been closed.
+        Some(Outstanding::Stream(of, _)) if Arc::ptr_eq(of, deputy) => Some(None),
+        _ => None,
+    });
+    let Some(handle) = handle else {
+        tracing::warn!(
+            pid = deputy.pid,
+            id,
+            "a deputy shared an object that was not requested"
+        );
+        return Ok(());
+    };
+    session.pending.remove(id);
+    let Some(handle) = handle else {
+        return Ok(());
+    };
+    match (result, descriptor) {
+        (Ok(()), Some(descriptor)) => {
+            lock(&session.guests.shared.objects).insert(handle, descriptor);
+            lock(&deputy.status).lent.insert(handle);
+            session.complete_operation(id)
+        }
+        (Ok(()), None) => session.fail_operation(id, libc::EBADF),
+        (Err(errno), _) => session.fail_operation(id, errno),
+    }
+}
 
-    /// Sends a deputy a duplicate of the descriptor `handle`, if it was passed between guests and the deputy
-    /// lacks it.
-    pub(crate) fn lend(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
-        if lock(&deputy.status).lent.contains(&handle) {
-            return Ok(());
-        }
-        let Some(copy) = self.shared.copy(handle) else {
-            return Ok(());
-        };
-        lock(&deputy.status).lent.insert(handle);
-        self.streams.hold(handle, Holder::Guest(deputy.pid));
-        self.send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
+/// Sends a deputy a duplicate of the descriptor `handle`, if it was passed between guests and the deputy
+/// lacks it.
+pub(crate) fn lend(session: &Session, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+    if lock(&deputy.status).lent.contains(&handle) {
+        return Ok(());
     }
+    let Some(copy) = session.guests.shared.copy(handle) else {
+        return Ok(());
+    };
+    lock(&deputy.status).lent.insert(handle);
+    session.streams.hold(handle, Holder::Guest(deputy.pid));
+    session.send_message(deputy, 0, &ToDeputy::Take { handle }, Some(copy))
 }

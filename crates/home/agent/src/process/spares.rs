@@ -119,290 +119,290 @@ fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
     std::iter::successors(Some(pid), parent).count() - 1
 }
 
-impl Session {
-    /// Records a fork for which no pre-forked deputy was available. Returns `false` if the guest forks too
-    /// rarely to need any.
-    pub(crate) fn lacks_spare(&self, owner: &DeputyEntry) -> bool {
-        let (is_first, is_frequent) = {
-            let status = &mut *lock(&owner.status);
-            let of_owner = &mut status.spares;
-            let before = of_owner.asked_last.replace(Instant::now());
-            of_owner.window = (of_owner.window * 2).min(WINDOW_MAX);
-            let is_seldom = before.is_some_and(|before| before.elapsed() >= IDLE_MAX);
-            (status.fork_count == 0, !is_seldom || of_owner.window > 0)
-        };
-        if is_first && let Some(parent) = owner.parent.and_then(|parent| self.deputy(parent)) {
-            lock(&parent.status).spares.deep = true;
-        }
-        is_frequent
+/// Records a fork for which no pre-forked deputy was available. Returns `false` if the guest forks too
+/// rarely to need any.
+pub(crate) fn record_miss(session: &Session, owner: &DeputyEntry) -> bool {
+    let (is_first, is_frequent) = {
+        let status = &mut *lock(&owner.status);
+        let of_owner = &mut status.spares;
+        let before = of_owner.asked_last.replace(Instant::now());
+        of_owner.window = (of_owner.window * 2).min(WINDOW_MAX);
+        let is_seldom = before.is_some_and(|before| before.elapsed() >= IDLE_MAX);
+        (status.fork_count == 0, !is_seldom || of_owner.window > 0)
+    };
+    if is_first && let Some(parent) = owner.parent.and_then(|parent| session.deputy(parent)) {
+        lock(&parent.status).spares.deep = true;
     }
+    is_frequent
+}
 
-    /// Requests pre-forked deputies for a guest that has forked, if its node has high latency.
-    pub(crate) fn want_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-        let link = self.writer.status();
-        let is_far = link.is_some_and(|link| {
-            let least = link.round_trip.map(|(_, least)| least);
-            link.round_trip_count >= ROUND_TRIPS_MIN && least >= Some(ROUND_TRIP_MIN)
-        });
-        match is_far {
-            true => self.prepare_spares(owner),
-            false => Ok(()),
-        }
+/// Requests pre-forked deputies for a guest that has forked, if its node has high latency.
+pub(crate) fn request(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+    let link = session.writer.status();
+    let is_far = link.is_some_and(|link| {
+        let least = link.round_trip.map(|(_, least)| least);
+        link.round_trip_count >= ROUND_TRIPS_MIN && least >= Some(ROUND_TRIP_MIN)
+    });
+    match is_far {
+        true => prepare(session, owner),
+        false => Ok(()),
     }
+}
 
-    /// Asks `owner` to pre-fork deputies for its guest's future children, even if the link's latency is low.
-    pub(crate) fn prepare_spares(&self, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
-        self.ask_for_spares(&lock(&self.spares.by_pid), owner)
-    }
+/// Asks `owner` to pre-fork deputies for its guest's future children, even if the link's latency is low.
+pub(crate) fn prepare(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
+    order_forks(session, &lock(&session.guests.spares.by_pid), owner)
+}
 
-    fn ask_for_spares(
-        &self,
-        spares: &HashMap<u32, Spare>,
-        owner: &Arc<DeputyEntry>,
-    ) -> Result<(), SessionError> {
-        let depth = depth_of(spares, owner.pid);
-        let mut own: Vec<_> = spares
-            .values()
-            .filter(|spare| spare.deputy.parent == Some(owner.pid))
-            .collect();
-        own.sort_unstable_by_key(|spare| spare.number);
-        let (missing, round, deep) = {
-            let status = &mut *lock(&owner.status);
-            if status.spares.never || status.ending || status.buffered_messages.is_some() {
-                return Ok(());
-            }
-            let of_owner = &mut status.spares;
-            of_owner.window = of_owner.window.max(WINDOW);
-            let wanted = if depth == 0 { of_owner.window } else { 1 };
-            let capacity = SPARES_MAX.saturating_sub(spares.len()) as u32;
-            let missing = wanted
-                .saturating_sub(own.len() as u32 + of_owner.asked)
-                .min(capacity);
-            of_owner.asked += missing;
-            (missing, of_owner.round, of_owner.deep)
-        };
-        for _ in 0..missing {
-            self.send_message(owner, round, &ToDeputy::Prepare, None)?;
-        }
-        if depth < DEPTH_MAX {
-            let with_own = if deep { own.len() } else { 1 };
-            for spare in own.iter().take(with_own) {
-                self.ask_for_spares(spares, &spare.deputy)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Registers a deputy that `owner` has pre-forked for a future child. `owner` may itself be pre-forked
-    /// and still without a guest.
-    pub(crate) fn spare_made(
-        &self,
-        owner: &Arc<DeputyEntry>,
-        round: u64,
-        result: Result<u32, i32>,
-        channel: Option<OwnedFd>,
-    ) -> Result<(), SessionError> {
-        let mut spares = lock(&self.spares.by_pid);
-        {
-            let mut status = lock(&owner.status);
-            // The parent has already been asked to terminate this generation.
-            if status.spares.round != round {
-                return Ok(());
-            }
-            status.spares.asked = status.spares.asked.saturating_sub(1);
-            status.spares.never |= result.is_err();
-        }
-        let (Ok(pid), Some(channel)) = (result, channel) else {
+fn order_forks(
+    session: &Session,
+    spares: &HashMap<u32, Spare>,
+    owner: &Arc<DeputyEntry>,
+) -> Result<(), SessionError> {
+    let depth = depth_of(spares, owner.pid);
+    let mut own: Vec<_> = spares
+        .values()
+        .filter(|spare| spare.deputy.parent == Some(owner.pid))
+        .collect();
+    own.sort_unstable_by_key(|spare| spare.number);
+    let (missing, round, deep) = {
+        let status = &mut *lock(&owner.status);
+        if status.spares.never || status.ending || status.buffered_messages.is_some() {
             return Ok(());
-        };
-        let spare = DeputyEntry::of_child(owner, pid, Some(owner.pid), channel);
-        spare.set_listener(self.number);
-        let spare = Arc::new(spare);
-        self.poller.add(&spare)?;
-        let since = Instant::now();
-        let number = self.spares.numbers.fetch_add(1, Ordering::Relaxed);
-        let deputy = spare;
-        spares.insert(
-            pid,
-            Spare {
-                deputy,
-                number,
-                since,
-            },
-        );
-        self.node.spare(owner.pid, pid)?;
-        self.ask_for_spares(&spares, owner)
+        }
+        let of_owner = &mut status.spares;
+        of_owner.window = of_owner.window.max(WINDOW);
+        let wanted = if depth == 0 { of_owner.window } else { 1 };
+        let capacity = SPARES_MAX.saturating_sub(spares.len()) as u32;
+        let missing = wanted
+            .saturating_sub(own.len() as u32 + of_owner.asked)
+            .min(capacity);
+        of_owner.asked += missing;
+        (missing, of_owner.round, of_owner.deep)
+    };
+    for _ in 0..missing {
+        session.send_message(owner, round, &ToDeputy::Prepare, None)?;
     }
-
-    /// Activates a pre-forked deputy whose pid the node has used for a fork.
-    pub(crate) fn forked_ahead(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
-        let spare = {
-            let mut spares = lock(&self.spares.by_pid);
-            match spares.get(&pid) {
-                Some(spare) if spare.deputy.parent == Some(parent) => spares.remove(&pid),
-                Some(_) => None,
-                // The spare or its parent may have been killed.
-                None if self.deputy(pid).is_none() => return Ok(self.node.kill(pid)?),
-                None => None,
-            }
-        };
-        let Some(spare) = spare else {
-            return Err(SessionError::Violation(format!(
-                "{pid} is not a spare deputy of {parent}"
-            )));
-        };
-        let Some(parent) = self.deputy(parent) else {
-            return Ok(self.node.kill(pid)?);
-        };
-        let child = spare.deputy;
-        // The channel is added to the event loop again as that of a regular deputy.
-        self.poller.remove(&child);
-        child.begin();
-        self.streams.forked_at_once(parent.pid, pid);
-        self.enter_child(&parent, &child)?;
-        // `Begin` must reach the deputy before any request for the guest and before any later signal.
-        self.send_message(&child, 0, &ToDeputy::Begin, None)?;
-        self.exiting.expect_activation(parent.pid, pid);
-        self.send_message(&parent, 0, &ToDeputy::Activate { pid }, None)?;
-        self.want_spares(&parent)?;
-        self.want_spares(&child)
+    if depth < DEPTH_MAX {
+        let with_own = if deep { own.len() } else { 1 };
+        for spare in own.iter().take(with_own) {
+            order_forks(session, spares, &spare.deputy)?;
+        }
     }
+    Ok(())
+}
 
-    /// Terminates pre-forked deputy `pid` after the node has reported that it will not use it. Returns
-    /// `false` if `parent` has no such child.
-    pub(crate) fn give_back_spare(&self, parent: u32, pid: u32) -> Result<bool, SessionError> {
-        let mut spares = lock(&self.spares.by_pid);
-        if spares
-            .get(&pid)
-            .is_none_or(|spare| spare.deputy.parent != Some(parent))
+/// Registers a deputy that `owner` has pre-forked for a future child. `owner` may itself be pre-forked
+/// and still without a guest.
+pub(crate) fn created(
+    session: &Session,
+    owner: &Arc<DeputyEntry>,
+    round: u64,
+    result: Result<u32, i32>,
+    channel: Option<OwnedFd>,
+) -> Result<(), SessionError> {
+    let mut spares = lock(&session.guests.spares.by_pid);
+    {
+        let mut status = lock(&owner.status);
+        // The parent has already been asked to terminate this generation.
+        if status.spares.round != round {
+            return Ok(());
+        }
+        status.spares.asked = status.spares.asked.saturating_sub(1);
+        status.spares.never |= result.is_err();
+    }
+    let (Ok(pid), Some(channel)) = (result, channel) else {
+        return Ok(());
+    };
+    let spare = DeputyEntry::of_child(owner, pid, Some(owner.pid), channel);
+    spare.set_listener(session.number);
+    let spare = Arc::new(spare);
+    session.poller.add(&spare)?;
+    let since = Instant::now();
+    let number = session.guests.spares.numbers.fetch_add(1, Ordering::Relaxed);
+    let deputy = spare;
+    spares.insert(
+        pid,
+        Spare {
+            deputy,
+            number,
+            since,
+        },
+    );
+    session.node.spare(owner.pid, pid)?;
+    order_forks(session, &spares, owner)
+}
+
+/// Activates a pre-forked deputy whose pid the node has used for a fork.
+pub(crate) fn activate(session: &Session, parent: u32, pid: u32) -> Result<(), SessionError> {
+    let spare = {
+        let mut spares = lock(&session.guests.spares.by_pid);
+        match spares.get(&pid) {
+            Some(spare) if spare.deputy.parent == Some(parent) => spares.remove(&pid),
+            Some(_) => None,
+            // The spare or its parent may have been killed.
+            None if session.deputy(pid).is_none() => return Ok(session.node.kill(pid)?),
+            None => None,
+        }
+    };
+    let Some(spare) = spare else {
+        return Err(SessionError::Violation(format!(
+            "{pid} is not a spare deputy of {parent}"
+        )));
+    };
+    let Some(parent) = session.deputy(parent) else {
+        return Ok(session.node.kill(pid)?);
+    };
+    let child = spare.deputy;
+    // The channel is added to the event loop again as that of a regular deputy.
+    session.poller.remove(&child);
+    child.begin();
+    session.streams.forked_at_once(parent.pid, pid);
+    session.enter_child(&parent, &child)?;
+    // `Begin` must reach the deputy before any request for the guest and before any later signal.
+    session.send_message(&child, 0, &ToDeputy::Begin, None)?;
+    session.guests.exiting.expect_activation(parent.pid, pid);
+    session.send_message(&parent, 0, &ToDeputy::Activate { pid }, None)?;
+    request(session, &parent)?;
+    request(session, &child)
+}
+
+/// Terminates pre-forked deputy `pid` after the node has reported that it will not use it. Returns
+/// `false` if `parent` has no such child.
+pub(crate) fn take_back(session: &Session, parent: u32, pid: u32) -> Result<bool, SessionError> {
+    let mut spares = lock(&session.guests.spares.by_pid);
+    if spares
+        .get(&pid)
+        .is_none_or(|spare| spare.deputy.parent != Some(parent))
+    {
+        return Ok(false);
+    }
+    let spare = spares.remove(&pid);
+    forget(session, &mut spares, pid)?;
+    let owner = spares.get(&parent).map(|owner| Arc::clone(&owner.deputy));
+    if let Some(owner) = owner.or_else(|| session.deputy(parent)) {
+        session.send_message(&owner, 0, &ToDeputy::EndSpare { pid }, None)?;
+    }
+    drop(spare);
+    Ok(true)
+}
+
+/// Terminates the deputies pre-forked for a guest's future children. The guest must be stopped or blocked
+/// in a call to home.
+pub(crate) fn terminate(session: &Session, owner: &DeputyEntry) -> Result<(), SessionError> {
+    let mut spares = lock(&session.guests.spares.by_pid);
+    let own = take_all_of(&mut spares, owner.pid);
+    {
+        let mut status = lock(&owner.status);
+        if own.is_empty() && status.spares.asked == 0 {
+            return Ok(());
+        }
+        status.spares.round += 1;
+        status.spares.asked = 0;
+    }
+    session.node.spares_end(owner.pid)?;
+    session.send_message(owner, 0, &ToDeputy::EndSpares, None)
+}
+
+/// Terminates the deputies pre-forked for a guest's future children if `call` would notice them (such as
+/// `wait4`) or leave their inherited state stale (such as `setsid`).
+pub(crate) fn terminate_for_call(
+    session: &Session,
+    deputy: &DeputyEntry,
+    call: &CallHeader,
+) -> Result<(), SessionError> {
+    let [first, second, third] = [0, 1, 2].map(|index: usize| call.arguments[index].get());
+    let counted = u64::from(libc::RLIMIT_NPROC);
+    match call.number.get() {
+        // The guest would wait for its spares.
+        nr::WAIT4 | nr::WAITID => {}
+        // Spares would stay in the old session or retain the old credentials.
+        nr::SETSID | nr::VHANGUP | nr::CHROOT | nr::PERSONALITY => {}
+        number if changes_rights(number) => {}
+        // Spares count toward `RLIMIT_NPROC`.
+        number
+            if number == nr::SETRLIMIT && first == counted
+                || number == nr::PRLIMIT64 && second == counted && third != 0 =>
         {
-            return Ok(false);
+            lock(&deputy.status).spares.never = true;
+            recall(session, Duration::ZERO)?;
         }
-        let spare = spares.remove(&pid);
-        self.forget_spares(&mut spares, pid)?;
-        let owner = spares.get(&parent).map(|owner| Arc::clone(&owner.deputy));
-        if let Some(owner) = owner.or_else(|| self.deputy(parent)) {
-            self.send_message(&owner, 0, &ToDeputy::EndSpare { pid }, None)?;
-        }
-        drop(spare);
-        Ok(true)
+        _ => return Ok(()),
     }
+    terminate(session, deputy)
+}
 
-    /// Terminates the deputies pre-forked for a guest's future children. The guest must be stopped or blocked
-    /// in a call to home.
-    pub(crate) fn end_spares(&self, owner: &DeputyEntry) -> Result<(), SessionError> {
-        let mut spares = lock(&self.spares.by_pid);
-        let own = take_all_of(&mut spares, owner.pid);
+/// Terminates a guest's pre-forked deputies if an ioctl changes its controlling terminal.
+pub(crate) fn terminate_for_operation(
+    session: &Session,
+    deputy: &DeputyEntry,
+    operation: &HandleHeader,
+) -> Result<(), SessionError> {
+    let leaves_terminal = HandleOp::from_wire(operation.op.get()) == Some(HandleOp::Ioctl)
+        && [libc::TIOCNOTTY, libc::TIOCSCTTY].contains(&(operation.argument.get() as libc::Ioctl));
+    match leaves_terminal {
+        true => terminate(session, deputy),
+        false => Ok(()),
+    }
+}
+
+/// Forgets the pre-forked children of a deputy that is exiting or has exited. They exit on their own.
+pub(crate) fn forget_owner(session: &Session, pid: u32) -> Result<(), SessionError> {
+    forget(session, &mut lock(&session.guests.spares.by_pid), pid)
+}
+
+fn forget(session: &Session, spares: &mut HashMap<u32, Spare>, owner: u32) -> Result<(), SessionError> {
+    match take_all_of(spares, owner).is_empty() {
+        true => Ok(()),
+        false => Ok(session.node.spares_end(owner)?),
+    }
+}
+
+/// Returns the pre-forked deputy with this pid.
+pub(crate) fn find(session: &Session, pid: u32) -> Option<Arc<DeputyEntry>> {
+    let spares = lock(&session.guests.spares.by_pid);
+    spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
+}
+
+/// Returns whether a deputy whose channel has closed was pre-forked and had no guest yet. If the node has
+/// meanwhile forked a guest for that deputy, the guest is killed.
+pub(crate) fn handle_death(session: &Session, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
+    let is_one = find(session, deputy.pid).is_some_and(|spare| Arc::ptr_eq(&spare, deputy));
+    if is_one {
+        session.poller.remove(deputy);
+        session.node.recall_spares(deputy.parent.unwrap_or_default())?;
+    }
+    Ok(is_one)
+}
+
+/// Asks the node to give up the pre-forked deputies that have been unused for `IDLE_MAX`.
+pub(crate) fn recall_idle(session: &Session) -> Result<(), SessionError> {
+    recall(session, IDLE_MAX)
+}
+
+/// Asks the node to give up the pre-forked deputies of guests that have used none for `idle`.
+fn recall(session: &Session, idle: Duration) -> Result<(), SessionError> {
+    let mut spares = lock(&session.guests.spares.by_pid);
+    let mut owners: HashMap<u32, bool> = HashMap::new();
+    for spare in spares.values() {
+        let owner = spare.deputy.parent.unwrap_or_default();
+        if !spares.contains_key(&owner) {
+            *owners.entry(owner).or_insert(true) &= spare.since.elapsed() >= idle;
+        }
+    }
+    for (owner, _) in owners.into_iter().filter(|(_, is_idle)| *is_idle) {
+        session.node.recall_spares(owner)?;
+        if let Some(owner) = session.deputy(owner) {
+            lock(&owner.status).spares.window = 0;
+        }
+        for spare in spares
+            .values_mut()
+            .filter(|spare| spare.deputy.parent == Some(owner))
         {
-            let mut status = lock(&owner.status);
-            if own.is_empty() && status.spares.asked == 0 {
-                return Ok(());
-            }
-            status.spares.round += 1;
-            status.spares.asked = 0;
-        }
-        self.node.spares_end(owner.pid)?;
-        self.send_message(owner, 0, &ToDeputy::EndSpares, None)
-    }
-
-    /// Terminates the deputies pre-forked for a guest's future children if `call` would notice them (such as
-    /// `wait4`) or leave their inherited state stale (such as `setsid`).
-    pub(crate) fn end_spares_for(&self, deputy: &DeputyEntry, call: &CallHeader) -> Result<(), SessionError> {
-        let [first, second, third] = [0, 1, 2].map(|index: usize| call.arguments[index].get());
-        let counted = u64::from(libc::RLIMIT_NPROC);
-        match call.number.get() {
-            // The guest would wait for its spares.
-            nr::WAIT4 | nr::WAITID => {}
-            // Spares would stay in the old session or retain the old credentials.
-            nr::SETSID | nr::VHANGUP | nr::CHROOT | nr::PERSONALITY => {}
-            number if changes_rights(number) => {}
-            // Spares count toward `RLIMIT_NPROC`.
-            number
-                if number == nr::SETRLIMIT && first == counted
-                    || number == nr::PRLIMIT64 && second == counted && third != 0 =>
-            {
-                lock(&deputy.status).spares.never = true;
-                self.recall_spares(Duration::ZERO)?;
-            }
-            _ => return Ok(()),
-        }
-        self.end_spares(deputy)
-    }
-
-    /// Terminates a guest's pre-forked deputies if an ioctl changes its controlling terminal.
-    pub(crate) fn end_spares_for_operation(
-        &self,
-        deputy: &DeputyEntry,
-        operation: &HandleHeader,
-    ) -> Result<(), SessionError> {
-        let leaves_terminal = HandleOp::from_wire(operation.op.get()) == Some(HandleOp::Ioctl)
-            && [libc::TIOCNOTTY, libc::TIOCSCTTY].contains(&(operation.argument.get() as libc::Ioctl));
-        match leaves_terminal {
-            true => self.end_spares(deputy),
-            false => Ok(()),
+            spare.since = Instant::now();
         }
     }
-
-    /// Forgets the pre-forked children of a deputy that is exiting or has exited. They exit on their own.
-    pub(crate) fn forget_spares_of(&self, pid: u32) -> Result<(), SessionError> {
-        self.forget_spares(&mut lock(&self.spares.by_pid), pid)
-    }
-
-    fn forget_spares(&self, spares: &mut HashMap<u32, Spare>, owner: u32) -> Result<(), SessionError> {
-        match take_all_of(spares, owner).is_empty() {
-            true => Ok(()),
-            false => Ok(self.node.spares_end(owner)?),
-        }
-    }
-
-    /// Returns the pre-forked deputy with this pid.
-    pub(crate) fn spare(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
-        let spares = lock(&self.spares.by_pid);
-        spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
-    }
-
-    /// Returns whether a deputy whose channel has closed was pre-forked and had no guest yet. If the node has
-    /// meanwhile forked a guest for that deputy, the guest is killed.
-    pub(crate) fn has_lost_spare(&self, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
-        let is_one = self
-            .spare(deputy.pid)
-            .is_some_and(|spare| Arc::ptr_eq(&spare, deputy));
-        if is_one {
-            self.poller.remove(deputy);
-            self.node.recall_spares(deputy.parent.unwrap_or_default())?;
-        }
-        Ok(is_one)
-    }
-
-    /// Asks the node to give up the pre-forked deputies that have been unused for `IDLE_MAX`.
-    pub(crate) fn recall_idle_spares(&self) -> Result<(), SessionError> {
-        self.recall_spares(IDLE_MAX)
-    }
-
-    /// Asks the node to give up the pre-forked deputies of guests that have used none for `idle`.
-    fn recall_spares(&self, idle: Duration) -> Result<(), SessionError> {
-        let mut spares = lock(&self.spares.by_pid);
-        let mut owners: HashMap<u32, bool> = HashMap::new();
-        for spare in spares.values() {
-            let owner = spare.deputy.parent.unwrap_or_default();
-            if !spares.contains_key(&owner) {
-                *owners.entry(owner).or_insert(true) &= spare.since.elapsed() >= idle;
-            }
-        }
-        for (owner, _) in owners.into_iter().filter(|(_, is_idle)| *is_idle) {
-            self.node.recall_spares(owner)?;
-            if let Some(owner) = self.deputy(owner) {
-                lock(&owner.status).spares.window = 0;
-            }
-            for spare in spares
-                .values_mut()
-                .filter(|spare| spare.deputy.parent == Some(owner))
-            {
-                spare.since = Instant::now();
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -16,7 +16,12 @@ use afield_streams::table::canonical;
 
 use super::requests::changes_rights;
 use super::{Outstanding, Ready, Session, SessionError};
+use crate::connect::reachability;
+use crate::files::record_locks;
 use crate::process::deputies::DeputyEntry;
+use crate::process::group_signals;
+use crate::process::shared;
+use crate::process::spares;
 
 /// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
@@ -53,10 +58,10 @@ impl Session {
                 }
                 if watched.elapsed() >= WATCH_PERIOD {
                     watched = Instant::now();
-                    self.watch_contact()?;
+                    reachability::check(self)?;
                     crate::recovery::watch(self)?;
                     self.watch()?;
-                    self.recall_idle_spares()?;
+                    spares::recall_idle(self)?;
                 }
                 Ok(())
             });
@@ -92,7 +97,7 @@ impl Session {
                 continue;
             };
             // The deputy may have been removed since the wait returned.
-            let Some(deputy) = self.deputy(pid).or_else(|| self.spare(pid)) else {
+            let Some(deputy) = self.deputy(pid).or_else(|| spares::find(self, pid)) else {
                 continue;
             };
             if writable && self.flush(&deputy) {
@@ -129,7 +134,7 @@ impl Session {
         };
         if received == Received::End {
             drop(incoming);
-            if self.has_lost_spare(deputy)? {
+            if spares::handle_death(self, deputy)? {
                 return Ok(());
             }
             self.unregister_this(deputy);
@@ -216,12 +221,12 @@ impl Session {
         };
         match message {
             FromDeputy::Forked(result) => return self.forked(deputy, id, result, descriptor),
-            FromDeputy::Spare(result) => self.spare_made(deputy, id, result, descriptor)?,
+            FromDeputy::Spare(result) => spares::created(self, deputy, id, result, descriptor)?,
             FromDeputy::Activated { pid: child } => {
-                self.exiting.activated(child);
+                self.guests.exiting.activated(child);
                 self.node.settled(pid, child)?;
             }
-            FromDeputy::Signal(info) => self.pass_signal(deputy, info)?,
+            FromDeputy::Signal(info) => group_signals::forward(self, deputy, info)?,
             FromDeputy::EventCounter => deputy.set_announced(descriptor),
             FromDeputy::EpollCreated => deputy.set_watching(descriptor),
             FromDeputy::EventsFlushed => {
@@ -249,22 +254,22 @@ impl Session {
             } => {
                 self.node.ready(pid, handle, events, inspect)?;
             }
-            FromDeputy::Shared(result) => self.keep_shared(deputy, id, result, descriptor)?,
+            FromDeputy::Shared(result) => shared::store(self, deputy, id, result, descriptor)?,
             FromDeputy::ReadAhead(course) => self.begin_stream(deputy, id, course, descriptor)?,
             FromDeputy::Connected { handle, local, own } => {
                 self.streams.connected(pid, handle, local.map(canonical), own);
             }
             FromDeputy::Inherited { handle } => self.streams.inherited(pid, handle),
             FromDeputy::Done => self.streams.confirm(deputy.pid, deputy.confirm()),
-            FromDeputy::Locked(result) => self.finish_lock(id, result)?,
-            FromDeputy::Unlocked => self.finish_unlock(id)?,
+            FromDeputy::Locked(result) => record_locks::finish_lock(self, id, result)?,
+            FromDeputy::Unlocked => record_locks::finish_unlock(self, id)?,
             FromDeputy::RequestPathFd { node } => {
                 let way = self.files.cached_path_descriptor(node);
                 self.send_message(deputy, 0, &ToDeputy::PathFd(way.is_some()), way)?;
             }
             FromDeputy::Reaped { pid } => {
                 deputy.count_child(pid);
-                self.exiting.reaped(pid);
+                self.guests.exiting.reaped(pid);
             }
             // The thread that migrates the guest home reads this reply itself.
             FromDeputy::Prepared(_) => {}
@@ -311,8 +316,8 @@ impl Session {
         };
         // Request spares before the guest resumes, since its next call may be a wait for children.
         if let (Some(child), true) = (made, wants_spares) {
-            self.want_spares(parent)?;
-            self.want_spares(&child)?;
+            spares::request(self, parent)?;
+            spares::request(self, &child)?;
         }
         Ok(answer.send(&result)?)
     }
@@ -338,7 +343,7 @@ impl Session {
             status.spares.inherit(&parents.spares);
         }
         self.files.capability_overrides().inherit(parent.pid, child.pid);
-        self.facts.forked(parent.pid, child.pid);
+        self.guests.facts.forked(parent.pid, child.pid);
         // If the session has ended, the reason need not be reported.
         self.register(child).map(drop)
     }

@@ -10,6 +10,7 @@ pub(crate) mod confinement;
 mod deputy_table;
 mod end;
 pub(crate) mod event_loop;
+mod guest_tables;
 mod killed;
 mod load_cache;
 mod mounts;
@@ -51,7 +52,7 @@ use zerocopy::IntoBytes;
 use self::confinement::Confinement;
 use self::deputy_table::{DeputyTable, LockedDeputies};
 use self::end::{EndReason, EndState};
-use self::killed::KilledDeputies;
+use self::guest_tables::GuestTables;
 use self::load_cache::LoadCache;
 use self::mounts::AnnouncedMounts;
 pub use self::pending::Outstanding;
@@ -59,16 +60,12 @@ use self::pending::{ActiveFileRequests, PendingRequests};
 use self::poller::Poller;
 pub use self::poller::Ready;
 use crate::Agent;
-use crate::connect::reachability::Reachability;
-use crate::files::unlocks::Unlocks;
-use crate::files::write_protection::ProtectedPrograms;
+use crate::connect::reachability::{self, Reachability};
+use crate::files::prefetch;
+use crate::files::record_locks;
 use crate::migration::memory::ReceivedChunks;
 use crate::process::deputies::{DeputyEntry, SendError};
-use crate::process::exiting::Exiting;
-use crate::process::facts::Facts;
-use crate::process::placeholders::Placeholders;
-use crate::process::shared::SharedObjects;
-use crate::process::spares::Spares;
+use crate::process::spares;
 use crate::recovery::{self, Recovery};
 use crate::stats::explain::{EndedJobs, Job};
 use streams::LinkPiggyback;
@@ -188,28 +185,15 @@ pub struct Session {
     pub(crate) confinement: Confinement,
     pub(crate) poller: Poller,
     pub(crate) deputies: DeputyTable,
+    pub(crate) guests: GuestTables,
     pub(crate) pending: PendingRequests,
     /// Unique number of this session within the agent.
     pub(crate) number: u64,
     /// Memory chunks received for guests that are migrating away.
     pub(crate) memory: ReceivedChunks,
-    /// Descriptors held at home that guests pass to each other.
-    pub(crate) shared: SharedObjects,
     /// Read-ahead and write-behind state of the sockets, pipes, terminals and files at home that guests use
     /// without round trips.
     pub(crate) streams: Arc<Streams>,
-    pub(crate) stand_ins: Placeholders,
-    /// Watches the parent pids, resource limits and host names that the node has cached.
-    pub(crate) facts: Arc<Facts>,
-    /// Write protection for the executables of running guests.
-    pub(crate) executed: ProtectedPrograms,
-    /// Deputies that are still running although their guests have exited.
-    pub(crate) exiting: Exiting,
-    /// Deputies pre-forked for future guests.
-    pub(crate) spares: Spares,
-    /// Record locks that guests have released and their deputies have yet to release.
-    pub(crate) unlocks: Unlocks,
-    pub(crate) killed: KilledDeputies,
     pub(crate) ended_jobs: EndedJobs,
     /// Queue of process events for the event log.
     pub(crate) journal: Arc<Journal>,
@@ -291,9 +275,9 @@ impl Session {
         for source in streams.event_fds() {
             poller.add_streams(source)?;
         }
-        let facts = Arc::new(Facts::default());
+        let guests = GuestTables::default();
         writer.set_piggyback(Arc::new(LinkPiggyback {
-            facts: Arc::clone(&facts),
+            facts: Arc::clone(&guests.facts),
             files: files.coherence().map(|session| session.piggyback()),
             streams: Arc::clone(&streams),
         }));
@@ -317,18 +301,11 @@ impl Session {
             confinement,
             poller,
             deputies: DeputyTable::default(),
+            guests,
             pending: PendingRequests::default(),
             number: SESSION_NEXT.fetch_add(1, Ordering::Relaxed),
             memory: ReceivedChunks::default(),
-            shared: SharedObjects::default(),
             streams,
-            stand_ins: Placeholders::default(),
-            facts,
-            exiting: Exiting::default(),
-            spares: Spares::default(),
-            unlocks: Unlocks::default(),
-            executed: ProtectedPrograms::default(),
-            killed: KilledDeputies::default(),
             ended_jobs: EndedJobs::default(),
             journal,
             load_cache: LoadCache::default(),
@@ -399,7 +376,7 @@ impl Session {
                 &spawn.directory,
             );
         }
-        match self.prefetch_for_spawn(&request.spawn) {
+        match prefetch::for_spawn(self, &request.spawn) {
             Ok(program) => lock(&entry.status).program = program,
             // The job learns the reason like any other, during or after its registration.
             Err(error) => self.end(&error),
@@ -439,7 +416,7 @@ impl Session {
                 if !self.deputies.contains(&entry) {
                     self.node.kill(pid)?;
                 }
-                self.notify_if_unreachable(&entry)
+                reachability::notify_if_unreachable(self, &entry)
             }
         }
     }
@@ -535,7 +512,7 @@ impl Session {
             if deputies.contains(entry) {
                 self.take_out(&mut deputies, entry.pid);
                 // Under the table's lock, since the node may report the guest's exit at any moment.
-                self.killed.record(entry);
+                self.guests.killed.record(entry);
                 self.files.end_start(entry.pid);
             }
         }
@@ -641,8 +618,8 @@ impl Session {
                 self.unregister(child.pid);
             }
         }
-        self.exiting.parent_is_gone(entry.pid);
-        self.forget_spares_of(entry.pid)?;
+        self.guests.exiting.parent_is_gone(entry.pid);
+        spares::forget_owner(self, entry.pid)?;
         if lock(&entry.status).dumps {
             let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
         }
@@ -659,7 +636,7 @@ impl Session {
                     self.streams.forked(id, None);
                     answer.send(&Err(libc::ESRCH))?;
                 }
-                Outstanding::File(waiting) => self.finish_waiting(id, waiting, libc::EINTR)?,
+                Outstanding::File(waiting) => record_locks::finish_waiting(self, id, waiting, libc::EINTR)?,
             }
         }
         Ok(())

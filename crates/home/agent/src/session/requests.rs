@@ -27,9 +27,14 @@ use super::admission;
 use super::confinement::reporting;
 use super::server::Server;
 use super::{Outstanding, Session, SessionError};
-use crate::files::record_locks::PendingLock;
+use crate::files::prefetch;
+use crate::files::record_locks::{self, PendingLock};
 use crate::migration::home_calls;
+use crate::migration::native;
+use crate::placement::rendezvous;
 use crate::process::deputies::DeputyEntry;
+use crate::process::shared;
+use crate::process::spares;
 use crate::recovery;
 use crate::stats::file_trips::cause_of_file;
 
@@ -60,13 +65,13 @@ impl Session {
         let validity = self.files.update_validity(&request.payload, validity);
         self.serving.finish();
         self.count_file(&request, reply);
-        self.prefetch_for_request(&request.payload, reply)?;
+        prefetch::for_request(self, &request.payload, reply)?;
         let (id, asker) = (request.id, requester_pid(&request.payload));
         if let Some((program, why)) = self.files.unusable_program(&request.payload, reply) {
             self.report_unusable(asker, &program, why)?;
         }
         drop(request);
-        self.finish_file(id, asker, outcome, validity, reply)
+        record_locks::finish_file(self, id, asker, outcome, validity, reply)
     }
 
     /// Returns the next file request, handling all other frames in link order on the way. Returns `None` once
@@ -102,9 +107,9 @@ impl Session {
     /// Handles a frame while no other thread can read the link. A file request that need not run in order is
     /// returned instead, to be served concurrently.
     fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
-        self.unlocks.settle(|| deputy_of(&frame));
+        self.guests.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
-            self.exiting.settle();
+            self.guests.exiting.settle();
         }
         match frame.kind {
             Kind::File => {
@@ -120,7 +125,8 @@ impl Session {
                 })?;
                 self.serving.finish();
                 self.count_file(&frame, &reply);
-                self.finish_file(
+                record_locks::finish_file(
+                    self,
                     frame.id,
                     requester_pid(&frame.payload),
                     outcome,
@@ -213,10 +219,10 @@ impl Session {
             return self.fail_call(frame.id, libc::EINTR);
         };
         if crate::placement::rendezvous::is_sharing(header) {
-            return self.share_at_home(&deputy, frame.id, header);
+            return rendezvous::share_at_home(self, &deputy, frame.id, header);
         }
         if let Some(errno) = home_calls::refusal(header) {
-            return self.call_home(&deputy, frame.id, header, errno);
+            return home_calls::call_home(self, &deputy, frame.id, header, errno);
         }
         let operation = Operation::call(header.number.get());
         let passing = self.streams.pass_call(header, frame.id, &frame.payload);
@@ -227,7 +233,7 @@ impl Session {
             _ => {}
         }
         deputy.count_home_call(operation, frame.payload.len());
-        self.end_spares_for(&deputy, header)?;
+        spares::terminate_for_call(self, &deputy, header)?;
         let [first, second] = [0, 1].map(|index: usize| header.arguments[index].get());
         if changes_rights(header.number.get()) && !is_harmless(header.number.get(), first) {
             /// `SECBIT_NOROOT`, the `PR_SET_SECUREBITS` flag that stops uid 0 from gaining capabilities on
@@ -244,7 +250,7 @@ impl Session {
         if let nr::GETXATTR | nr::LGETXATTR = header.number.get()
             && let node @ 1.. = header.arguments[4].get()
         {
-            self.prefetch_acls(node)?;
+            prefetch::sibling_acls(self, node)?;
         }
         if header.number.get() == nr::INOTIFY_ADD_WATCH {
             self.files.watch(header.arguments[2].get() as u32);
@@ -254,17 +260,19 @@ impl Session {
         {
             return self.fail_call(frame.id, errno);
         }
-        if !self.shared.is_empty() {
+        if !self.guests.shared.is_empty() {
             let arguments = header.arguments.map(|argument| argument.get());
             let shape = syscalls::row(header.number.get()).map(|row| row.shape(&arguments));
             for (argument, handle) in shape.into_iter().flatten().zip(arguments) {
                 if *argument == Arg::Fd {
-                    self.lend(&deputy, handle)?;
+                    shared::lend(self, &deputy, handle)?;
                 }
             }
         }
         let arguments = header.arguments.map(|argument| argument.get());
-        self.facts.watch_call(deputy.pid, header.number.get(), arguments);
+        self.guests
+            .facts
+            .watch_call(deputy.pid, header.number.get(), arguments);
         self.pending
             .insert(frame.id, Outstanding::Call(Arc::clone(&deputy), operation))?;
         match admission::admit(self, &deputy, frame)? {
@@ -338,7 +346,7 @@ impl Session {
             return self.fail_operation(frame.id, libc::EINTR);
         };
         if answered && deputy.listener() == 0 {
-            return self.answer_for_home(frame.id, op, header);
+            return native::answer_for_home(self, frame.id, op, header);
         }
         // Count all unknown operations under one key, since each key takes memory.
         let operation = Operation::Object(op.map_or(0, |op| op as u32));
@@ -346,7 +354,7 @@ impl Session {
         if let Some(op) = op.filter(|_| answered) {
             let gift = match op {
                 HandleOp::Send => {
-                    self.stand_ins.note(data)?;
+                    self.guests.placeholders.note(data)?;
                     self.streams.pass_descriptors(frame.id, &frame.payload, data)?
                 }
                 _ => None,
@@ -363,7 +371,7 @@ impl Session {
         }
         if answered {
             deputy.count_home_call(operation, frame.payload.len());
-            self.end_spares_for_operation(&deputy, header)?;
+            spares::terminate_for_operation(self, &deputy, header)?;
         }
         if header.area_length.get() > 0 {
             self.give_area(&deputy)?;
@@ -392,27 +400,27 @@ impl Session {
                 }
             };
         }
-        if !self.shared.is_empty() {
+        if !self.guests.shared.is_empty() {
             if op == Some(HandleOp::Close) {
                 // Closing releases record locks, so the deputy needs a descriptor to close.
                 let has_locks = !lock(&deputy.status).lock_files.is_empty();
                 if has_locks {
-                    self.lend(&deputy, header.handle.get())?;
+                    shared::lend(self, &deputy, header.handle.get())?;
                 }
                 lock(&deputy.status).lent.remove(&header.handle.get());
             } else {
-                self.lend(&deputy, header.handle.get())?;
+                shared::lend(self, &deputy, header.handle.get())?;
             }
             if op == Some(HandleOp::Send) {
                 for object in message::decode_outgoing(data)?.1 {
                     if let PassedDescriptor::Handle(handle) = object {
-                        self.lend(&deputy, handle)?;
+                        shared::lend(self, &deputy, handle)?;
                     }
                 }
             }
         }
         if op == Some(HandleOp::Share) {
-            return self.share(&deputy, frame.id, header.handle.get());
+            return shared::share(self, &deputy, frame.id, header.handle.get());
         }
         if op == Some(HandleOp::Send) && !self.streams.is_empty() {
             for object in message::decode_outgoing(data)?.1 {
@@ -518,7 +526,7 @@ impl Session {
     }
 
     pub(crate) fn unfork(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
-        if self.give_back_spare(parent, pid)? {
+        if spares::take_back(self, parent, pid)? {
             return Ok(());
         }
         let Some(child) = self.deputy(pid) else {
@@ -554,7 +562,7 @@ impl Session {
         let Exit { pid, status, usage } = exit;
         let Some(deputy) = self.deputy(pid) else {
             // The deputy is already gone, but its parent may be waiting for the resource usage.
-            let killed = self.killed.take(pid);
+            let killed = self.guests.killed.take(pid);
             return match killed {
                 Some((parent, children)) => self.send_usage(parent, pid, usage, &children).map(drop),
                 None => Ok(()),
@@ -568,13 +576,13 @@ impl Session {
             own.children_usage
         };
         // The deputy's own exit may have been recorded just now.
-        self.killed.take(pid);
+        self.guests.killed.take(pid);
         deputy.job_record.add_usage(&usage);
         crate::stats::events::exited(self, &deputy, status, &usage);
         if let Some(parent) = deputy.parent
             && self.send_usage(parent, pid, usage, &children)?
         {
-            self.exiting.expect_exit(pid);
+            self.guests.exiting.expect_exit(pid);
         }
         if deputy.pid == deputy.job
             && let Some(supervisor) = &deputy.job_record.supervisor
@@ -582,7 +590,7 @@ impl Session {
             supervisor.report_usage(&deputy, &usage);
             supervisor.charge(pid, usage, &children);
         }
-        self.forget_spares_of(pid)?;
+        spares::forget_owner(self, pid)?;
         // Release the guest's streams before its exit becomes visible.
         self.streams.left(pid);
         self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
@@ -623,7 +631,7 @@ impl Session {
             return Ok(());
         };
         deputy.count_child(pid);
-        self.exiting.expect_reap(parent, pid);
+        self.guests.exiting.expect_reap(parent, pid);
         self.send_message(&deputy, 0, &ToDeputy::Reap { pid }, None)
     }
 

@@ -16,7 +16,11 @@ use afield_streams::table::{Exit, Holder};
 
 use super::requests::join_arguments;
 use super::{Outstanding, Session, SessionError};
+use crate::migration::cpu;
+use crate::migration::home_calls;
+use crate::migration::vacate;
 use crate::process::deputies::DeputyEntry;
+use crate::process::spares;
 
 /// Implements the `Home` RPC interface for one session.
 pub(crate) struct Server<'a> {
@@ -39,7 +43,7 @@ impl Home for Server<'_> {
             return Ok(answer.send(&Err(libc::ESRCH))?);
         };
         deputy.count_home_call(Operation::Fork, 0);
-        let wants_spares = alone && !sibling && self.session.lacks_spare(&deputy);
+        let wants_spares = alone && !sibling && spares::record_miss(self.session, &deputy);
         let what = Outstanding::Fork {
             deputy: Arc::clone(&deputy),
             sibling,
@@ -53,7 +57,7 @@ impl Home for Server<'_> {
     }
 
     fn forked(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
-        self.session.forked_ahead(parent, pid)
+        spares::activate(self.session, parent, pid)
     }
 
     fn unfork(&self, parent: u32, pid: u32) -> Result<(), SessionError> {
@@ -171,11 +175,11 @@ impl Home for Server<'_> {
     }
 
     fn needs_cpu(&self, pid: u32, need: CpuNeed) -> Result<(), SessionError> {
-        self.session.needs_cpu(pid, need)
+        cpu::needs_cpu(self.session, pid, need)
     }
 
     fn crashes(&self, pid: u32, core: u64) -> Result<(), SessionError> {
-        self.session.crashes(pid, core)
+        home_calls::handle_crash(self.session, pid, core)
     }
 
     fn unsupported(&self, pid: u32, call: u32, errno: i32) -> Result<(), SessionError> {
@@ -205,7 +209,7 @@ impl Home for Server<'_> {
     }
 
     fn vacate(&self, answer: Answer<u32>) -> Result<(), SessionError> {
-        self.session.vacate(answer);
+        vacate::begin(self.session, answer);
         Ok(())
     }
 
@@ -214,7 +218,7 @@ impl Home for Server<'_> {
     }
 
     fn released(&self, handle: u64) -> Result<(), SessionError> {
-        self.session.shared.remove(handle);
+        self.session.guests.shared.remove(handle);
         self.session.streams.remove_holder(handle, Holder::Agent);
         Ok(())
     }
@@ -233,7 +237,7 @@ impl Home for Server<'_> {
 
     fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
         // A guest that receives the messages sent before this mark must also see earlier child exits.
-        self.session.exiting.settle();
+        self.session.guests.exiting.settle();
         self.pass(way, CircuitEvent::Mark(mark))
     }
 
@@ -254,7 +258,7 @@ impl Home for Server<'_> {
                 DescriptorTarget::File(node) => self.session.files.cached_path_descriptor(node),
                 _ => None,
             };
-            let executed = program.and_then(|program| self.session.executed.protect(&program));
+            let executed = program.and_then(|program| self.session.guests.programs.protect(&program));
             lock(&deputy.status).executes = executed;
         }
         let most = DESCRIPTORS_REPORTED_MAX as usize;

@@ -150,48 +150,46 @@ impl EndedJobs {
     }
 }
 
-impl Session {
-    /// Returns the round-trip statistics of a process and its job, or `None` if it does not belong to this
-    /// session.
-    pub(crate) fn explain(&self, pid: u32) -> Option<Explained> {
-        let link = self.writer.status();
-        // No deputy is removed while the table is locked, so each is counted exactly once.
-        let deputies = self.deputies.lock();
-        let entry = deputies.get(pid);
-        let same_job = |job: u32| deputies.iter().filter(move |other| other.job == job);
-        let member = entry.or_else(|| same_job(pid).next());
-        let (job, ended_ms) = match member {
-            Some(member) => (Arc::clone(&member.job_record), None),
-            None => {
-                let (job, ended_ms) = self.ended_jobs.find(pid)?;
-                (job, Some(ended_ms))
-            }
-        };
-        let left = lock(&job.exited);
-        let mut all = left.tally.clone();
-        let mut processes = left.processes;
-        for other in same_job(job.pid) {
-            all.merge(&lock(&other.tally));
-            processes += u32::from(!lock(&other.status).hidden);
+/// Returns the round-trip statistics of a process and its job, or `None` if it does not belong to this
+/// session.
+pub(crate) fn in_session(session: &Session, pid: u32) -> Option<Explained> {
+    let link = session.writer.status();
+    // No deputy is removed while the table is locked, so each is counted exactly once.
+    let deputies = session.deputies.lock();
+    let entry = deputies.get(pid);
+    let same_job = |job: u32| deputies.iter().filter(move |other| other.job == job);
+    let member = entry.or_else(|| same_job(pid).next());
+    let (job, ended_ms) = match member {
+        Some(member) => (Arc::clone(&member.job_record), None),
+        None => {
+            let (job, ended_ms) = session.ended_jobs.find(pid)?;
+            (job, Some(ended_ms))
         }
-        Some(Explained {
-            pid,
-            job: job.pid,
-            command: entry.map_or_else(
-                || left.command.clone(),
-                |entry| lock(&entry.status).command.clone(),
-            ),
-            node: self.name.clone(),
-            instead_of: None,
-            job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
-            ended: ended_ms.is_some(),
-            processes,
-            round_trip: link
-                .and_then(|status| status.round_trip)
-                .map(|(smoothed, _)| smoothed),
-            moves: entry.map_or_else(|| left.moves.clone(), |entry| entry.moves()),
-            own: entry.map(|entry| lock(&entry.tally).lines()),
-            all: all.lines(),
-        })
+    };
+    let left = lock(&job.exited);
+    let mut all = left.tally.clone();
+    let mut processes = left.processes;
+    for other in same_job(job.pid) {
+        all.merge(&lock(&other.tally));
+        processes += u32::from(!lock(&other.status).hidden);
     }
+    Some(Explained {
+        pid,
+        job: job.pid,
+        command: entry.map_or_else(
+            || left.command.clone(),
+            |entry| lock(&entry.status).command.clone(),
+        ),
+        node: session.name.clone(),
+        instead_of: None,
+        job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
+        ended: ended_ms.is_some(),
+        processes,
+        round_trip: link
+            .and_then(|status| status.round_trip)
+            .map(|(smoothed, _)| smoothed),
+        moves: entry.map_or_else(|| left.moves.clone(), |entry| entry.moves()),
+        own: entry.map(|entry| lock(&entry.tally).lines()),
+        all: all.lines(),
+    })
 }

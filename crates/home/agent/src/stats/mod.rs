@@ -3,4 +3,4 @@
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod file_trips;
-mod measure;
+pub(crate) mod measure;

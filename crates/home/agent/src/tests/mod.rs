@@ -30,6 +30,7 @@ use zerocopy::IntoBytes;
 
 use super::stats::explain;
 use super::*;
+use crate::process::spares;
 
 /// A mock node at the other end of a session.
 struct Node {
@@ -738,7 +739,7 @@ fn a_spare_is_used_or_given_back() {
     let mut parent = node.start_job(4_000_080);
     let pid = parent.pid;
     let entry = node.session.deputy(pid).unwrap();
-    node.session.prepare_spares(&entry).unwrap();
+    spares::prepare(&node.session, &entry).unwrap();
     let mut first = prepare(&mut node, &mut parent, 4_000_081);
     let second = prepare(&mut node, &mut parent, 4_000_082);
     assert_eq!(node.session.processes().len(), 1);
@@ -772,7 +773,7 @@ fn a_spare_is_used_or_given_back() {
 
     // Spares are terminated before their parent waits for children.
     let child = node.session.deputy(first.pid).unwrap();
-    node.session.end_spares(&child).unwrap();
+    spares::terminate(&node.session, &child).unwrap();
     assert!(matches!(first.next_message().1, ToDeputy::EndSpares));
     let call = node.control();
     assert!(

@@ -13,6 +13,7 @@ use afield_proto::checkpoint::SaveRequest;
 use afield_supervisor::parent;
 
 use crate::Agent;
+use crate::connect::reachability;
 use crate::migration::driver::{Sink, Source};
 use crate::migration::guest::Guests;
 use crate::migration::in_progress::MigrationGuard;
@@ -215,7 +216,7 @@ fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
     if !session.confinement.view().is_plain() {
         return Err("it runs with layers or has been on a restricted node, and a restored process would not be confined".into());
     }
-    match session.is_connected() {
+    match reachability::is_connected(session) {
         true => Ok(session),
         false => Err(Refusal::temporary(format!(
             "no contact with node {}",

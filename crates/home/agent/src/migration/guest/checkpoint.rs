@@ -10,6 +10,7 @@ use afield_link::wire::Inherited;
 use super::Guests;
 use crate::migration::checkpoint::Resolver;
 use crate::migration::driver::{Snapshot, Source};
+use crate::migration::removed;
 
 /// How often to wait for a guest's buffered output to reach its reader.
 const DRAIN_ATTEMPTS: u32 = 4;
@@ -23,7 +24,7 @@ impl Guests<'_> {
     /// Waits until home has caught up with a stopped guest. Readers of its pipes must still be running.
     pub(in crate::migration) fn settle(&self, pid: u32) -> Result<(), Refusal> {
         let member = self.member(pid)?;
-        self.source.exiting.settle();
+        self.source.guests.exiting.settle();
         (1..DRAIN_ATTEMPTS).fold(member.drain_streams(), |drained, _| {
             drained.or_else(|_| member.drain_streams())
         })
@@ -43,7 +44,7 @@ impl Guests<'_> {
             }
         }
         // No file has handle 0. The reply shows that the deputy has ended its spares.
-        let mut files = HashMap::from([(0, session.shared.fetch(session, &deputy, 0))]);
+        let mut files = HashMap::from([(0, session.guests.shared.fetch(session, &deputy, 0))]);
         for object in guest
             .spawn
             .descriptors
@@ -54,7 +55,7 @@ impl Guests<'_> {
             if let Inherited::Handle { handle, .. } = *object {
                 let file = files
                     .entry(handle)
-                    .or_insert_with(|| session.shared.fetch(session, &deputy, handle));
+                    .or_insert_with(|| session.guests.shared.fetch(session, &deputy, handle));
                 file.as_ref()
                     .ok_or_else(|| Refusal::temporary("its deputy does not provide its open files"))?;
             }
@@ -62,9 +63,7 @@ impl Guests<'_> {
         let resolve = move |object: &Inherited| match object {
             Inherited::File {
                 node, path, inode, ..
-            } => session
-                .guests_file(*node, path, *inode)
-                .map_err(|why| format!("it uses {why}")),
+            } => removed::guests_file(session, *node, path, *inode).map_err(|why| format!("it uses {why}")),
             Inherited::Handle { handle, .. } => {
                 crate::migration::checkpoint::duplicate(files.get(handle).and_then(Option::as_ref))
             }

@@ -148,7 +148,7 @@ impl Migration<'_> {
         lock(&self.deputy.status).lock_files.clear();
         // Remove the guest before the process resumes, so that it never exists in two places.
         let _ = self.source.node.departed(self.deputy.pid);
-        self.source.exiting.parent_is_gone(self.deputy.pid);
+        self.source.guests.exiting.parent_is_gone(self.deputy.pid);
         self.source.streams.leaves(self.deputy.pid);
         lock(&self.deputy.status).departure = Some(crate::stats::events::Departure::Home);
         self.source.unregister_this(&self.deputy);

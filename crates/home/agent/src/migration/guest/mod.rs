@@ -20,7 +20,10 @@ use super::memory::MemoryReader;
 use super::removed::{Aliases, has_name};
 use super::stopped::{Awake, check_awake};
 use super::{flatten_refusal, flatten_reply, swap};
+use crate::migration::removed;
 use crate::process::deputies::DeputyEntry;
+use crate::process::shared;
+use crate::process::spares;
 use crate::session::Session;
 
 pub(super) struct Guests<'a> {
@@ -83,17 +86,16 @@ impl<'a> Guests<'a> {
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
         match (object, &self.aliases) {
             // The guest may have received it from another guest, and not used it yet.
-            (Inherited::Handle { handle, .. }, _) => self
-                .source
-                .lend(deputy, *handle)
-                .map_err(|error| error.to_string())?,
+            (Inherited::Handle { handle, .. }, _) => {
+                shared::lend(self.source, deputy, *handle).map_err(|error| error.to_string())?
+            }
             (
                 Inherited::File {
                     node, path, inode, ..
                 },
                 Some(aliases),
             ) => {
-                let file = self.source.guests_file(std::mem::take(node), path, *inode)?;
+                let file = removed::guests_file(self.source, std::mem::take(node), path, *inode)?;
                 *inode = aliases.expected_inode(&file).map_err(|errno| errno.to_string())?;
                 *path = aliases.path_to(file)?;
             }
@@ -119,7 +121,7 @@ impl Source for Guests<'_> {
         let mut files = sharers
             .posix_objects
             .iter()
-            .filter_map(|(path, inode)| source.mapped_file(path, *inode));
+            .filter_map(|(path, inode)| removed::mapped_file(source, path, *inode));
         Ok((sharers.pids, files.any(|file| has_name(&file))))
     }
 
@@ -179,8 +181,8 @@ impl Source for Guests<'_> {
         let mut guest = self.departed.remove(&pid).ok_or("it is not stopped")?;
         let member @ Migration { source, deputy } = self.member(pid)?;
         check_awake(deputy)?;
-        source.end_spares(deputy).map_err(|error| error.to_string())?;
-        source.stand_ins.check(pid)?;
+        spares::terminate(source, deputy).map_err(|error| error.to_string())?;
+        source.guests.placeholders.check(pid)?;
         if !guest.sharers.is_empty() {
             flatten_refusal(&source.name, source.node.shared(pid, order.to_vec()))?.add_to(&mut guest);
         }

@@ -24,6 +24,7 @@ use super::walks;
 use crate::Agent;
 use crate::migration::driver::Snapshot;
 use crate::migration::guest::locks::record_locks;
+use crate::migration::removed;
 use crate::migration::stopped;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::process::deputies::DeputyEntry;
@@ -136,9 +137,12 @@ impl InboundMigration<'_> {
                         node, path, inode, ..
                     },
                 ) => {
-                    let file = self
-                        .source
-                        .guests_file(std::mem::replace(node, count.into()), path, *inode);
+                    let file = removed::guests_file(
+                        self.source,
+                        std::mem::replace(node, count.into()),
+                        path,
+                        *inode,
+                    );
                     file.map_err(|why| format!("it uses {why}"))?
                 }
                 _ => continue,

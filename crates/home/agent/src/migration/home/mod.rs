@@ -32,6 +32,7 @@ use crate::Agent;
 use crate::migration::returned::Expected;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
+use crate::stats::explain;
 
 /// A callback that receives the threads of the migrated processes after they are restored at home and before
 /// they resume.
@@ -115,7 +116,7 @@ impl Target for Home<'_, '_> {
         {
             return Err("it has directories open whose identity might change".into());
         }
-        let (pid, explained) = (deputy.pid, self.session.explain(deputy.pid));
+        let (pid, explained) = (deputy.pid, explain::in_session(self.session, deputy.pid));
         let expected = self.agent.returned.expect(std::slice::from_ref(&explained));
         self.group.explained.insert(pid, (explained, expected));
         self.group.shared.announce(&snapshot.guest);

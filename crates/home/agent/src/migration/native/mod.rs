@@ -371,29 +371,27 @@ fn read_error(error: std::io::Error) -> String {
     format!("reading its memory: {error}")
 }
 
-impl Session {
-    /// Answers a node's operation on a descriptor at home while the migrating process has no deputy yet: a
-    /// poll reports ready, and anything else fails with `EIO`. The node's kernel polls when the descriptor is
-    /// added to an `epoll` instance and again when the guest waits, so false readiness is harmless.
-    pub(crate) fn answer_for_home(
-        &self,
-        id: u64,
-        op: Option<HandleOp>,
-        header: &HandleHeader,
-    ) -> Result<(), SessionError> {
-        match op {
-            Some(HandleOp::Poll) => {
-                let head = HandleReply {
-                    result: (header.argument.get() as i64).into(),
-                    ready: 0.into(),
-                    notes: 0.into(),
-                    poll_sequence: 0.into(),
-                };
-                Ok(self
-                    .writer
-                    .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
-            }
-            _ => self.fail_operation(id, libc::EIO),
+/// Answers a node's operation on a descriptor at home while the migrating process has no deputy yet: a
+/// poll reports ready, and anything else fails with `EIO`. The node's kernel polls when the descriptor is
+/// added to an `epoll` instance and again when the guest waits, so false readiness is harmless.
+pub(crate) fn answer_for_home(
+    session: &Session,
+    id: u64,
+    op: Option<HandleOp>,
+    header: &HandleHeader,
+) -> Result<(), SessionError> {
+    match op {
+        Some(HandleOp::Poll) => {
+            let head = HandleReply {
+                result: (header.argument.get() as i64).into(),
+                ready: 0.into(),
+                notes: 0.into(),
+                poll_sequence: 0.into(),
+            };
+            Ok(session
+                .writer
+                .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
         }
+        _ => session.fail_operation(id, libc::EIO),
     }
 }

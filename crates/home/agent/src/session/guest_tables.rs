@@ -1,0 +1,31 @@
+//! The per-session tables that follow guests through `fork`, `execve`, descriptor passing and exit.
+
+use std::sync::Arc;
+
+use super::killed::KilledDeputies;
+use crate::files::unlocks::Unlocks;
+use crate::files::write_protection::ProtectedPrograms;
+use crate::process::exiting::Exiting;
+use crate::process::facts::Facts;
+use crate::process::placeholders::Placeholders;
+use crate::process::shared::SharedObjects;
+use crate::process::spares::Spares;
+
+/// What home tracks about the guests of one session. Each table has its own lock.
+#[derive(Debug, Default)]
+pub(crate) struct GuestTables {
+    /// Descriptors held at home that guests pass to each other.
+    pub(crate) shared: SharedObjects,
+    pub(crate) placeholders: Placeholders,
+    /// Watches the parent pids, resource limits and host names that the node has cached.
+    pub(crate) facts: Arc<Facts>,
+    /// Write protection for the executables of running guests.
+    pub(crate) programs: ProtectedPrograms,
+    /// Deputies that are still running although their guests have exited.
+    pub(crate) exiting: Exiting,
+    /// Deputies pre-forked for future guests.
+    pub(crate) spares: Spares,
+    /// Record locks that guests have released and their deputies have yet to release.
+    pub(crate) unlocks: Unlocks,
+    pub(crate) killed: KilledDeputies,
+}
