@@ -86,12 +86,8 @@ fn nodes_are_listed_whether_they_answer_or_not() {
     assert!(node["rtt_seconds"].as_f64().unwrap() > 0.0);
 
     let one = afield(&arena, &["nodes", &address]);
-    let rows: Vec<usize> = one
-        .output()
-        .split("\n\n")
-        .map(|table| table.lines().count())
-        .collect();
-    assert_eq!(rows, [2, 2], "{}", one.output());
+    let rows = one.output().lines().filter(|line| !line.starts_with(' ')).count();
+    assert_eq!(rows, 2, "{}", one.output());
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);
     arena.expect_clean();

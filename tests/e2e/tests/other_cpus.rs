@@ -123,7 +123,7 @@ fn an_invalid_instruction_does_not_move_a_process_for_ever() {
 #[test]
 fn an_unsafe_move_is_refused_by_name_unless_forced() {
     let script = "start; move node 2>&1 | grep -c 'lacks sse4_2; .*--force'; where; move node --force; where; move home; stop
-        afield nodes | grep -c \"^node *$(uname -r) .*--force: it lacks sse4_2\"; afield nodes --json | grep -o 'can_move[^,]*' | sort";
+        afield nodes | grep -c \"^  Linux $(uname -r), .*--force: it lacks sse4_2\"; afield nodes --json | grep -o 'can_move[^,]*' | sort";
     check(
         ("", "sse4_2,cx16"),
         script,

@@ -45,7 +45,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
-        table(&states) + &platforms(&states)
+        table(&states)
     };
     output(&text)?;
     Ok(0)
@@ -184,26 +184,25 @@ fn table(states: &[NodeState]) -> String {
     };
     let mut rows = vec![HEADINGS.map(str::to_owned)];
     rows.extend(states.iter().map(row));
-    align(&rows, 2)
+    let aligned = align(&rows, 2);
+    let details = std::iter::once(String::new()).chain(states.iter().map(details));
+    aligned
+        .lines()
+        .zip(details)
+        .flat_map(|(row, details)| [format!("{row}\n"), details])
+        .collect()
 }
 
-/// Formats a table of the kernel and CPU of each reachable node.
-fn platforms(states: &[NodeState]) -> String {
-    let mut rows = vec![["NODE", "KERNEL", "CPU", "MOVES"].map(str::to_owned)];
-    for state in states {
-        if let Some(platform) = &state.platform {
-            rows.push([
-                state.node.clone(),
-                platform.kernel.clone(),
-                platform.cpu.clone(),
-                possible_moves(platform),
-            ]);
-        }
-    }
-    match rows.len() {
-        1 => String::new(),
-        _ => format!("\n{}", align(&rows, 3)),
-    }
+/// Formats the indented text below a node's row: its kernel and CPU, and the moves that they allow.
+fn details(state: &NodeState) -> String {
+    let Some(platform) = &state.platform else {
+        return String::new();
+    };
+    let moves = possible_moves(platform);
+    printable(&format!(
+        "  Linux {}, {}; processes move {moves}",
+        platform.kernel, platform.cpu
+    )) + "\n"
 }
 
 fn possible_moves(platform: &Platform) -> String {
