@@ -115,7 +115,8 @@ pub trait Node {
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
     /// Starts a pre-copy round. [`pages`](Self::pages) then sends the pages dirtied since the previous round
-    /// began, or all pages in the first round.
+    /// began, or all pages in the first round. If the guest is stopped and its memory has been read, as after
+    /// a periodic checkpoint, this resumes it and keeps tracking the pages that it writes.
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
