@@ -251,3 +251,20 @@ for section in EXAMPLES KEYS ENVIRONMENT FILES; do grep "^.SH $section" p/share/
 "#,
     );
 }
+
+#[test]
+fn a_mistake_on_an_ssh_node_does_not_prevent_reconnecting() {
+    check(
+        r#"
+sed -i "2i echo \$\$ >$PWD/login" bin/ssh
+mkdir -m 700 n/afield; echo 'verbose = maybe' >n/afield/config.toml
+refuses 'config.toml' afield run --on ssh://me@box true
+mv n/afield/config.toml mistake
+start_job afield run --on ssh://me@box
+mv mistake n/afield/config.toml
+old=$(<login); kill -9 $old
+finish_job
+test $(<login) != $old
+"#,
+    );
+}

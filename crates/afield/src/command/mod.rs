@@ -160,15 +160,15 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             }
             apparmor::use_exempt_copy();
             options.log = node.log;
+            if let Some(home) = node.bridge {
+                return node::bridge(options, &home, node.apart.as_deref());
+            }
             let mut settings = Settings::load(&options)?;
             if let Some(seconds) = node.drain_seconds {
                 settings.scheduling.drain_seconds.value = seconds;
             }
             if let Some(NodeCommand::Drain { no_wait, timeout }) = node.command {
                 return node::drain(&settings, !no_wait, timeout);
-            }
-            if let Some(home) = node.bridge {
-                return node::bridge(&settings, &home, node.apart.as_deref());
             }
             match (node.embedded_fd, node.listen) {
                 (Some(descriptor), _) => node::embedded(&settings, descriptor),

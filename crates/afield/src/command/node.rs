@@ -16,7 +16,7 @@ use afield_store::Policy;
 use super::invite::{self, AddressMarker};
 use super::{apparmor, become_daemon, output};
 use crate::cli::nodes::{DEFAULT_PORT, Invite};
-use crate::config::Settings;
+use crate::config::{ConfigError, Options, Settings};
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
@@ -146,9 +146,16 @@ fn cache_policy(settings: &Settings) -> Policy {
 
 /// Relays the standard streams of an ssh login to this account's node daemon. Before relaying starts, reports
 /// its status in output lines that begin with `afield-bootstrap`.
-pub fn bridge(settings: &Settings, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
-    become_daemon(settings)?;
-    match connect_bridge(settings, home, apart) {
+pub fn bridge(mut options: Options, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
+    let (settings, mistake) = match Settings::load(&options) {
+        Ok(settings) => (settings, None),
+        Err(mistake) => {
+            options.config = Some("/dev/null".into());
+            (Settings::load(&options)?, Some(mistake))
+        }
+    };
+    become_daemon(&settings)?;
+    match connect_bridge(&settings, mistake, home, apart) {
         Ok((key, way)) => {
             output(&format!("afield-bootstrap key {key}\nafield-bootstrap ready\n"))?;
             bridge::relay(&way).map_err(Failure::internal)?;
@@ -160,6 +167,7 @@ pub fn bridge(settings: &Settings, home: &str, apart: Option<&str>) -> Result<u8
 
 fn connect_bridge(
     settings: &Settings,
+    mistake: Option<ConfigError>,
     home: &str,
     apart: Option<&str>,
 ) -> Result<(Fingerprint, bridge::DaemonConnection), Box<dyn std::error::Error>> {
@@ -172,6 +180,10 @@ fn connect_bridge(
     let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
     let bridge = Bridge::at(bridge::directory_of(&program, &name), cache_policy(settings))?;
+    // A running daemon has read its configuration, and its guests depend on home reconnecting.
+    if let Some(mistake) = mistake.filter(|_| !bridge.is_running()) {
+        return Err(mistake.into());
+    }
     let drain_time = Duration::from_secs(settings.scheduling.drain_seconds.value);
     let way = bridge.reach(&identity, &name, (grace, drain_time), home)?;
     bridge::remove_other_versions(&program);

@@ -169,6 +169,16 @@ impl Bridge {
         Ok(DaemonConnection { stream, daemon })
     }
 
+    /// Returns whether this account's node daemon is running.
+    pub fn is_running(&self) -> bool {
+        // Without `lock`, another login could mistake this probe for the daemon.
+        let (Ok(lock), Ok(state)) = (self.open("lock"), self.open("daemon")) else {
+            return false;
+        };
+        rustix::fs::flock(&lock, FlockOperation::LockExclusive).is_ok()
+            && rustix::fs::flock(&state, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK)
+    }
+
     /// Starts the daemon and waits until it listens. The daemon inherits the lock on `state`.
     fn start(
         &self,
