@@ -51,6 +51,8 @@ pub struct Process {
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
+    /// Whether the process has executed a known compiler, whose files the FUSE server closes more cheaply.
+    pub is_compiler: bool,
     /// The device numbers that `stat` reports to this process, each paired with home's `st_dev`. `None` means
     /// this node's own numbers.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
@@ -394,6 +396,7 @@ impl Registry {
                 injected: false,
                 title,
                 program: 0,
+                is_compiler: false,
                 devices: None,
             },
         );

@@ -271,6 +271,8 @@ pub mod open_reply_flag {
     pub const CACHE_DIRECTORY: u32 = 1 << 3;
     /// The file is stream-like and has no file position.
     pub const STREAM: u32 = 1 << 4;
+    /// The kernel sends no `FLUSH` when a descriptor is closed.
+    pub const NO_FLUSH: u32 = 1 << 5;
     /// Allows concurrent direct writes to one inode.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
     /// Reads and writes go to the backing file.
@@ -284,6 +286,9 @@ pub mod open_reply_flag {
     /// afield extension, set by home and hidden from the kernel: the node may [keep the new file's
     /// data](super::write_flag::RETAINED).
     pub const RETAIN: u32 = 1 << 29;
+    /// afield extension, set by home and hidden from the kernel: the node may put whatever this session writes
+    /// into its on-disk content cache.
+    pub const STORE_WRITES: u32 = 1 << 24;
 }
 
 /// Bits of [`SetAttributesRequest::valid`]: which fields are to be set.
@@ -393,6 +398,13 @@ pub const READ_SHARED: u32 = 1 << 31;
 /// a node on the same machine, if allowed.
 pub const READ_HAND_OVER: u32 = 1 << 30;
 
+/// Bit of [`ReadRequest::read_flags`], set by afield on the node: the request ends with the hash of the data
+/// that the node expects. If it is right, home replies with [`READ_MATCHES`] instead of the data.
+pub const READ_IF_DIFFERENT: u32 = 1 << 29;
+
+/// The error number that confirms the hash in a [`READ_IF_DIFFERENT`] request. Linux does not use it.
+pub const READ_MATCHES: i32 = 500;
+
 /// Bits of [`SharedReadReply::flags`].
 pub mod shared_read_flag {
     /// Home passed the file's descriptor to the node, which is on the same machine.
@@ -488,6 +500,10 @@ pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 /// returned. Home must open the file before handling any later request, and sends no information about the
 /// file's contents.
 pub const OPEN_ASYNC: u32 = 1 << 31;
+
+/// Bit of an [`OpenRequest`]'s `open_flags`, set by afield on the node: it has the hashes of the file's
+/// contents, so home need not send them.
+pub const OPEN_HAS_HASHES: u32 = 1 << 24;
 
 /// Bit of a [`CreateRequest`]'s `open_flags`, set by afield on the node: if the request creates the file,
 /// home immediately takes an exclusive `flock` on it.
