@@ -46,6 +46,7 @@ pub mod cgroup;
 mod coalesce;
 pub mod contents;
 pub mod control;
+pub mod deferred;
 pub mod fd_channel;
 pub mod frame;
 pub mod invalidation;

@@ -9,7 +9,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..8 | node | inode id |
-//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`] |
+//! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |
 //! | 24.. | attributes | in FUSE format |
@@ -37,6 +37,9 @@ pub const HAS_BIRTH_TIME: u32 = 8;
 /// Flag: the directory passed the write permission check that the request asked for, and home sends an
 /// invalidation when that changes.
 pub const WRITABLE: u32 = 16;
+/// Flag: the directory's file system has ample space. Together with [`EMPTY`]: nothing else is known that could make
+/// a creation in the directory fail, so the node may [defer](crate::deferred) creations there.
+pub const DEFERRABLE: u32 = 1 << 8;
 
 /// An inode's attributes just after a modifying FUSE request. Home appends them to its reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -44,7 +47,8 @@ pub const WRITABLE: u32 = 16;
 pub struct PostOpAttributes {
     /// Home's inode id.
     pub inode: u64,
-    /// Any of [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`] and [`WRITABLE`].
+    /// Any of [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`] and
+    /// [`DEFERRABLE`].
     pub flags: u32,
     /// Nanoseconds of `birth`, or zero.
     pub birth_nanoseconds: u32,
@@ -72,7 +76,9 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<PostOpAttributes>, WireError> {
         let is_born = after.flags & HAS_BIRTH_TIME != 0;
         let has_birth = (after.birth, after.birth_nanoseconds) != (0, 0);
         if after.inode == 0
-            || after.flags & !(ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE) != 0
+            || after.flags
+                & !(ENTRIES_WATCHED | NO_CAPABILITIES | EMPTY | HAS_BIRTH_TIME | WRITABLE | DEFERRABLE)
+                != 0
             || has_birth && !is_born
         {
             return Err(MALFORMED);
