@@ -1,4 +1,5 @@
 //! End-to-end tests of managing nodes and observing jobs.
 
+mod node_costs;
 mod nodes;
 mod reports;

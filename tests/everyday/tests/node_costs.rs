@@ -1,0 +1,155 @@
+//! What builds cost a node, in bytes fetched, FUSE requests and memory.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place};
+
+/// Shell functions for the scripts below. The arguments are the node's pid and the command that starts a job.
+const PRELUDE: &str = r#"
+node=$1 afield=$2 prefix=("${@:2}")
+export AFIELD_FILES_CACHE=true
+there() { "${prefix[@]}" "$@"; }
+sent() { $afield ps --links --json | grep -Po '"bytes_out": \K\d+'; }
+fetches_little() { local before=$(sent); there sh -ec "$1"; (($(sent) - before < 500000)); }
+session() { cat /proc/$node/task/*/children | tr -d ' '; }
+new_session() { $afield agent stop; while [ "$(session)" ]; do sleep 0.05; done; there true; }
+there true
+set -x
+"#;
+
+fn check(script: &str) {
+    let mut arena = Arena::new(Mode {
+        place: Place::Tcp,
+        user: false,
+    });
+    arena.start_node();
+    let node = arena.node_pid().expect("the node was started").to_string();
+    let script = format!("{PRELUDE}{script}");
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments
+        .extend(["bash", "-euc", &script, "test", &node].map(Into::into));
+    job.arguments.extend(arena.prefix());
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn written_files_are_not_fetched() {
+    check(
+        r"
+fetches_little 'head -c 6000000 /dev/urandom | tee a | md5sum >sum; mv a b; ln b c; md5sum <c | cmp - sum'
+mv c d; cp d e
+fetches_little 'md5sum <d | cmp - sum; md5sum <e | cmp - sum'
+fetches_little 'printf changed | dd of=e bs=1 seek=70000 conv=notrunc; md5sum <e >sum'
+md5sum <e | cmp - sum
+there sh -c 'head -c 2000000 /dev/urandom >e'
+new_session
+fetches_little 'md5sum <e >sum'
+md5sum <e | cmp - sum
+",
+    );
+}
+
+#[test]
+fn files_rebuilt_at_home_are_not_fetched() {
+    check(
+        r"
+head -c 6000000 /dev/urandom >a; md5sum <a >sum
+there md5sum a
+cp a b; mv b a
+fetches_little 'md5sum <a | cmp - sum'
+new_session
+fetches_little 'md5sum <a | cmp - sum'
+",
+    );
+}
+
+/// Like a linker, the guest maps a sparse file and reads its output back. It still sees a change made at home.
+#[test]
+fn open_output_files_are_not_fetched() {
+    check(
+        r#"
+cat >link.py <<END
+import mmap, os
+data = os.urandom(4000000)
+out = os.open('out', os.O_RDWR | os.O_CREAT)
+os.ftruncate(out, len(data))
+with mmap.mmap(out, 0) as mapped:
+    mapped[:] = data
+os.fsync(out)
+os.posix_fadvise(out, 0, 0, os.POSIX_FADV_DONTNEED)
+assert os.pread(out, 5000000, 0) == data
+open('gate').read()
+open('done').read()
+assert os.pread(out, 5000000, 0) == b'home' + data[4:]
+END
+there /usr/bin/python3 -Sc 'import mmap, os'
+mkfifo gate done
+(: >gate; printf home 1<>out; : >done) &
+fetches_little '/usr/bin/python3 -S link.py'
+"#,
+    );
+}
+
+/// Each header costs an `OPEN` and a `RELEASE`. The FUSE server makes one write per reply.
+#[test]
+fn a_cached_header_takes_two_requests() {
+    check(
+        r#"
+for i in {1..300}; do echo "int v$i;" >$i.h; printf '#include "%s.h"\n' $i; done >many.c; : >none.c
+server=$(dirname $(grep -lx files /proc/$(session)/task/*/comm))
+replies() { awk '/syscw/ { print $2 }' $server/io; }
+cost() { there gcc -S $1; there gcc -S $1; local before=$(replies); there gcc -S $1; echo $(($(replies) - before)); }
+extra=$(($(cost many.c) - $(cost none.c)))
+((450 < extra && extra < 750))
+"#,
+    );
+}
+
+/// A compiler's closes skip `FLUSH`, through which other programs release their record locks.
+#[test]
+fn a_compiler_releases_record_locks_on_close() {
+    check(
+        r"
+cat >lock.c <<END
+#include <assert.h>
+#include <fcntl.h>
+#include <sys/wait.h>
+#include <unistd.h>
+static int is_locked(char *name) {
+    struct flock lock = {.l_type = F_WRLCK};
+    int status;
+    if (!fork()) _exit(fcntl(open(name, O_RDWR), F_SETLK, &lock) != 0);
+    wait(&status);
+    return status;
+}
+int main(int count, char **names) {
+    for (int i = 1; i < count; i++) {
+        struct flock lock = {.l_type = F_RDLCK};
+        close(open(names[i], O_RDONLY));
+        int files[] = {open(names[i], O_RDONLY), open(names[i], O_RDONLY)};
+        assert(!fcntl(files[0], F_SETLK, &lock) && is_locked(names[i]));
+        close(files[i % 2]);
+        assert(!is_locked(names[i]));
+    }
+}
+END
+gcc lock.c -o cc1; echo | tee a b
+./cc1 a b
+there ./cc1 a b
+",
+    );
+}
+
+/// Each job inherits 100 open files, which makes state that is left behind measurable after a few jobs.
+#[test]
+fn finished_jobs_do_not_grow_the_session() {
+    check(
+        r"
+: >input; for i in {1..100}; do exec {fd}<input; done
+size_after() { for i in $(seq $1); do there true; done; awk '/RssAnon/ { print $2 }' /proc/$(session)/status; }
+before=$(size_after 10)
+(($(size_after 30) - before < 500))
+",
+    );
+}
