@@ -188,7 +188,7 @@ fn open_directory(path: &Path) -> Result<OwnedFd> {
 }
 
 /// Returns the path of a descriptor in home's file system.
-fn stored_path(file: impl AsFd) -> Result<PathBuf> {
+pub fn stored_path(file: impl AsFd) -> Result<PathBuf> {
     let target = fs::readlink(
         format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()),
         Vec::new(),

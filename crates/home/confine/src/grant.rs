@@ -12,7 +12,7 @@ use afield_view::{Access, Restriction, Rules, View};
 use crate::paths::{SYSTEM, protection, resolve};
 
 /// The entries of `/dev` that a restricted node may see. It cannot open the terminals in `pts`.
-const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";
+pub(crate) const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";
 
 /// The temporary directories that all programs share.
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];

@@ -24,6 +24,8 @@ pub fn restrict_self(view: &View, open: &[BorrowedFd<'_>], runtime: &Path) -> Re
     let mut layers: Vec<(&Rules, &[PathBuf])> = of_job.chain(of_nodes).collect();
     // A process can have only 16 layers, so skip those that would grant everything.
     layers.retain(|(rules, _)| rules.access("/".as_ref()) < Access::Write);
+    // The nodes of a spread job usually have equal grants.
+    layers.dedup();
     let everything = Rules::everywhere(Access::Write);
     if layers.is_empty() {
         layers.push((&everything, &[]));

@@ -2,6 +2,7 @@
 
 pub mod files;
 pub mod grant;
+pub mod jail;
 pub mod kernel;
 pub mod paths;
 pub mod processes;

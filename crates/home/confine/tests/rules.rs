@@ -92,3 +92,22 @@ fn a_session_without_a_job_grants_no_files() {
         ],
     );
 }
+
+/// A move is refused unless the target's view includes the source's.
+#[test]
+fn a_view_includes_only_views_with_fewer_grants() {
+    let restricted = |nodes: &[&str]| {
+        let mut view = afield_view::View::default();
+        for &node in nodes {
+            afield_confine::grant::Grant {
+                node: node.to_owned(),
+                ..Default::default()
+            }
+            .restrict(&mut view, None);
+        }
+        view
+    };
+    assert!(restricted(&["one", "two"]).includes(&restricted(&["one"])));
+    assert!(!restricted(&["two"]).includes(&restricted(&["one"])));
+    assert!(!restricted(&[]).includes(&restricted(&["one"])));
+}

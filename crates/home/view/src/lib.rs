@@ -147,7 +147,8 @@ impl View {
             .is_some_and(|private| private.covers(path))
     }
 
-    fn rule_sets(&self) -> impl Iterator<Item = &Rules> {
+    /// Returns the job's own rules and those of each restricted node. All of them apply.
+    pub fn rule_sets(&self) -> impl Iterator<Item = &Rules> {
         self.rules
             .iter()
             .chain(self.restrictions.iter().map(|restriction| &restriction.rules))

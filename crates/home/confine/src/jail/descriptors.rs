@@ -1,0 +1,97 @@
+//! Recognizes the processes of a jail, and converts the descriptors that the agent sends to them.
+//!
+//! Any process in a jail can control the job's deputies. A directory that the agent has opened belongs to home's mount
+//! namespace, where `..` leads to all files and no mount is read-only. So the deputy gets the same file from the
+//! jail's mounts instead.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{self, FileType, Mode, OFlags, ResolveFlags, SeekFrom, StatVfsMountFlags};
+use rustix::io::{Errno, Result};
+
+use super::Jail;
+use crate::files::stored_path;
+
+/// Returns an `O_PATH` descriptor for an absolute path in the jail whose root directory is `root`.
+fn find(root: &OwnedFd, path: &Path) -> Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    fs::openat2(
+        root,
+        path,
+        flags,
+        Mode::empty(),
+        ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+    )
+}
+
+fn is_read_only(file: &OwnedFd) -> Result<bool> {
+    Ok(fs::fstatvfs(file)?.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+impl Jail {
+    /// Returns whether process `pid` runs in this jail.
+    pub fn contains(&self, pid: u32) -> bool {
+        self.root_of(pid).is_ok()
+    }
+
+    /// Opens the root directory of process `pid`. Fails unless it is the jail's.
+    fn root_of(&self, pid: u32) -> Result<OwnedFd> {
+        let root = fs::open(
+            format!("/proc/{pid}/root"),
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        find(&root, &self.program())?;
+        Ok(root)
+    }
+
+    /// Returns the descriptor to send to the jailed deputy `pid` in place of `file`. If the jail has no equivalent,
+    /// returns one on which file operations fail.
+    pub fn import(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
+        self.equivalent(pid, file)
+            .or_else(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC))
+    }
+
+    fn equivalent(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
+        let (status, mut path) = (fs::fstat(&file)?, stored_path(&file)?);
+        let (kind, is_open) = (
+            FileType::from_raw_mode(status.st_mode),
+            !fs::fcntl_getfl(&file)?.contains(OFlags::PATH),
+        );
+        let is_directory = kind == FileType::Directory;
+        if !is_directory
+            && (status.st_nlink == 0 || !path.is_absolute() || is_open && kind != FileType::RegularFile)
+        {
+            return Ok(file);
+        }
+        if path == Path::new("/dev/ptmx") {
+            path = "/dev/pts/ptmx".into();
+        }
+        let found = match find(&self.root_of(pid)?, &path) {
+            // The file was inherited, or a node has created it in a shared temporary directory.
+            Err(Errno::NOENT) if !is_directory => return Ok(file),
+            found => found?,
+        };
+        if kind == FileType::RegularFile {
+            // Keep the open file description, with its locks, unless it would allow `fchmod` on a read-only file.
+            if is_open && (is_read_only(&file)? || !is_read_only(&found)?) {
+                return Ok(file);
+            }
+            if fs::fstat(&found)?.st_ino != status.st_ino {
+                return Err(Errno::STALE);
+            }
+        }
+        if !is_open {
+            return Ok(found);
+        }
+        let link = format!("/proc/thread-self/fd/{}", found.as_raw_fd());
+        let reopened = fs::open(
+            link,
+            OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        fs::seek(&reopened, SeekFrom::Start(fs::tell(&file)?))?;
+        Ok(reopened)
+    }
+}

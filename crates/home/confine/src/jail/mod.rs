@@ -1,0 +1,154 @@
+//! Confines the processes that a spread job runs natively at home, if the job uses a restricted node.
+//!
+//! Such a node can change any file in the working tree, so every process of the job may run its code. The job's first
+//! process therefore enters a jail before it executes the command:
+//!
+//! * A mount namespace contains only the granted files (`mounts`).
+//! * Landlock, capabilities and a seccomp filter close the other ways out (`privileges`, `filter`).
+//! * The agent is reachable only through a socket of this job, and does not trust the deputies that connect to it.
+//!   It gives them no descriptor that leads out of the mount namespace (`descriptors`).
+
+mod descriptors;
+mod filter;
+mod mounts;
+mod privileges;
+mod sys;
+
+use std::collections::BTreeSet;
+use std::ffi::CString;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use afield_view::View;
+use rustix::fs::Dir;
+use rustix::process::{getegid, geteuid};
+
+use crate::paths::resolve;
+
+/// The confinement of a spread job's processes at home.
+#[derive(Debug, Clone)]
+pub struct Jail {
+    /// The grants of all the job's restricted nodes.
+    pub view: View,
+    /// The directory of the agent's socket for this job. It has the same path inside and outside the jail.
+    pub directory: PathBuf,
+}
+
+impl Jail {
+    /// Prepares a jail for the job that this process supervises. `runtime` is the agent's directory, which `view`
+    /// must hide.
+    pub fn create(view: View, runtime: &Path) -> io::Result<Jail> {
+        let directory = resolve(&std::path::absolute(runtime)?)
+            .path
+            .join(format!("job-{}", std::process::id()));
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)?;
+        Ok(Jail { view, directory })
+    }
+
+    /// Removes the directory with the job's socket. Processes that outlive the job stay confined.
+    pub fn remove(&self) {
+        // Both the supervisor and the agent do this, because either may be killed.
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+
+    /// Returns the path of afield's executable inside the jail. It exists nowhere else.
+    pub fn program(&self) -> PathBuf {
+        self.directory.with_extension("afield")
+    }
+
+    /// Confines the calling process, which must be single-threaded, and all its descendants. The error is a message for
+    /// the user; the process must then exit.
+    pub fn enter(&self) -> Result<(), String> {
+        self.confine().map_err(|error| {
+            let node = self.node();
+            format!(
+                "--spread with restricted node {node} must confine the job at home too, but cannot: {error}; \
+                 `afield run --on {node}` works without --spread"
+            )
+        })
+    }
+
+    fn confine(&self) -> io::Result<()> {
+        let (directory, program) = (std::env::current_dir()?, std::env::current_exe()?);
+        let ruleset = privileges::ruleset(&self.view)?;
+        self.unshare()
+            .map_err(context("namespaces (see `afield doctor`)"))?;
+        let writable = mounts::build(self, &program)?;
+        std::env::set_current_dir(&directory).map_err(context(directory.display()))?;
+        privileges::drop_capabilities().map_err(context("capabilities"))?;
+        privileges::enforce(ruleset, &writable)
+            .map_err(io::Error::other)
+            .map_err(context("Landlock"))?;
+        sys::install_filter(&filter::program(self.view.has_network())).map_err(context("seccomp"))
+    }
+
+    fn unshare(&self) -> io::Result<()> {
+        let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+        let network = if self.view.has_network() {
+            0
+        } else {
+            libc::CLONE_NEWNET
+        };
+        let flags = libc::CLONE_NEWNS | libc::CLONE_NEWIPC | network;
+        // In a user namespace, root would lose access to the files of other owners in its working tree.
+        if sys::unshare(flags).is_ok() {
+            return Ok(());
+        }
+        sys::unshare(flags | libc::CLONE_NEWUSER)?;
+        fs::write("/proc/self/setgroups", "deny")?;
+        fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+        fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
+    }
+
+    /// Returns the name of one of the job's restricted nodes, for messages.
+    fn node(&self) -> &str {
+        self.view.restrictions.first().map_or("", |grant| &grant.node)
+    }
+
+    /// Call when process `first` has entered the jail and not yet executed the command. Returns a function to call with
+    /// the job's wait status, which removes the jail and returns notices for the user.
+    pub fn watch(self, first: u32) -> impl FnOnce(i32) -> Vec<String> {
+        let temporary = fs::File::open(format!("/proc/{first}/root/tmp"));
+        let list = move || -> BTreeSet<CString> {
+            let entries = temporary
+                .iter()
+                .flat_map(Dir::read_from)
+                .flatten()
+                .map_while(Result::ok);
+            entries.map(|entry| entry.file_name().to_owned()).collect()
+        };
+        let before = list();
+        let is_private = self
+            .view
+            .restrictions
+            .iter()
+            .any(|grant| grant.rules.access("/tmp".as_ref()) < afield_view::Access::Read);
+        move |status| {
+            self.remove();
+            let (node, mut notices) = (self.node(), Vec::new());
+            if let Some(name) = list().difference(&before).next().filter(|_| is_private) {
+                notices.push(format!(
+                    "{name:?} in /tmp is discarded, because a spread job with a restricted node has its own /tmp; use \
+                     $TMPDIR, or add an existing directory to `write` in [node.{node}]"
+                ));
+            }
+            // The kernel does not report what it denies.
+            if libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0 {
+                notices.push(format!(
+                    "this job had only the rights of node {node} at home too; if it needs more, set that node's `read`, \
+                     `write`, `network` or `signals`"
+                ));
+            }
+            notices
+        }
+    }
+}
+
+/// Returns a function that prefixes an error with the thing that failed.
+fn context(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{what}: {error}"))
+}

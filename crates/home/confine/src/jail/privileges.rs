@@ -1,0 +1,104 @@
+//! The capabilities and Landlock rules of a jail.
+//!
+//! Landlock keeps a job from changing its mounts, from tracing or signalling other processes, and from opening files
+//! through a descriptor that belongs to another mount namespace.
+
+use std::io;
+use std::path::PathBuf;
+
+use afield_home_sys::process;
+use afield_view::View;
+use landlock::{
+    ABI, Access as _, AccessFs, CompatLevel, Compatible, PathBeneath, Ruleset, RulesetAttr, RulesetCreated,
+    RulesetCreatedAttr, RulesetError, Scope, path_beneath_rules,
+};
+use rustix::fs::{self, FileType, OFlags};
+use rustix::io::{Errno, FdFlags, fcntl_getfd};
+use rustix::thread::{self, CapabilitySet};
+
+/// Creates a ruleset that lets a process reopen only its inherited files. Fails if the kernel cannot enforce `view`.
+pub(super) fn ruleset(view: &View) -> io::Result<RulesetCreated> {
+    let lacks = |what: &'static str| move |_: RulesetError| io::Error::other(what);
+    let mut ruleset = Ruleset::default()
+        .set_compatibility(CompatLevel::HardRequirement)
+        .handle_access(AccessFs::from_all(ABI::V2))
+        .map_err(lacks("Landlock is not enabled in this kernel"))?;
+    if view.restrictions.iter().any(|grant| !grant.signals) {
+        ruleset = ruleset
+            .scope(Scope::Signal)
+            .map_err(lacks("before Linux 6.12, the node needs `signals = true`"))?;
+    }
+    // Otherwise the network namespace hides abstract sockets.
+    if view.has_network() {
+        ruleset = ruleset
+            .scope(Scope::AbstractUnixSocket)
+            .map_err(lacks("`network = true` needs Linux 6.12"))?;
+    }
+    let mut ruleset = ruleset
+        .set_compatibility(CompatLevel::BestEffort)
+        .handle_access(AccessFs::from_all(ABI::V9))
+        .and_then(Ruleset::create)
+        .map_err(io::Error::other)?;
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let number = entry?
+            .file_name()
+            .to_string_lossy()
+            .parse()
+            .map_err(io::Error::other)?;
+        let file = process::borrow(number);
+        if fcntl_getfd(file)?.contains(FdFlags::CLOEXEC) {
+            continue;
+        }
+        if FileType::from_raw_mode(fs::fstat(file)?.st_mode) == FileType::Directory {
+            return Err(io::Error::other(format!(
+                "descriptor {number} is a directory, which leads to all files (close it with `{number}<&-`)"
+            )));
+        }
+        let (read, write) = (
+            AccessFs::ReadFile | AccessFs::IoctlDev,
+            AccessFs::WriteFile | AccessFs::Truncate,
+        );
+        let access = match fs::fcntl_getfl(file)? & (OFlags::RWMODE | OFlags::PATH) {
+            OFlags::RDONLY => read,
+            OFlags::WRONLY => write,
+            OFlags::RDWR => read | write,
+            _ => continue,
+        };
+        // Landlock rejects files without a path, such as pipes, and does not restrict them either.
+        let _ = (&mut ruleset).add_rule(PathBeneath::new(file, access));
+    }
+    Ok(ruleset)
+}
+
+/// Adds the jail's root directory to `ruleset` and applies it. Where the kernel can check that, UNIX sockets are
+/// reachable only below the `writable` paths.
+pub(super) fn enforce(ruleset: RulesetCreated, writable: &[PathBuf]) -> Result<(), RulesetError> {
+    let all = AccessFs::from_all(ABI::V9);
+    ruleset
+        .add_rules(path_beneath_rules(["/"], all & !AccessFs::ResolveUnix))?
+        .add_rules(path_beneath_rules(writable, AccessFs::ResolveUnix))?
+        .restrict_self()
+        .map(drop)
+}
+
+/// Permanently drops all capabilities except those with which root bypasses the permissions of visible files.
+pub(super) fn drop_capabilities() -> io::Result<()> {
+    let kept = CapabilitySet::CHOWN
+        | CapabilitySet::DAC_OVERRIDE
+        | CapabilitySet::DAC_READ_SEARCH
+        | CapabilitySet::FOWNER
+        | CapabilitySet::FSETID;
+    let all = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
+    for capability in all.filter(|&capability| !kept.contains(capability)) {
+        match thread::remove_capability_from_bounding_set(capability) {
+            // The kernel has no further capabilities.
+            Err(Errno::INVAL) => break,
+            result => result?,
+        }
+    }
+    let mut sets = thread::capabilities(None)?;
+    for set in [&mut sets.effective, &mut sets.permitted, &mut sets.inheritable] {
+        *set &= kept;
+    }
+    Ok(thread::set_capabilities(None, sets)?)
+}

@@ -1,0 +1,51 @@
+//! System calls for entering a jail that have no safe interface in our dependencies.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+fn check(result: libc::c_long) -> io::Result<()> {
+    match result {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
+/// Moves this process into the new namespaces that `flags` selects.
+pub(super) fn unshare(flags: i32) -> io::Result<()> {
+    // SAFETY: the call takes only an integer, and the descriptor table stays shared.
+    check(unsafe { libc::unshare(flags & !libc::CLONE_FILES) }.into())
+}
+
+/// Sets `MOUNT_ATTR_*` flags on a mount and on all mounts below it.
+pub(super) fn restrict_mounts(tree: &OwnedFd, attributes: u32) -> io::Result<()> {
+    let change: [u64; 4] = [attributes.into(), 0, 0, 0];
+    let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+    // SAFETY: `change` has the layout of `struct mount_attr`. The kernel only reads it and the empty path.
+    check(unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            tree.as_raw_fd(),
+            c"".as_ptr(),
+            flags,
+            change.as_ptr(),
+            size_of_val(&change),
+        )
+    })
+}
+
+/// Adds a seccomp filter to this thread, which must have `no_new_privs` set.
+pub(super) fn install_filter(instructions: &[libc::sock_filter]) -> io::Result<()> {
+    let program = libc::sock_fprog {
+        len: instructions.len() as u16,
+        filter: instructions.as_ptr().cast_mut(),
+    };
+    // SAFETY: the program points to at least `len` instructions, which the kernel only reads.
+    check(unsafe {
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_SET_MODE_FILTER,
+            0,
+            &raw const program,
+        )
+    })
+}
