@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::ffi::{CString, OsStr};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,11 +17,13 @@ use afield_export::chain::{
     host_file,
 };
 use afield_view::{PrivateTmp, View};
-use rustix::fs::{self, FileType, Mode, OFlags, RenameFlags, Statx};
+use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
 
 /// The private directories that this process has created and not yet removed, each with the path of its store.
 static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
+
+const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Removes the private temporary files of all jobs. Call before exiting, when sessions may not have been dropped.
 pub fn remove_private_files() {
@@ -86,12 +88,17 @@ struct Redirect {
     /// The job's directory. It has the mode of `/tmp`; its parent, the store, keeps other users out.
     root: File,
     root_path: PathBuf,
+    /// A lock on the store, which shows other agents that it is in use.
+    _lock: OwnedFd,
 }
 
 impl Redirect {
     fn new(settings: &PrivateTmp) -> Result<Self> {
         let root_path = settings.store.join("tmp");
+        remove_abandoned(&settings.directory);
         fs::mkdir(&settings.store, Mode::RWXU)?;
+        let lock = fs::open(&settings.store, DIRECTORY, Mode::empty())?;
+        fs::flock(&lock, FlockOperation::LockExclusive)?;
         fs::mkdir(&root_path, Mode::RWXU)?;
         fs::chmod(&root_path, Mode::from_raw_mode(0o1777))?;
         let root = host_file(fs::open(
@@ -107,6 +114,7 @@ impl Redirect {
             settings: settings.clone(),
             root,
             root_path,
+            _lock: lock,
         })
     }
 
@@ -140,13 +148,35 @@ fn remove_stores(select: impl Fn(&Path) -> bool) {
     // Holding the lock keeps the process from exiting while another thread is still removing files.
     let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
     for (store, root) in stores.extract_if(.., |(store, _)| select(store)) {
-        let removed = std::fs::remove_dir_all(&store).or_else(|_| {
-            make_removable(&root);
-            std::fs::remove_dir_all(&store)
-        });
-        if let Err(error) = removed {
-            tracing::warn!("cannot remove {}: {error}", store.display());
+        remove_store(&store, &root);
+    }
+}
+
+/// Removes the stores that this user's killed agents have left in `directory`.
+fn remove_abandoned(directory: &Path) {
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        // A store is locked before it gets its entry `tmp`.
+        if entry
+            .file_name()
+            .as_bytes()
+            .starts_with(PrivateTmp::STORE_PREFIX.as_bytes())
+            && let Ok(store) = fs::open(entry.path(), DIRECTORY, Mode::empty())
+            && fs::fstat(&store).is_ok_and(|status| status.st_uid == rustix::process::geteuid().as_raw())
+            && let Ok(root) = fs::openat(&store, "tmp", DIRECTORY | OFlags::PATH, Mode::empty())
+            && fs::flock(&store, FlockOperation::NonBlockingLockExclusive).is_ok()
+        {
+            remove_store(&entry.path(), &host_file(root));
         }
+    }
+}
+
+fn remove_store(store: &Path, root: &File) {
+    let removed = std::fs::remove_dir_all(store).or_else(|_| {
+        make_removable(root);
+        std::fs::remove_dir_all(store)
+    });
+    if let Err(error) = removed {
+        tracing::warn!("cannot remove {}: {error}", store.display());
     }
 }
 

@@ -18,11 +18,14 @@ pub struct PrivateTmp {
 }
 
 impl PrivateTmp {
+    /// The start of the name of each job's `store`.
+    pub const STORE_PREFIX: &str = "afield-private-";
+
     /// Replaces `directory`, except for the entries that lead to the `needed` paths. `id` must be random.
     pub fn new(directory: PathBuf, id: u64, needed: impl Iterator<Item = PathBuf>) -> Self {
         let entry = |path: PathBuf| Some(path.strip_prefix(&directory).ok()?.iter().next()?.to_owned());
         Self {
-            store: directory.join(format!("afield-private-{id:016x}")),
+            store: directory.join(format!("{}{id:016x}", Self::STORE_PREFIX)),
             shared: needed.filter_map(entry).collect(),
             directory,
         }

@@ -32,8 +32,12 @@ impl TemporaryNames {
 
     /// Assigns `path` to `node`, unless the file exists.
     pub(crate) fn claim(&self, path: &Path, node: &str) {
+        // These may become the `TMPDIR` of another working tree, or an agent's directory.
+        let is_reserved = path
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"afield-"));
         let mut names = self.lock();
-        if names.len() < NAMES_MAX && is_missing(path) {
+        if !is_reserved && names.len() < NAMES_MAX && is_missing(path) {
             names.insert(
                 path.to_owned(),
                 Claim {
