@@ -13,8 +13,8 @@ use std::time::Instant;
 use afield_proto::runtime::RuntimeDir;
 
 use crate::delay::LinkProfile;
-use crate::spread::Limit;
-use crate::{Failure, command, own_program, program};
+use crate::testbed::Machine;
+use crate::{Failure, own_program};
 
 /// Name of the default benchmark node in home's configuration.
 pub const NAME: &str = "far";
@@ -26,6 +26,10 @@ const BLOCK_BYTES: usize = 256 << 10;
 pub struct Program(Child);
 
 impl Program {
+    pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        command.spawn().map(Self)
+    }
+
     /// Spawns `command` and waits for its first line of output.
     pub fn start(mut command: Command) -> Result<(Self, String), Failure> {
         let child = command
@@ -69,7 +73,7 @@ pub struct Cluster {
     pub line: LinkProfile,
     directory: PathBuf,
     /// Each node's delaying TCP relay and its daemon, in the order in which they are killed.
-    nodes: Vec<[Program; 2]>,
+    nodes: Vec<(Option<Program>, Program)>,
 }
 
 impl Cluster {
@@ -93,27 +97,34 @@ impl Cluster {
         })
     }
 
-    /// Starts another node. With a `limit`, the node gets a share of this machine's CPU and its guests run at
+    /// Starts another node, behind a delaying relay or on a simulated `machine`. On the latter, guests run at
     /// normal priority instead of yielding to other processes.
-    pub fn add(&mut self, name: &str, limit: Option<&Limit>) -> Result<(), Failure> {
+    pub fn add(&mut self, name: &str, machine: Option<&Machine>) -> Result<(), Failure> {
         let place = &self.directory;
         fs::create_dir_all(place.join(name)).map_err(Failure::workload_command)?;
         let key = |side| output_of(side_command(place, side, &["key", "--fingerprint"])?);
         let (home_key, node_key) = (key("home")?, key(name)?);
         let mut admit = side_command(place, name, &["trust", "admit", &home_key])?;
-        if limit.is_some() {
+        if machine.is_some() {
             admit.args(["--options", "priority=normal"]);
         }
         output_of(admit)?;
-        let mut words = program(["node", "--listen", "127.0.0.1:0"]);
-        words.insert(0, own_program()?);
-        let mut daemon = command(&limit.map_or(words.clone(), |limit| limit.wrap_command(&words)));
+        let (mut daemon, host) = match machine {
+            Some(machine) => (machine.command(own_program()?)?, machine.address),
+            None => (Command::new(own_program()?), Ipv4Addr::LOCALHOST),
+        };
+        daemon.args(["node", "--listen", &format!("{host}:0")]);
         enter(place, name, &mut daemon);
         let (node, said_first) = Program::start(daemon)?;
         let address = said_first.strip_prefix("listening on ").unwrap_or(&said_first);
-        let (relay, relayed) = Program::relay(address, self.line)?;
-        self.nodes.push([relay, node]);
-        let trust = side_command(place, "home", &["trust", "add", name, &relayed, &node_key])?;
+        let (relay, relayed) = machine
+            .is_none()
+            .then(|| Program::relay(address, self.line))
+            .transpose()?
+            .unzip();
+        self.nodes.push((relay, node));
+        let address = relayed.as_deref().unwrap_or(address);
+        let trust = side_command(place, "home", &["trust", "add", name, address, &node_key])?;
         output_of(trust).map(drop)
     }
 
@@ -130,6 +141,11 @@ impl Cluster {
     /// Sets the environment of `command` so that it uses this cluster's home.
     pub fn enter(&self, command: &mut Command) {
         enter(&self.directory, "home", command);
+    }
+
+    /// Returns the temporary directory that is removed with the cluster.
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the runtime directory of the cluster's home agent.
@@ -170,6 +186,7 @@ fn enter(place: &Path, side: &str, command: &mut Command) {
     let side = place.join(side);
     command
         .env("XDG_CONFIG_HOME", &side)
+        .env("XDG_CACHE_HOME", side.join("cache"))
         .env("AFIELD_RUNTIME_DIR", side.join("run"))
         .env("AFIELD_CONTENTS_DIRECTORY", side.join("kept"))
         .env("AFIELD_FILES_ASKED", side.join("asked"));

@@ -39,7 +39,7 @@ pub struct LinkProfile {
 
 impl LinkProfile {
     /// Returns the time needed to transmit `bytes` at the link's rate.
-    fn transmit_time(&self, bytes: usize) -> Duration {
+    pub(crate) fn transmit_time(&self, bytes: usize) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| {
             Duration::from_nanos((bytes as u128 * 1_000_000_000 / u128::from(rate.get())) as u64)
         })

@@ -16,11 +16,13 @@ mod messages;
 mod migration;
 mod project;
 mod rpc;
+mod scale;
 mod sealed;
 mod sockets;
 mod spread;
 mod stop;
 mod sys;
+mod testbed;
 mod work;
 
 use std::ffi::OsString;
@@ -57,6 +59,12 @@ pub enum Failure {
     Other(String),
 }
 
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::workload_command(error)
+    }
+}
+
 impl Failure {
     fn workload_command(message: impl std::fmt::Display) -> Self {
         Self::Other(message.to_string())
@@ -76,12 +84,11 @@ pub trait Configuration {
 /// Options of `afield bench`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Names: null cpu pipe futex stat open write fork start make stop, and of sockets\n\
-                  requests requests-recv requests-threads accept send receive ping1 ping4k ping64k, and of\n\
-                  the link alone link-ping link-bulk link-calls link-resume.\n\
+    after_help = "Names: null cpu pipe futex stat open write fork start make stop requests requests-recv accept send\n\
+                  requests-threads receive ping1 ping4k ping64k link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
                   status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move,\n\
-                  checkpoint, drain, spread.\n\n\
+                  checkpoint, drain, spread, scale (more options with --help).\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -97,21 +104,36 @@ pub struct Bench {
     /// With --delay: bandwidth limit per direction, in Mbit/s
     #[arg(long, value_name = "MBIT", requires = "delay", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: Option<u32>,
-    /// Pairs of runs
-    #[arg(long, default_value_t = 7, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Pairs of runs; for `spread` the default is 1
+    #[arg(long, default_value_t = 7, default_value_if("names", "spread", "1"), value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub runs: u32,
-    /// For `spread`: number of nodes [default: 1, 2 and 4 in turn]
-    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    /// For `spread` and `scale`: number of nodes
+    #[arg(long, hide_short_help = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=500))]
     pub nodes: Option<u32>,
-    /// For `spread`: number of source files, each taking almost a second to compile
-    #[arg(long, hide = true, default_value_t = 24, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub files: u32,
+    /// For `spread`: number of generated files, each taking almost a second to compile [default: 24]
+    #[arg(long, hide_short_help = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub files: Option<u32>,
+    #[command(flatten)]
+    spread: spread::SpreadOptions,
+    /// For `scale`: number of simultaneous guests
+    #[arg(long, hide_short_help = true, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub guests: u32,
     /// For `checkpoint`: the process's memory
     #[arg(long, hide = true, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub memory: u32,
     /// Print a JSON array
     #[arg(long)]
     pub json: bool,
+}
+
+impl Bench {
+    /// Prints a row of a table. With `--json` it goes to standard error, as a progress report.
+    fn print_row(&self, row: &str) -> io::Result<()> {
+        match self.json {
+            true => writeln!(io::stderr(), "{row}"),
+            false => writeln!(io::stdout(), "{row}"),
+        }
+    }
 }
 
 /// A benchmark name.
@@ -177,9 +199,11 @@ pub enum Name {
     Drain,
     /// Checkpoint of a busy process of 1 GiB, against writing as many bytes to disk (only if named)
     Checkpoint,
-    /// `make` spread over up to four CPU-limited nodes, against local `make` with equal CPU, distcc and
-    /// icecc; also syscall overhead at home (only if named)
+    /// Spread builds of C, C++ and Rust projects, against native builds, distcc and icecream; scaling with the
+    /// number of nodes (only if named)
     Spread,
+    /// The agent's CPU time and memory with 20 and 200 nodes and 1,000 guests (only if named)
+    Scale,
     /// `tar -x` and `cc -c` with each file-system layer, against no layers (only if named)
     Layers,
     /// All file benchmarks (only if named)
@@ -294,6 +318,7 @@ impl Name {
                 | Self::Checkpoint
                 | Self::Drain
                 | Self::Spread
+                | Self::Scale
                 | Self::Files
                 | Self::Layers
         ) || Self::FILES.contains(&self)
@@ -337,19 +362,7 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
             "--delay applies only to the socket, message and file benchmarks, and starts its own nodes",
         ));
     }
-    if names.contains(&Name::Spread) {
-        if names.len() > 1 || options.on.is_some() {
-            return Err(Failure::workload_command(
-                "`spread` starts its own nodes and must be run alone",
-            ));
-        }
-        let line = LinkProfile {
-            delay: Duration::from_millis(options.delay.unwrap_or(1).into()),
-            rate: None,
-        };
-        sys::catch_termination_signals();
-        return spread::bench(line, options);
-    }
+
     let line = options.delay.map(|delay| LinkProfile {
         delay: Duration::from_millis(delay.into()),
         rate: options
@@ -358,6 +371,20 @@ pub fn bench(configuration: &dyn Configuration, options: &Bench) -> Result<(), F
     });
     // Catch termination signals so that temporary files and processes are always cleaned up.
     sys::catch_termination_signals();
+    if let Some(name) = names
+        .iter()
+        .find(|name| matches!(name, Name::Spread | Name::Scale))
+    {
+        afield_home_sys::signals::ignore_broken_pipes();
+        return match (&names[..], &options.on) {
+            ([Name::Spread], None) => spread::bench(line, options),
+            ([Name::Scale], None) => scale::bench(options),
+            _ => Err(Failure::Other(format!(
+                "`{}` starts its own nodes and must be run alone",
+                name.text()
+            ))),
+        };
+    }
     if let (Some(line), [Name::Messages]) = (line, &names[..]) {
         return between_nodes::bench(line, options.runs, options.json);
     }

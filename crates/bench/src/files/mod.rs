@@ -141,20 +141,6 @@ impl<'a> Files<'a> {
             Name::Print => &["seq", "1000000"],
             Name::Input => &["cksum"],
             Name::Read => &["dd", "if=data", "of=/dev/null", "bs=1M", "status=none"],
-            Name::Fill => {
-                let mut words = [
-                    "dd",
-                    "if=/dev/zero",
-                    "of=copy",
-                    "bs=1M",
-                    "conv=fsync",
-                    "status=none",
-                ]
-                .map(OsString::from)
-                .to_vec();
-                words.push(format!("count={}", STREAM_BYTES >> 20).into());
-                return Ok(words);
-            }
             _ => return workload_command(name),
         };
         Ok(fixed.iter().map(OsString::from).collect())
@@ -287,6 +273,19 @@ pub fn read_at_random() -> io::Result<()> {
         file.read_exact_at(&mut buffer, state % pages.max(1) * 4096)?;
     }
     Ok(())
+}
+
+/// Writes and syncs the file `copy`. Its data neither compresses nor repeats, so all of it crosses the link.
+pub fn fill() -> io::Result<()> {
+    let (mut file, mut block) = (File::create("copy")?, vec![0; 1 << 20]);
+    io::Read::read_exact(&mut File::open("/dev/urandom")?, &mut block)?;
+    for number in 0..STREAM_BYTES >> 20 {
+        for page in block.chunks_mut(4096) {
+            page[..8].copy_from_slice(&number.to_le_bytes());
+        }
+        file.write_all(&block)?;
+    }
+    file.sync_all()
 }
 
 /// Creates, stats, renames and removes many small files.

@@ -1,222 +1,226 @@
-//! Benchmarks how a CPU-bound build and the forwarded system call rate scale with the number of nodes. Each
-//! node gets a fraction of a CPU.
-//!
-//! The baseline for the build is native `make` with the combined CPU of home and the nodes. distcc and icecc,
-//! if installed, build on the same simulated machines.
+//! `afield bench spread`: builds under `--spread` beside native builds, distcc and icecream (`builds`), and the
+//! scaling of computation and of system calls with the number of nodes (`curves`).
 
-mod limit;
+mod builds;
+mod curves;
 mod peers;
+mod projects;
 
-use std::ffi::OsString;
 use std::io::{self, Write as _};
-use std::time::Instant;
+use std::num::NonZeroU64;
+use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::cluster::Cluster;
-use crate::delay::LinkProfile;
-use crate::figure::median;
-use crate::project::Project;
-use crate::{Failure, Name, command, own_program, program, report_of_command, sys, workload_command};
-pub use limit::Limit;
-use peers::Peer;
+use crate::testbed::{Capacity, Testbed};
+use crate::{Bench, Failure, LinkProfile, sys};
+use builds::{Build, Contender};
+pub use curves::count_calls;
+use projects::Tree;
 
-/// Number of nodes in each benchmark round.
-const ROUNDS: [usize; 3] = [1, 2, 4];
+/// Number of concurrent compilations per machine. The second keeps the CPU busy while the first waits.
+const JOBS_PER_MACHINE: usize = 2;
 
-/// Fraction of a CPU given to each node.
-const NODE_CPUS: f64 = 0.25;
+/// The numbers of nodes on which the generated project is built.
+const GENERATED_ROUNDS: [usize; 3] = [1, 2, 4];
 
-/// Fraction of a CPU given to home. With much less, home would be throttled and unresponsive most of the
-/// time, unlike any real machine.
-const HOME_CPUS: f64 = 0.9;
+/// The CPU quotas of home and of each node for the generated project.
+const GENERATED_QUOTAS: (f64, f64) = (0.9, 0.25);
 
-/// Number of functions per source file, which makes each file take almost a second of CPU time to compile.
-const FUNCTIONS: usize = 100;
+/// Options of `afield bench spread`.
+#[derive(Debug, Args)]
+pub struct SpreadOptions {
+    /// For `spread`: what to measure [default: all, or `generated` with --nodes, --files or --delay]
+    #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
+    workloads: Vec<Workload>,
+    /// For `spread`: the links of the real projects, unless --delay gives one
+    #[arg(
+        long,
+        hide_short_help = true,
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "fast,slow",
+        conflicts_with = "delay"
+    )]
+    links: Vec<Link>,
+    /// For `spread`: how to build [default: all that are installed]
+    #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
+    contenders: Vec<Contender>,
+    /// For `spread`: build only a few files of each project, to download it and check the setup
+    #[arg(long, hide_short_help = true)]
+    trial: bool,
+}
 
-/// Number of processes per node that continuously make forwarded system calls.
-const CALLERS: usize = 6;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Workload {
+    /// Generated C files, on nodes with a quarter of a CPU each
+    Generated,
+    /// Debian's libgit2 (C)
+    Libgit2,
+    /// Debian's ninja-build (C++)
+    Ninja,
+    /// The crates regex, clap, serde and serde_json (Rust)
+    Crates,
+    /// Computing and call-bound work on 1 to 8 nodes
+    Curves,
+}
 
-/// One result row: the medians for one node count.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Link {
+    /// 0.25 ms each way
+    Fast,
+    /// 10 ms each way, 100 Mbit/s
+    Slow,
+}
+
+impl Link {
+    fn profile(self) -> LinkProfile {
+        let (microseconds, rate) = match self {
+            Self::Fast => (250, None),
+            Self::Slow => (10_000, NonZeroU64::new(12_500_000)),
+        };
+        LinkProfile {
+            delay: Duration::from_micros(microseconds),
+            rate,
+        }
+    }
+}
+
+/// Returns the name of `value` on the command line.
+fn name(value: impl ValueEnum) -> String {
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
+}
+
+/// The results for one workload, link and number of nodes. Times are medians, in seconds.
+#[derive(Debug, Default, Serialize)]
 struct Figure {
+    workload: String,
     nodes: usize,
-    /// Baseline build time in seconds: plain `make` with as much CPU as home and the nodes combined.
-    native: f64,
-    afield: f64,
+    delay_ms: f64,
+    mbit: Option<u64>,
+    native: Option<f64>,
+    afield: Option<f64>,
     distcc: Option<f64>,
     icecc: Option<f64>,
     /// Forwarded system calls per second, summed over all nodes.
-    calls: f64,
+    calls: Option<f64>,
+    /// Every single build.
+    builds: Vec<Build>,
+    #[serde(flatten)]
+    point: Option<curves::Point>,
 }
 
-/// Runs the scaling benchmark and prints the results.
-pub fn bench(line: LinkProfile, options: &super::Bench) -> Result<(), Failure> {
-    let (runs, json) = (options.runs, options.json);
-    let rounds = options
-        .nodes
-        .map_or_else(|| ROUNDS.to_vec(), |nodes| vec![nodes as usize]);
-    let most = rounds.iter().copied().max().unwrap_or(0);
-    let mut output = io::stdout();
-    if !json {
-        writeln!(
-            output,
-            "{:>5} {:>9} {:>9} {:>10} {:>9} {:>9} {:>10}",
-            "nodes", "native", "afield", "of linear", "distcc", "icecc", "calls"
-        )
-        .map_err(Failure::workload_command)?;
-    }
-    let bench = Bench::new(line, most, options.files as usize)?;
-    let mut figures = Vec::new();
-    // A warm-up build records the programs' profiles and fills the nodes' caches.
-    bench.build(&bench.spread(bench.names.len())?)?;
-    for nodes in rounds {
-        let figure = bench.measure(nodes, runs)?;
-        if !json {
-            let time = |seconds: f64| format!("{seconds:.1} s");
-            writeln!(
-                output,
-                "{:>5} {:>9} {:>9} {:>10.2} {:>9} {:>9} {:>8.0}/s",
-                figure.nodes,
-                time(figure.native),
-                time(figure.afield),
-                figure.native / figure.afield,
-                figure.distcc.map_or("-".to_owned(), time),
-                figure.icecc.map_or("-".to_owned(), time),
-                figure.calls
-            )
-            .map_err(Failure::workload_command)?;
+impl Figure {
+    fn new(workload: Workload, nodes: usize, line: LinkProfile) -> Self {
+        Self {
+            workload: name(workload),
+            nodes,
+            delay_ms: line.delay.as_micros() as f64 / 1e3,
+            mbit: line.rate.map(|rate| rate.get() / 125_000),
+            ..Self::default()
         }
-        figures.push(figure);
     }
-    if json {
-        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
-        writeln!(output, "{text}").map_err(Failure::workload_command)?;
-    }
-    Ok(())
 }
 
-/// The benchmark fixture: home, all nodes, and the project to build.
-struct Bench {
-    project: Project,
-    far: Cluster,
-    names: Vec<String>,
-    /// CPU limits: first home's, then one per node.
-    limits: Vec<Limit>,
+/// The results so far. A failed measurement does not prevent the others.
+#[derive(Default)]
+struct Report {
+    figures: Vec<Figure>,
+    failures: usize,
 }
 
-impl Bench {
-    fn new(line: LinkProfile, most: usize, files: usize) -> Result<Self, Failure> {
-        let limits: Result<Vec<_>, _> = (0..=most)
-            .map(|number| {
-                Limit::new(
-                    &number.to_string(),
-                    if number == 0 { HOME_CPUS } else { NODE_CPUS },
-                )
-            })
-            .collect();
-        let limits = limits?;
-        let names: Vec<String> = (1..=most).map(|number| format!("node{number}")).collect();
-        let mut far = Cluster::without_nodes(line)?;
-        for (name, limit) in names.iter().zip(&limits[1..]) {
-            far.add(name, Some(limit))?;
+impl Report {
+    fn fail(&mut self, what: &str, why: impl std::fmt::Display) {
+        eprintln!("afield: {what}: {why}");
+        self.failures += 1;
+    }
+}
+
+/// Runs the selected workloads and prints their results. `line` is the link given by `--delay`.
+pub fn bench(line: Option<LinkProfile>, options: &Bench) -> Result<(), Failure> {
+    let workloads: &[Workload] = match &options.spread.workloads[..] {
+        [] if line.is_some() || options.nodes.is_some() || options.files.is_some() => &[Workload::Generated],
+        [] => Workload::value_variants(),
+        named => named,
+    };
+    let contenders = Contender::select(&options.spread.contenders)?;
+    // Fail once, rather than for each workload, if this host cannot simulate machines.
+    drop(Testbed::start(&[Capacity::anywhere(1.0)?], false)?);
+    let mut report = Report::default();
+    for &workload in workloads.iter().take_while(|_| !sys::termination_requested()) {
+        if let Err(error) = measure(workload, line, &contenders, options, &mut report) {
+            report.fail(&name(workload), error);
         }
-        Ok(Self {
-            project: Project::new(files, FUNCTIONS).map_err(Failure::workload_command)?,
-            far,
-            names,
-            limits,
-        })
     }
+    if options.json {
+        let text = serde_json::to_string_pretty(&report.figures).map_err(Failure::workload_command)?;
+        writeln!(io::stdout(), "{text}")?;
+    }
+    match report.failures {
+        0 => Ok(()),
+        count => Err(Failure::Other(format!("{count} of the measurements failed"))),
+    }
+}
 
-    fn measure(&self, nodes: usize, runs: u32) -> Result<Figure, Failure> {
-        let all = Limit::new("all", HOME_CPUS + NODE_CPUS * nodes as f64)?;
-        let mut samples: [Vec<f64>; 5] = Default::default();
-        for _ in 0..runs {
-            samples[0].push(self.build(&all.wrap_command(&self.make(nodes, &[])))?);
-            samples[1].push(self.build(&self.spread(nodes)?)?);
-            for (peer, sample) in [(Peer::Distcc, 2), (Peer::Icecc, 3)] {
-                if peer.is_installed() {
-                    let farm = peer.start(&self.limits[0], &self.limits[1..=nodes], self.far.line)?;
-                    let mut words = farm.command_prefix.clone();
-                    words.extend(self.make(nodes, &farm.make_arguments));
-                    samples[sample].push(self.build(&self.limits[0].wrap_command(&words))?);
+fn measure(
+    workload: Workload,
+    line: Option<LinkProfile>,
+    contenders: &[Contender],
+    options: &Bench,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let nodes = options.nodes.map(|nodes| nodes as usize);
+    let package = match workload {
+        Workload::Curves => return curves::measure(line, options, report),
+        Workload::Generated => {
+            let line = line.unwrap_or(LinkProfile {
+                delay: Duration::from_millis(1),
+                rate: None,
+            });
+            let files = options.files.unwrap_or(if options.spread.trial { 3 } else { 24 });
+            let tree = &Tree::generated(files as usize)?;
+            for nodes in nodes.map_or(GENERATED_ROUNDS.to_vec(), |nodes| vec![nodes]) {
+                let mut capacities = vec![Capacity::anywhere(GENERATED_QUOTAS.0)?];
+                capacities.resize(nodes + 1, Capacity::anywhere(GENERATED_QUOTAS.1)?);
+                let testbed = &Testbed::start(&capacities, true)?;
+                builds::Setup {
+                    workload,
+                    tree,
+                    testbed,
+                    options,
+                }
+                .measure(&[line], contenders, report)?;
+                let calls = curves::calls(testbed, nodes)?.per_second;
+                options.print_row(&format!("{calls:.0} forwarded calls per second"))?;
+                if let Some(figure) = report.figures.last_mut() {
+                    figure.calls = Some(calls);
                 }
             }
-            samples[4].push(self.calls(nodes)?);
-            if sys::termination_requested() {
-                return Err(Failure::workload_command("stopped by a signal"));
-            }
+            return Ok(());
         }
-        let [native, afield, distcc, icecc, calls] = samples;
-        let known = |times: Vec<f64>| (!times.is_empty()).then(|| median(times));
-        Ok(Figure {
-            nodes,
-            native: median(native),
-            afield: median(afield),
-            distcc: known(distcc),
-            icecc: known(icecc),
-            calls: median(calls),
-        })
+        Workload::Libgit2 => Some(projects::LIBGIT2),
+        Workload::Ninja => Some(projects::NINJA),
+        Workload::Crates => None,
+    };
+    let testbed = &Testbed::start(&Capacity::pinned(nodes.unwrap_or(1))?, true)?;
+    let build = testbed.cluster.directory().join("build");
+    let tree = &match package {
+        Some(package) => Tree::debian(&package, build)?,
+        None => Tree::crates(build)?,
+    };
+    let lines: Vec<_> = match line {
+        Some(line) => vec![line],
+        None => options.spread.links.iter().map(|link| link.profile()).collect(),
+    };
+    builds::Setup {
+        workload,
+        tree,
+        testbed,
+        options,
     }
-
-    /// Returns a `make` command line with one more job than there are machines, so that no machine idles
-    /// between jobs.
-    fn make(&self, nodes: usize, more: &[OsString]) -> Vec<OsString> {
-        let mut words = program(["make", "-s", "-C"]);
-        words.push(self.project.directory().into());
-        words.push(format!("-j{}", nodes + 2).into());
-        words.extend_from_slice(more);
-        words
-    }
-
-    /// Returns the command line that runs `make` with `--spread` over the first `nodes` nodes.
-    fn spread(&self, nodes: usize) -> Result<Vec<OsString>, Failure> {
-        let mut words = vec![own_program()?];
-        words.extend(program([
-            "run",
-            "--spread",
-            "--on",
-            &self.names[..nodes].join(","),
-            "--",
-        ]));
-        words.extend(self.make(nodes, &[]));
-        Ok(self.limits[0].wrap_command(&words))
-    }
-
-    /// Returns the duration of a clean build in seconds.
-    fn build(&self, words: &[OsString]) -> Result<f64, Failure> {
-        self.project.clean().map_err(Failure::workload_command)?;
-        let mut command = command(words);
-        self.far.enter(&mut command);
-        let start = Instant::now();
-        let status = command.status().map_err(Failure::workload_command)?;
-        match status.success() {
-            true => Ok(start.elapsed().as_secs_f64()),
-            false => Err(Failure::workload_command(format!(
-                "{words:?} ended with {status}"
-            ))),
-        }
-    }
-
-    /// Measures the total forwarded system calls per second from `nodes` nodes.
-    fn calls(&self, nodes: usize) -> Result<f64, Failure> {
-        let call = |name: &String| -> Result<f64, Failure> {
-            let mut words = vec![own_program()?];
-            words.extend(program(["run", "--stay", "--on", name, "--"]));
-            words.extend(workload_command(Name::Null)?);
-            let mut command = command(&self.limits[0].wrap_command(&words));
-            self.far.enter(&mut command);
-            Ok(1e9 / report_of_command(command)?)
-        };
-        let callers = self.names[..nodes].iter().flat_map(|name| [name; CALLERS]);
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = callers.map(|name| scope.spawn(move || call(name))).collect();
-            let rates = threads.into_iter().map(|thread| match thread.join() {
-                Ok(rate) => rate,
-                Err(_) => Err(Failure::workload_command("a caller has failed")),
-            });
-            rates.sum()
-        })
-    }
+    .measure(&lines, contenders, report)
 }

@@ -1,0 +1,200 @@
+//! `afield bench scale`: what hundreds of nodes and a thousand guests cost the agent.
+//!
+//! Every node is a real daemon in its own network namespace. The nodes share the host's CPUs, so the agent's
+//! resources are meaningful, but the durations mostly measure the host.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io::{self, Write as _};
+use std::time::{Duration, Instant};
+
+use afield_proto::client;
+use rustix::process::Pid;
+use serde::Serialize;
+
+use crate::testbed::{Capacity, Jobs, Testbed, cpu_seconds, wait_until};
+use crate::{Bench, Failure};
+
+const ROUNDS: [usize; 2] = [20, 200];
+
+/// The duration of the phases in which the agent's background work is measured.
+const STEADY_TIME: Duration = Duration::from_secs(3);
+
+/// Number of files that each guest looks up. The agent tracks them separately for each node.
+const FILES: usize = 128;
+
+/// Each node's CPU quota. With a quota, a node does not count its neighbors' work as its own load.
+const NODE_CPUS: f64 = 0.9;
+
+const GUEST: &str =
+    "echo; read line; count=0; for file in *; do [ -s $file ] && count=$((count + 1)); done; echo $count";
+
+const HEAD: &str =
+    "nodes  phase        wall  agent CPU  of a CPU     memory  threads  descriptors  guests  on nodes";
+
+/// The agent's CPU time during one phase, and its state afterwards.
+#[derive(Debug, Serialize)]
+struct Figure {
+    nodes: usize,
+    phase: &'static str,
+    seconds: f64,
+    cpu_seconds: f64,
+    resident_bytes: u64,
+    threads: usize,
+    descriptors: usize,
+    guests: usize,
+    nodes_with_guests: usize,
+}
+
+/// Runs the benchmark for each number of nodes, and prints the results.
+pub fn bench(options: &Bench) -> Result<(), Failure> {
+    options.print_row(HEAD)?;
+    let mut figures = Vec::new();
+    for nodes in options
+        .nodes
+        .map_or(ROUNDS.to_vec(), |nodes| vec![nodes as usize])
+    {
+        figures.extend(measure(nodes, options)?);
+    }
+    if options.json {
+        let text = serde_json::to_string_pretty(&figures).map_err(Failure::workload_command)?;
+        writeln!(io::stdout(), "{text}")?;
+    }
+    Ok(())
+}
+
+fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
+    let mut capacities = Capacity::pinned(nodes)?;
+    capacities[1..]
+        .iter_mut()
+        .for_each(|node| node.quota = Some(NODE_CPUS));
+    let testbed = Testbed::start(&capacities, false)?;
+    let (runtime, directory) = (
+        testbed.cluster.runtime(),
+        testbed.cluster.directory().join("files"),
+    );
+    fs::create_dir(&directory)?;
+    (0..FILES).try_for_each(|number| fs::write(directory.join(number.to_string()), "\n"))?;
+    let mut recorder = Recorder {
+        testbed: &testbed,
+        options,
+        start: Instant::now(),
+        cpu_seconds: 0.0,
+        figures: Vec::new(),
+    };
+
+    // This job makes the agent connect to all nodes, and sample their load until the end.
+    let mut sampling = Jobs::new()?;
+    sampling.spawn(&mut testbed.spread(nodes, "cat")?)?;
+    wait_until("the nodes to connect", || {
+        let status = client::status(&runtime).map_err(io::Error::other)?;
+        Ok(status.is_some_and(|status| status.nodes.len() == nodes))
+    })?;
+    recorder.end_phase("connect")?;
+    std::thread::sleep(STEADY_TIME);
+    recorder.end_phase("sample")?;
+
+    let mut spread = Jobs::new()?;
+    // The pause lets the new job's planner hear from every node.
+    let script = format!(
+        "sleep {}; exec 3<&0; for _ in $(seq {nodes}); do cat 0 - <&3 & done; wait",
+        1 + nodes / 100
+    );
+    spread.spawn(
+        testbed
+            .spread(nodes, "sh")?
+            .args(["-c", &script])
+            .env("AFIELD_GO", "cat")
+            .current_dir(&directory),
+    )?;
+    spread.await_ready(nodes)?;
+    recorder.end_phase("spread")?;
+    spread.finish()?;
+
+    let (mut guests, count) = (Jobs::new()?, options.guests as usize);
+    for node in testbed.nodes.iter().cycle().take(count) {
+        guests.spawn(
+            testbed
+                .afield(&["run", "--stay", "--on", &node.name, "sh", "-c", GUEST])?
+                .current_dir(&directory),
+        )?;
+    }
+    guests.await_ready(count)?;
+    recorder.end_phase("start")?;
+    std::thread::sleep(STEADY_TIME);
+    recorder.end_phase("hold")?;
+    let correct = guests
+        .finish()?
+        .lines()
+        .filter(|line| line.parse() == Ok(FILES))
+        .count();
+    recorder.end_phase("finish")?;
+    sampling.finish()?;
+    match correct == count {
+        true => Ok(recorder.figures),
+        false => Err(Failure::Other(format!(
+            "only {correct} of {count} guests found all of their files"
+        ))),
+    }
+}
+
+/// Measures the agent at the end of each phase.
+struct Recorder<'a> {
+    testbed: &'a Testbed,
+    options: &'a Bench,
+    /// When the current phase began.
+    start: Instant,
+    /// The agent's CPU time when the current phase began.
+    cpu_seconds: f64,
+    figures: Vec<Figure>,
+}
+
+impl Recorder<'_> {
+    fn end_phase(&mut self, phase: &'static str) -> io::Result<()> {
+        let (runtime, gone) = (self.testbed.cluster.runtime(), || {
+            io::Error::other("the agent has exited")
+        });
+        let pid = client::status(&runtime)
+            .map_err(io::Error::other)?
+            .ok_or_else(gone)?
+            .pid;
+        let cpu = || Pid::from_raw(pid as i32).and_then(cpu_seconds).ok_or_else(gone);
+        let (seconds, used) = (self.start.elapsed().as_secs_f64(), cpu()? - self.cpu_seconds);
+        let count = |directory: &str| fs::read_dir(format!("/proc/{pid}/{directory}")).map(Iterator::count);
+        let memory = fs::read_to_string(format!("/proc/{pid}/statm"))?;
+        let pages: u64 = memory
+            .split(' ')
+            .nth(1)
+            .and_then(|field| field.parse().ok())
+            .ok_or_else(gone)?;
+        let guests = client::ps(&runtime).map_err(io::Error::other)?;
+        let figure = Figure {
+            nodes: self.testbed.nodes.len(),
+            phase,
+            seconds,
+            cpu_seconds: used,
+            resident_bytes: pages * rustix::param::page_size() as u64,
+            threads: count("task")?,
+            descriptors: count("fd")?,
+            guests: guests.len(),
+            nodes_with_guests: guests
+                .iter()
+                .map(|guest| &guest.node)
+                .collect::<HashSet<_>>()
+                .len(),
+        };
+        self.options.print_row(&format!(
+            "{:>5}  {phase:<8} {seconds:>6.1} s {used:>8.2} s {:>8.1}% {:>6} MiB {:>8} {:>12} {:>7} {:>9}",
+            figure.nodes,
+            100.0 * used / seconds,
+            figure.resident_bytes >> 20,
+            figure.threads,
+            figure.descriptors,
+            figure.guests,
+            figure.nodes_with_guests,
+        ))?;
+        self.figures.push(figure);
+        (self.start, self.cpu_seconds) = (Instant::now(), cpu()?);
+        Ok(())
+    }
+}

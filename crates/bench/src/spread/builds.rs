@@ -1,0 +1,244 @@
+//! Builds one project natively, under afield, with distcc and with icecream, and compares the outputs.
+//!
+//! The native build has the CPUs of home and all nodes, and is not repeated for each link. afield's first build
+//! fills the nodes' caches and records the programs' histories; it is reported separately.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::Serialize;
+
+use super::projects::{Outputs, Tree, differences};
+use super::{Figure, JOBS_PER_MACHINE, Report, Workload, name, peers};
+use crate::figure::median;
+use crate::testbed::{Testbed, Usage, run};
+use crate::{Bench, Failure, LinkProfile, sys};
+
+const HEAD: &str = "link               build              wall  of native  home CPU  node CPU  overhead   to nodes from nodes  outputs";
+
+/// A way to build a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Contender {
+    Native,
+    Afield,
+    Distcc,
+    #[value(alias = "icecream")]
+    Icecc,
+}
+
+impl Contender {
+    /// Returns the programs that must be installed, starting with the one that wraps the compiler.
+    fn programs(self) -> &'static [&'static str] {
+        match self {
+            Self::Native | Self::Afield => &[],
+            Self::Distcc => &["distcc", "distccd"],
+            Self::Icecc => &["icecc", "iceccd", "icecc-scheduler"],
+        }
+    }
+
+    /// Returns the contenders in `named` in the order of measurement, or all installed ones if it is empty.
+    pub fn select(named: &[Self]) -> Result<Vec<Self>, Failure> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let is_missing =
+            |program: &&&str| !std::env::split_paths(&path).any(|directory| directory.join(program).exists());
+        let mut selected = Vec::new();
+        for &contender in Self::value_variants()
+            .iter()
+            .filter(|one| named.is_empty() || named.contains(one))
+        {
+            match contender.programs().iter().find(is_missing) {
+                None => selected.push(contender),
+                Some(program) if named.is_empty() => eprintln!(
+                    "afield: {} is left out: {program} is not in PATH",
+                    name(contender)
+                ),
+                Some(program) => {
+                    return Err(Failure::Other(format!(
+                        "{program} is not in PATH: install {}",
+                        name(contender)
+                    )));
+                }
+            }
+        }
+        Ok(selected)
+    }
+}
+
+/// The measurements of one build.
+#[derive(Debug, Serialize)]
+pub struct Build {
+    contender: Contender,
+    /// Whether this is afield's first build, with empty caches.
+    cold: bool,
+    seconds: f64,
+    #[serde(flatten)]
+    usage: Usage,
+    /// The number of object files, libraries and executables.
+    outputs: usize,
+    /// The outputs that differ from those of the first native build, if there was one.
+    different: Option<Vec<PathBuf>>,
+}
+
+impl Build {
+    fn row(&self, figure: &Figure, native_seconds: Option<f64>) -> String {
+        let link = match (self.contender, figure.mbit) {
+            (Contender::Native, _) => "-".to_owned(),
+            (_, Some(mbit)) => format!("{} ms, {mbit} Mbit/s", figure.delay_ms),
+            (_, None) => format!("{} ms", figure.delay_ms),
+        };
+        let outputs = match self.different.as_ref().map(Vec::len) {
+            None => self.outputs.to_string(),
+            Some(0) => format!("{} identical", self.outputs),
+            Some(count) => format!("{count} of {} differ", self.outputs),
+        };
+        format!(
+            "{link:<18} {:<14} {:>6.1} s {:>10} {:>7.1} s {:>7.1} s {:>9} {:>7.1} MB {:>7.1} MB  {outputs}",
+            name(self.contender) + if self.cold { ", cold" } else { "" },
+            self.seconds,
+            native_seconds.map_or("-".to_owned(), |native| format!("{:.2}", native / self.seconds)),
+            self.usage.home_cpu,
+            self.usage.node_cpu,
+            self.usage
+                .node_overhead
+                .map_or("-".to_owned(), |seconds| format!("{seconds:.2} s")),
+            self.usage.bytes_to_nodes as f64 / 1e6,
+            self.usage.bytes_from_nodes as f64 / 1e6,
+        )
+    }
+}
+
+/// A project and the machines that build it.
+pub(super) struct Setup<'a> {
+    pub workload: Workload,
+    pub tree: &'a Tree,
+    pub testbed: &'a Testbed,
+    pub options: &'a Bench,
+}
+
+impl Setup<'_> {
+    /// Builds the project with each contender on each link, and adds a figure per link to `report`.
+    pub fn measure(
+        &self,
+        lines: &[LinkProfile],
+        contenders: &[Contender],
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        let Testbed { home, nodes, .. } = self.testbed;
+        self.options.print_row(&format!(
+            "\n{}: home has {:.2} CPU, nodes {} x {:.2}\n{HEAD}",
+            name(self.workload),
+            home.capacity.total(),
+            nodes.len(),
+            nodes[0].capacity.total()
+        ))?;
+        let (mut contenders, mut daemons) = (contenders.to_vec(), Vec::new());
+        contenders.retain(|&contender| {
+            let started = match (contender, self.tree.compiler()) {
+                (Contender::Native | Contender::Afield, _) => return true,
+                (_, None) => return false,
+                (Contender::Distcc, Some(_)) => peers::start_distcc(self.testbed),
+                (Contender::Icecc, Some(compiler)) => peers::start_icecc(self.testbed, compiler),
+            };
+            started
+                .map(|started| daemons.extend(started))
+                .map_err(|error| report.fail(&name(contender), error))
+                .is_ok()
+        });
+        let (mut reference, mut native) = (None::<Outputs>, None);
+        for (index, &line) in lines.iter().enumerate() {
+            if index > 0 {
+                // The session would keep its estimates of the previous link's latency and rate.
+                run(&mut self.testbed.afield(&["agent", "stop", "--force"])?, None)?;
+                contenders.retain(|&contender| contender != Contender::Native);
+            }
+            self.testbed.set_links(line);
+            let mut order = contenders.repeat(self.options.runs as usize);
+            let cold = order
+                .iter()
+                .position(|&contender| index == 0 && contender == Contender::Afield);
+            if let Some(position) = cold {
+                order.insert(position, Contender::Afield);
+            }
+            let mut figure = Figure::new(self.workload, nodes.len(), line);
+            for (position, contender) in order.into_iter().enumerate() {
+                let (seconds, usage) = match self.build(contender, line, native) {
+                    Ok(result) => result,
+                    Err(error) if sys::termination_requested() => return Err(error),
+                    Err(error) => {
+                        report.fail(&name(contender), error);
+                        continue;
+                    }
+                };
+                let outputs = self.tree.outputs()?;
+                let different = reference
+                    .as_ref()
+                    .map(|reference| differences(reference, &outputs));
+                if let (Contender::Afield, Some([path, ..])) = (contender, different.as_deref()) {
+                    report.fail(&path.to_string_lossy(), "differs from the native build");
+                }
+                let build = Build {
+                    contender,
+                    cold: cold == Some(position),
+                    seconds,
+                    usage,
+                    outputs: outputs.len(),
+                    different,
+                };
+                self.options.print_row(&build.row(&figure, native))?;
+                figure.builds.push(build);
+                if contender == Contender::Native {
+                    native = median_seconds(&figure.builds, contender);
+                    reference.get_or_insert(outputs);
+                }
+            }
+            let [afield, distcc, icecc] = [Contender::Afield, Contender::Distcc, Contender::Icecc]
+                .map(|contender| median_seconds(&figure.builds, contender));
+            report.figures.push(Figure {
+                native,
+                afield,
+                distcc,
+                icecc,
+                ..figure
+            });
+        }
+        Ok(())
+    }
+
+    /// Runs one clean build, and returns its duration in seconds and the resources that it used.
+    fn build(
+        &self,
+        contender: Contender,
+        line: LinkProfile,
+        native_seconds: Option<f64>,
+    ) -> Result<(f64, Usage), Failure> {
+        let (testbed, tool) = (self.testbed, self.tree.build_tool());
+        let mut command = match contender {
+            Contender::Native => testbed.combined.command(tool)?,
+            Contender::Afield => testbed.spread(testbed.nodes.len(), tool)?,
+            Contender::Distcc | Contender::Icecc => testbed.home.command(tool)?,
+        };
+        peers::configure(&mut command, testbed, line);
+        let launcher = contender.programs().first().unwrap_or(&"");
+        self.tree
+            .prepare(&mut command, launcher, self.options.spread.trial)?;
+        command.arg(format!("-j{}", JOBS_PER_MACHINE * (testbed.nodes.len() + 1)));
+        // A build that hangs must not hold up the remaining ones for long.
+        let limit = native_seconds
+            .map(|native| Duration::from_secs_f64(120.0 + 3.0 * native * testbed.combined.capacity.total()));
+        let (seconds, mut usage) = testbed.account(|| run(&mut command, limit))?;
+        // The daemons of distcc and icecream work in short-lived children, whose time cannot be told apart.
+        usage.node_overhead = usage.node_overhead.filter(|_| contender == Contender::Afield);
+        Ok((seconds, usage))
+    }
+}
+
+/// Returns the median duration of a contender's builds, without the cold one.
+fn median_seconds(builds: &[Build], contender: Contender) -> Option<f64> {
+    let own = builds
+        .iter()
+        .filter(|build| build.contender == contender && !build.cold);
+    let times: Vec<f64> = own.map(|build| build.seconds).collect();
+    (!times.is_empty()).then(|| median(times))
+}

@@ -1,0 +1,146 @@
+//! Measures how computing and call-bound work scale with the number of nodes.
+//!
+//! Home has a CPU of its own, and only serves the nodes. Every node has the same capacity however many are in
+//! use, and the work grows with their number.
+
+use std::io;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use super::{Figure, Report, Workload};
+use crate::testbed::{Capacity, Jobs, Testbed, run};
+use crate::{Bench, Failure, LinkProfile, Name, sys, workload_command};
+
+const NODES: u32 = 8;
+
+/// Iterations of the computing program for a node with a whole CPU, which take a few seconds.
+const ITERATIONS: f64 = 1e8;
+
+/// Number of processes per node that make forwarded system calls.
+const CALLERS: usize = 6;
+const CALL_TIME: Duration = Duration::from_secs(1);
+
+const HEAD: &str = "nodes  computing  speedup  home busy      calls  home busy  nodes busy";
+
+/// The measurements for one number of nodes.
+#[derive(Debug, Serialize)]
+pub struct Point {
+    /// The rate of computing, relative to that of a native program on one node.
+    speedup: f64,
+    /// The fraction of home's CPU in use while the nodes compute.
+    computing_home_busy: f64,
+    /// The fraction of home's CPU in use while the nodes make calls.
+    calls_home_busy: f64,
+    /// The fraction of the nodes' capacity in use while they make calls.
+    calls_nodes_busy: f64,
+}
+
+/// The throughput of forwarded calls, and the fractions of the machines' capacity that they used.
+pub struct Calls {
+    pub per_second: f64,
+    home_busy: f64,
+    nodes_busy: f64,
+}
+
+/// Measures both curves, and adds a figure per number of nodes to `report`.
+pub(super) fn measure(
+    line: Option<LinkProfile>,
+    options: &Bench,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let most = options.nodes.unwrap_or(NODES) as usize;
+    let testbed = Testbed::start(&Capacity::pinned(most)?, line.is_some())?;
+    testbed.set_links(line.unwrap_or_default());
+    let share = testbed.nodes[0].capacity.total();
+    options.print_row(&format!("\ncurves: home has 1 CPU, each node {share:.2}\n{HEAD}"))?;
+    let iterations = ITERATIONS * share * if options.spread.trial { 0.02 } else { 1.0 };
+    let compute = |mut shell: Command, programs: usize, iterations: f64| {
+        let program = format!("BEGIN {{ while (i++ < {iterations:.0}) sum += i }}");
+        shell.args(["-c", &format!("seq {programs} | xargs -n 1 -P 0 awk '{program}'")]);
+        testbed.account(|| {
+            run(
+                shell.env("AFIELD_GO", "awk").env("AFIELD_STAY", "seq,xargs"),
+                None,
+            )
+        })
+    };
+    // Connect to the nodes and fill their caches.
+    for node in &testbed.nodes {
+        run(
+            &mut testbed.afield(&["run", "--stay", "--on", &node.name, "awk", "BEGIN {}"])?,
+            None,
+        )?;
+    }
+    let (native, _) = compute(testbed.nodes[0].command("sh")?, 1, iterations)?;
+    for nodes in 1..=most {
+        let (mut times, mut rates) = (Vec::new(), Vec::new());
+        for _ in 0..options.runs {
+            times.push(compute(testbed.spread(nodes, "sh")?, nodes, iterations)?);
+            rates.push(calls(&testbed, nodes)?);
+        }
+        times.sort_by(|one, other| one.0.total_cmp(&other.0));
+        rates.sort_by(|one, other| one.per_second.total_cmp(&other.per_second));
+        let ((seconds, usage), calls) = (times[times.len() / 2], &rates[rates.len() / 2]);
+        let point = Point {
+            speedup: nodes as f64 * native / seconds,
+            computing_home_busy: usage.home_cpu / seconds,
+            calls_home_busy: calls.home_busy,
+            calls_nodes_busy: calls.nodes_busy,
+        };
+        options.print_row(&format!(
+            "{nodes:>5} {seconds:>8.2} s {:>8.2} {:>9.0}% {:>8.0}/s {:>9.0}% {:>10.0}%",
+            point.speedup,
+            100.0 * point.computing_home_busy,
+            calls.per_second,
+            100.0 * calls.home_busy,
+            100.0 * calls.nodes_busy,
+        ))?;
+        report.figures.push(Figure {
+            native: Some(native),
+            afield: Some(seconds),
+            calls: Some(calls.per_second),
+            point: Some(point),
+            ..Figure::new(Workload::Curves, nodes, line.unwrap_or_default())
+        });
+    }
+    Ok(())
+}
+
+/// Has guests on the first `nodes` nodes make forwarded calls, all at the same time.
+pub fn calls(testbed: &Testbed, nodes: usize) -> Result<Calls, Failure> {
+    let mut jobs = Jobs::new()?;
+    for node in testbed.nodes[..nodes].iter().flat_map(|node| [node; CALLERS]) {
+        jobs.spawn(
+            testbed
+                .afield(&["run", "--stay", "--on", &node.name, "--"])?
+                .args(workload_command(Name::Spread)?),
+        )?;
+    }
+    jobs.await_ready(nodes * CALLERS)?;
+    let start = Instant::now();
+    let (counts, usage) = testbed.account(|| jobs.finish())?;
+    let seconds = start.elapsed().as_secs_f64();
+    Ok(Calls {
+        per_second: counts
+            .lines()
+            .filter_map(|line| line.parse::<f64>().ok())
+            .sum::<f64>()
+            / seconds,
+        home_busy: usage.home_cpu / seconds / testbed.home.capacity.total(),
+        nodes_busy: usage.node_cpu / seconds / (nodes as f64 * testbed.nodes[0].capacity.total()),
+    })
+}
+
+/// Waits for the end of standard input, then makes forwarded calls for a fixed time. Returns their number.
+pub fn count_calls() -> io::Result<f64> {
+    println!("ready");
+    io::stdin().read_line(&mut String::new())?;
+    let (start, mut count) = (Instant::now(), 0.0);
+    while start.elapsed() < CALL_TIME {
+        sys::call_times();
+        count += 1.0;
+    }
+    Ok(count)
+}
