@@ -146,7 +146,8 @@ impl StatusLine {
         let _ = if stderr.is_terminal() {
             write!(stderr, "\r{text}\x1b[K")
         } else if is_news {
-            writeln!(stderr, "{text}")
+            // A single write keeps the lines of jobs that share a log file apart.
+            stderr.write_all(format!("{text}\n").as_bytes())
         } else {
             Ok(())
         };

@@ -2,7 +2,7 @@
 //!
 //! A job is offered to the nodes first, then to home, and only then may it preempt another.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use afield_proto::place::Place;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::machine::Machine;
+use super::sampling::FullNodes;
 use super::{Dispatcher, JobQueue};
 
 /// Interval between rounds while there are jobs and none arrives or exits.
@@ -33,6 +34,7 @@ const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 /// Dispatches jobs to nodes, for the life of the process.
 pub(super) fn fill_nodes(queue: &JobQueue) {
     let mut machines: Vec<Machine<'_>> = Vec::new();
+    let mut full = FullNodes::default();
     let mut closed_since: HashMap<Place, Instant> = HashMap::new();
     loop {
         wait(queue, &queue.nodes, &machines);
@@ -42,17 +44,24 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
         let wanting = machines.iter().filter(|machine| machine.has_continued_jobs());
         let mut wanted: HashMap<Place, String> = wanting.filter_map(|machine| machine.node.clone()).collect();
         let mut environment = Vec::new();
-        for job in queue.waiting() {
-            for (place, name) in &job.request.nodes {
+        let mut lists = HashSet::new();
+        for job in queue.waiting().filter(|job| lists.insert(job.nodes.as_ptr())) {
+            for (place, name) in job.nodes.iter() {
                 if !wanted.contains_key(place) {
                     wanted.insert(place.clone(), name.clone());
                     environment.clone_from(&job.request.environment);
                 }
             }
         }
-        let nodes: Vec<(Place, String)> = wanted.into_iter().collect();
+        let nodes = full.select(&wanted, |place| {
+            match machines.iter().find(|machine| machine.place() == Some(place)) {
+                Some(machine) => (!machine.has_continued_jobs()).then(|| machine.running()),
+                None => Some(0),
+            }
+        });
         let loads = queue.cluster.loads(&nodes, &environment);
-        let (mut open, mut closed) = (Vec::new(), HashMap::new());
+        let (mut open, mut closed) = (Vec::new(), lock(&queue.closed).clone());
+        closed.retain(|place, _| wanted.contains_key(place));
         for ((place, name), load) in nodes.into_iter().zip(loads) {
             let known = machines
                 .iter()
@@ -61,6 +70,13 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
                 machines.push(Machine::new(queue, Some((place.clone(), name.clone()))));
                 machines.len() - 1
             });
+            closed.remove(&place);
+            if !load
+                .as_ref()
+                .is_ok_and(|load| load.openness == Availability::Open)
+            {
+                full.insert(place.clone(), machines[index].running());
+            }
             let why = match load {
                 Ok(load) if load.openness == Availability::Draining => {
                     format!("node {name} is shutting down")
@@ -94,10 +110,12 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
                 .iter()
                 .filter(|guest| guest.node == *name && !machine.has_given_way(guest.job));
             let ours = guests.count().max(machine.running());
-            machine.fill(
-                f64::from(load.cpus) - load.taken_by_others() - ours as f64,
-                u64::MAX,
-            );
+            let free = f64::from(load.cpus) - load.taken_by_others() - ours as f64;
+            if machine.fill(free, u64::MAX)
+                && let Some(place) = machine.place()
+            {
+                full.insert(place.clone(), machine.running());
+            }
         }
         open.sort_by_key(|(index, ..)| machines[*index].lowest_priority());
         for (index, ..) in open {

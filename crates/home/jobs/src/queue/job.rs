@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use afield_home_sys::thread::lock;
@@ -21,6 +21,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Job {
     pub(super) pid: u32,
     pub(super) request: QueueRequest,
+    /// The nodes on which the job may run, moved out of `request`.
+    pub(super) nodes: Arc<[(Place, String)]>,
     pub(super) since: SystemTime,
     pub(super) priority: AtomicI32,
     /// Counts up with each job that enters the queue, or enters it again.
@@ -37,11 +39,17 @@ struct Client {
 }
 
 impl Job {
-    pub(super) fn new(pid: u32, request: QueueRequest, socket: UnixStream) -> Self {
+    pub(super) fn new(
+        pid: u32,
+        request: QueueRequest,
+        nodes: Arc<[(Place, String)]>,
+        socket: UnixStream,
+    ) -> Self {
         Self {
             pid,
             priority: AtomicI32::new(request.priority),
             request,
+            nodes,
             since: SystemTime::now(),
             ticket: AtomicU64::default(),
             machine: OnceLock::new(),
@@ -61,7 +69,7 @@ impl Job {
     }
 
     pub(super) fn kind(&self) -> QueueKind {
-        match self.request.nodes.is_empty() {
+        match self.nodes.is_empty() {
             true => QueueKind::Home,
             false => QueueKind::Any,
         }
@@ -71,8 +79,8 @@ impl Job {
     pub(super) fn may_run_on(&self, place: Option<&Place>) -> bool {
         match (self.machine.get(), place) {
             (Some(machine), _) => machine.as_ref() == place,
-            (None, Some(place)) => self.request.nodes.iter().any(|(other, _)| other == place),
-            (None, None) => self.request.may_run_at_home || self.request.nodes.is_empty(),
+            (None, Some(place)) => self.nodes.iter().any(|(other, _)| other == place),
+            (None, None) => self.request.may_run_at_home || self.nodes.is_empty(),
         }
     }
 

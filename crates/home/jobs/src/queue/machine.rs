@@ -160,7 +160,8 @@ impl<'a> Machine<'a> {
     }
 
     /// Hands out `free` CPUs: to continued jobs, then to waiting ones whose tickets are below `ticket`.
-    pub(super) fn fill(&mut self, mut free: f64, ticket: u64) {
+    /// Returns whether no CPU is left.
+    pub(super) fn fill(&mut self, mut free: f64, ticket: u64) -> bool {
         for run in &mut self.runs {
             let State::Continued(deadline) = run.state else {
                 continue;
@@ -184,14 +185,20 @@ impl<'a> Machine<'a> {
                 free -= 1.0;
             }
         }
+        free < CPU_PART_MIN
     }
 
     /// Gives the CPUs of running jobs to the waiting jobs that are entitled to them, among those whose tickets
     /// are below `ticket`. Jobs of the lowest priority give way first.
     pub(super) fn preempt(&mut self, ticket: u64) {
         let queue = self.queue;
+        let Some(lowest) = self.lowest_priority() else {
+            return;
+        };
+        let has_slices = self.runs.iter().any(|run| run.job.request.slice.is_some());
         let mut waiting: Vec<_> = queue
             .waiting()
+            .filter(|job| has_slices || job.priority() > lowest)
             .filter(|job| job.ticket() < ticket && job.may_run_on(self.place()))
             .collect();
         waiting.sort_by_key(|job| Reverse(job.priority()));

@@ -7,6 +7,7 @@
 mod dispatch;
 mod job;
 mod machine;
+mod sampling;
 
 use std::collections::HashMap;
 use std::io;
@@ -67,6 +68,8 @@ pub struct JobQueue {
     home: Dispatcher,
     /// Nodes that accept no jobs, with the reason.
     closed: Mutex<HashMap<Place, String>>,
+    /// The nodes of the job that was submitted last. Jobs with the same nodes share one list.
+    latest_nodes: Mutex<Arc<[(Place, String)]>>,
 }
 
 impl JobQueue {
@@ -80,6 +83,7 @@ impl JobQueue {
             nodes: Dispatcher::new()?,
             home: Dispatcher::new()?,
             closed: Mutex::default(),
+            latest_nodes: Mutex::default(),
         });
         let (for_nodes, for_home) = (Arc::clone(&queue), Arc::clone(&queue));
         spawn("queue nodes", move || dispatch::fill_nodes(&for_nodes))?;
@@ -88,8 +92,13 @@ impl JobQueue {
     }
 
     /// Queues the job of process `pid`, which receives its position and its turn through `socket`.
-    pub fn submit(&self, pid: u32, request: QueueRequest, socket: UnixStream) {
-        let job = Arc::new(Job::new(pid, request, socket));
+    pub fn submit(&self, pid: u32, mut request: QueueRequest, socket: UnixStream) {
+        let (nodes, mut latest) = (std::mem::take(&mut request.nodes), lock(&self.latest_nodes));
+        if latest[..] != nodes[..] {
+            *latest = nodes.into();
+        }
+        let job = Arc::new(Job::new(pid, request, Arc::clone(&latest), socket));
+        // `latest` stays locked, so that concurrent submissions cannot exceed the limit.
         // Running jobs need descriptors too.
         let limit = WAITING_MAX.min(daemon::files_max() / 4 * 3);
         if self.queues.len() as u64 >= limit {
@@ -180,7 +189,6 @@ impl JobQueue {
             let mut gone = std::collections::HashSet::new();
             for (before, job) in (0..).zip(&jobs).filter(|(_, job)| job.ticket() < passed) {
                 let reasons = job
-                    .request
                     .nodes
                     .iter()
                     .map(|(place, _)| closed.get(place).map(String::as_str));

@@ -1,0 +1,68 @@
+//! Chooses the nodes that the queue asks for their load in one round.
+//!
+//! A job starts only on a node that has just answered. While jobs wait, nearly all nodes are full, and asking
+//! each of them in every round would cost more with every node. Only a sample of the full ones is asked.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use afield_proto::place::Place;
+
+/// Maximum number of full nodes that are asked in one round.
+const SAMPLE_MAX: usize = 16;
+
+/// The nodes that could take no further job when they were last asked.
+#[derive(Default)]
+pub(super) struct FullNodes {
+    /// The time of each node's last answer, and the number of queued jobs that ran there afterwards.
+    nodes: HashMap<Place, (Instant, usize)>,
+}
+
+impl FullNodes {
+    pub(super) fn insert(&mut self, place: Place, running: usize) {
+        self.nodes.insert(place, (Instant::now(), running));
+    }
+
+    /// Returns those of the `wanted` nodes that may have a free CPU, and the full ones with the oldest answers.
+    /// `running` gives the current number of queued jobs on a node, or `None` if the node must be asked.
+    pub(super) fn select(
+        &mut self,
+        wanted: &HashMap<Place, String>,
+        running: impl Fn(&Place) -> Option<usize>,
+    ) -> Vec<(Place, String)> {
+        self.nodes
+            .retain(|place, (_, before)| wanted.contains_key(place) && running(place) == Some(*before));
+        let mut by_age: Vec<_> = self.nodes.drain().collect();
+        by_age.sort_by_key(|(_, (answered, _))| *answered);
+        self.nodes.extend(by_age.into_iter().skip(SAMPLE_MAX));
+        let due = wanted
+            .iter()
+            .filter(|(place, _)| !self.nodes.contains_key(*place));
+        due.map(|(place, name)| (place.clone(), name.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn full_nodes_are_asked_in_turn_or_when_a_job_ends() {
+        let wanted: HashMap<_, _> = (0..10 * SAMPLE_MAX)
+            .map(|number| (Place::Ssh(number.to_string()), String::new()))
+            .collect();
+        let mut full = FullNodes::default();
+        let mut round = |freed: Option<&Place>| -> Vec<Place> {
+            let asked = full.select(&wanted, |place| Some(usize::from(Some(place) != freed)));
+            asked.iter().for_each(|(place, _)| full.insert(place.clone(), 1));
+            asked.into_iter().map(|(place, _)| place).collect()
+        };
+        assert_eq!(round(None).len(), wanted.len());
+        let asked: Vec<Place> = (0..10).flat_map(|_| round(None)).collect();
+        assert_eq!(asked.len(), wanted.len());
+        assert_eq!(asked.iter().collect::<HashSet<_>>().len(), wanted.len());
+        assert!(round(asked.last()).contains(asked.last().unwrap()));
+    }
+}
