@@ -108,6 +108,7 @@ impl Spawner {
                 points.into_iter().for_each(|points| self.mount(points));
             }
         }
+        self.supervisor.mount.files.handles.set_inherited(Vec::new());
     }
 
     fn mount(&self, points: Vec<MountPoint>) {
@@ -309,6 +310,13 @@ impl Spawner {
 /// Registers with the FUSE server those of a new guest's descriptors that are held at home. Returns the
 /// numbers of those whose file offset is maintained at home.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
+    let inherited = descriptors
+        .iter()
+        .filter_map(|descriptor| match descriptor.object {
+            Inherited::Handle { handle, .. } => Some(handle),
+            _ => None,
+        });
+    handles.set_inherited(inherited.collect());
     // The supervisor does not see the `epoll_ctl` calls that restore these registrations.
     let mut edges = HashSet::new();
     for descriptor in descriptors {

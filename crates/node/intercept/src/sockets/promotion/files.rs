@@ -104,7 +104,7 @@ impl Promotion {
                 Err(refusal) => return self.fail(supervisor, call, refusal),
             };
             let handle = reply.result as u64;
-            supervisor.mount.files.handles.add_passed(handle, offset);
+            supervisor.mount.files.handles.add(handle, false, offset);
             if reply.data.first() != Some(&REGULAR) {
                 self.turn.made.push(handle);
                 return self.fail(supervisor, call, Refusal::Directory(node));

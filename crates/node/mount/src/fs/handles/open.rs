@@ -7,7 +7,7 @@ use afield_abi::fuse::{AttributesReply, Opcode, OpenReply, ReleaseRequest, Reque
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
 use afield_link::frame::FILE_ID;
-use afield_link::wire::{HandleOp, NODE_HANDLE};
+use afield_link::wire::HandleOp;
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -56,8 +56,7 @@ pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outc
     Ok(Outcome::Reply(open_reply(header.unique, handle, stream)))
 }
 
-/// Handles FUSE `RELEASE` of a socket, pipe or file that is open at home. Inherited ones stay registered,
-/// since they can be reopened through `/proc`. Those that guests opened are forgotten on their last release.
+/// Handles FUSE `RELEASE` of a socket, pipe or file that is open at home. The last release drops its state.
 pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let Ok((release, _)) = ReleaseRequest::read_from_prefix(body) else {
         return;
@@ -68,9 +67,9 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     }
     let last = handles.change(release.handle, |known| {
         known.opens = known.opens.saturating_sub(1);
-        (known.opens == 0).then_some((known.shared, known.passed, known.opener))
+        (known.opens == 0).then_some((known.shared, known.opener))
     });
-    let Some(Some((kept, passed, opener))) = last else {
+    let Some(Some((kept, opener))) = last else {
         return;
     };
     if opener != 0
@@ -90,9 +89,7 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
             debug!("notifying home: {error}");
         }
     }
-    if release.handle & NODE_HANDLE != 0 || passed {
-        handles.forget(release.handle);
-    }
+    handles.forget_if_unused(release.handle);
 }
 
 pub(super) fn open_reply(unique: u64, handle: u64, stream: bool) -> Vec<u8> {

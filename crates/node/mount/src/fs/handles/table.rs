@@ -11,8 +11,8 @@ use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, reply_flags, tty_si
 use super::closing::DescriptorScanner;
 use super::mapped::MappedObjects;
 use super::streams::Streams;
-use crate::fs::HANDLE;
 use crate::fs::owners::Owner;
+use crate::fs::{HANDLE, lock};
 
 /// Maximum number of polling processes woken when a file or socket at home becomes ready.
 pub(super) const POLLERS_MAX: usize = 64;
@@ -65,8 +65,6 @@ pub(super) struct ObjectState {
     /// If a process obtained this open file by reopening another one to get a separate offset, its pid;
     /// otherwise 0.
     pub(super) opener: u32,
-    /// The file was opened at home for descriptor passing, and is forgotten on its last close on the node.
-    pub(super) passed: bool,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
     /// This socket belongs to a socket pair that was local to the node until a guest passed one end to a
@@ -132,6 +130,8 @@ pub struct Handles {
     /// sandbox's user namespace.
     owner: Owner,
     known: Mutex<HashMap<u64, ObjectState>>,
+    /// The handles that a starting or arriving guest inherits and may not have opened yet.
+    inherited: Mutex<Vec<u64>>,
     /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
     /// The processes that have polled each object, by handle.
@@ -151,6 +151,7 @@ impl Handles {
         Self {
             owner,
             known: Mutex::default(),
+            inherited: Mutex::default(),
             watchers: Mutex::default(),
             pollers: Mutex::default(),
             streams: Streams::default(),
@@ -215,13 +216,6 @@ impl Handles {
             terminal: known.terminal,
             device: !known.no_terminal,
         })
-    }
-
-    /// Registers a file that home has opened so that a descriptor for it can be passed to another process.
-    /// Guests' descriptors for the file will then refer to that open file at home.
-    pub fn add_passed(&self, handle: u64, offset: i64) {
-        self.add(handle, false, offset);
-        self.change(handle, |known| known.passed = true);
     }
 
     /// Records that guest `pid` creates a shared writable mapping of a file.
@@ -323,6 +317,23 @@ impl Handles {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&handle);
+    }
+
+    /// Keeps `handles` registered while a new guest opens them. Those of the previous call are dropped unless
+    /// they are open.
+    pub fn set_inherited(&self, handles: Vec<u64>) {
+        let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
+        previous
+            .into_iter()
+            .for_each(|handle| self.forget_if_unused(handle));
+    }
+
+    /// Drops the node's state for an object at home, unless a guest has it open or is about to inherit it.
+    pub(super) fn forget_if_unused(&self, handle: u64) {
+        let inherited = lock(&self.inherited);
+        if !inherited.contains(&handle) && self.get(handle).is_some_and(|known| known.opens == 0) {
+            self.forget(handle);
+        }
     }
 
     /// True if the object has an offset that is shared with home.
