@@ -82,8 +82,8 @@ impl From<u64> for ConnectionSet {
 #[derive(Debug)]
 pub struct Connections {
     devices: Vec<OwnedFd>,
-    /// The epoll instance that watches the `/dev/fuse` descriptors, if there are several.
-    ready: Option<OwnedFd>,
+    /// The epoll instance that watches the `/dev/fuse` descriptors.
+    ready: OwnedFd,
 }
 
 impl Connections {
@@ -98,18 +98,14 @@ impl Connections {
         for device in &devices {
             rustix::io::ioctl_fionbio(device, true)?;
         }
-        let mut ready = None;
-        if devices.len() > 1 {
-            let all = epoll::create(CreateFlags::CLOEXEC)?;
-            for (connection, device) in devices.iter().enumerate() {
-                epoll::add(
-                    &all,
-                    device,
-                    EventData::new_u64(connection as u64),
-                    EventFlags::IN,
-                )?;
-            }
-            ready = Some(all);
+        let ready = epoll::create(CreateFlags::CLOEXEC)?;
+        for (connection, device) in devices.iter().enumerate() {
+            epoll::add(
+                &ready,
+                device,
+                EventData::new_u64(connection as u64),
+                EventFlags::IN,
+            )?;
         }
         Ok(Self { devices, ready })
     }
@@ -124,47 +120,65 @@ impl Connections {
         select(&self.devices, of)
     }
 
-    /// Blocks until a request is pending on any connection.
+    /// Blocks until a request is pending, and returns the connections that have one.
     ///
     /// # Errors
-    /// Returns the error from `poll`.
-    pub fn wait(&self) -> Result<(), Errno> {
-        let any = self.ready.as_ref().unwrap_or(&self.devices[0]);
-        retry_on_intr(|| poll(&mut [PollFd::new(any, PollFlags::IN)], None)).map(drop)
-    }
-
-    /// Calls `serve` for up to `most` pending requests, passing any write data in shared memory separately.
-    /// Returns true if no requests remain.
-    ///
-    /// # Errors
-    /// Fails if the root file system is no longer mounted.
-    pub fn drain(
-        &self,
-        intake: &mut RequestBuffer,
-        mut most: usize,
-        mut serve: impl FnMut(&mut [u8], Option<SharedBuffer>),
-    ) -> Result<bool, Errno> {
-        let Some(ready) = &self.ready else {
-            return self.drain_one(0, intake, &mut most, &mut serve);
-        };
+    /// Returns the error from `epoll_wait`.
+    pub fn wait(&self) -> Result<ConnectionSet, Errno> {
         let none = epoll::Event {
             flags: EventFlags::empty(),
             data: EventData::new_u64(0),
         };
         let mut events = [none; FILE_SYSTEMS_MAX];
-        let at_once = Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        };
-        let count = retry_on_intr(|| epoll::wait(ready, &mut events[..], Some(&at_once)))?;
+        let count = retry_on_intr(|| epoll::wait(&self.ready, &mut events[..], None))?;
+        Ok(events
+            .iter()
+            .take(count)
+            .map(|event| ConnectionSet(1 << event.data.u64()))
+            .collect())
+    }
+
+    /// Returns the connections that have a pending request. Does not use the epoll instance, whose ready list
+    /// can appear empty while the waiting thread scans it.
+    fn pending(&self) -> Result<ConnectionSet, Errno> {
+        let mut polled: Vec<_> = self
+            .devices
+            .iter()
+            .map(|device| PollFd::new(device, PollFlags::IN))
+            .collect();
+        retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())))?;
+        let ready = polled
+            .iter()
+            .enumerate()
+            .filter(|(_, device)| !device.revents().is_empty());
+        Ok(ready
+            .map(|(connection, _)| ConnectionSet(1 << connection))
+            .collect())
+    }
+
+    /// Calls `serve` for up to `most` pending requests, passing any write data in shared memory separately.
+    /// Reads the connections in `ready`, or all if it is `None`. Returns true if no requests remain.
+    ///
+    /// # Errors
+    /// Fails if the root file system is no longer mounted.
+    pub fn drain(
+        &self,
+        ready: Option<ConnectionSet>,
+        intake: &mut RequestBuffer,
+        mut most: usize,
+        mut serve: impl FnMut(&mut [u8], Option<SharedBuffer>),
+    ) -> Result<bool, Errno> {
+        let ready = ready.map_or_else(|| self.pending(), Ok)?;
         let mut all = true;
-        for event in events.iter().take(count) {
-            let connection = event.data.u64() as usize;
+        for connection in (0..self.devices.len()).filter(|connection| ready.has(*connection)) {
             match self.drain_one(connection, intake, &mut most, &mut serve) {
                 Ok(drained) => all &= drained,
                 Err(error) if connection == 0 => return Err(error),
                 // Home has unmounted this file system, and the kernel has dropped the mount.
-                Err(_) => epoll::delete(ready, &self.devices[connection])?,
+                Err(_) => match epoll::delete(&self.ready, &self.devices[connection]) {
+                    Ok(()) | Err(Errno::NOENT) => {}
+                    Err(error) => return Err(error),
+                },
             }
         }
         Ok(all)
@@ -206,6 +220,13 @@ impl Connections {
         };
         let device = self.device(header.unique)?;
         header.unique &= KERNEL_ID_MASK;
+        // The kernel pins the pages of each iovec separately, which costs more than copying a short reply.
+        let mut buffer = [0; 256];
+        if let Some(whole) = buffer.get_mut(..reply.len()) {
+            whole.copy_from_slice(reply);
+            whole[..size_of::<ReplyHeader>()].copy_from_slice(header.as_bytes());
+            return retry_on_intr(|| rustix::io::write(device, whole)).map(drop);
+        }
         let parts = [IoSlice::new(header.as_bytes()), IoSlice::new(rest)];
         retry_on_intr(|| rustix::io::writev(device, &parts)).map(drop)
     }

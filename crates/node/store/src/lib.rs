@@ -13,7 +13,9 @@
 //!
 //! Several session processes share one store. When it is full, the least recently used pieces are evicted.
 
+pub mod assembler;
 mod quota;
+pub mod writers;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -100,6 +102,11 @@ impl Store {
     fn path(&self, hash: &Hash) -> PathBuf {
         let text: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
         self.directory.join(&text[..2]).join(&text[2..])
+    }
+
+    /// Returns whether a chunk with this hash is cached, without verifying it.
+    pub fn has(&self, wanted: &Hash) -> bool {
+        self.path(wanted).exists()
     }
 
     /// Returns the chunk of file data with this hash, if it is cached and intact.

@@ -97,6 +97,7 @@ impl Tracer {
             Some((name, arguments)) => {
                 if let Some(process) = self.mount.guests.lock().process_mut(pid) {
                     process.title = digest(&arguments);
+                    process.is_compiler = afield_mount::fs::home::unflushed::is_compiler(&name);
                 }
                 self.log_send_error(self.mount.home.exec(pid, name, arguments));
             }

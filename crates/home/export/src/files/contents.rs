@@ -10,18 +10,19 @@
 //! * Hashes are cached only if the ctime is old enough that any later change gets a different one, and was
 //!   the same before and after reading the file.
 //!
-//! Files up to 4 MiB are hashed during the open, or up to 64 MiB if a program needs them to start. Larger
-//! files are hashed in the background for the next open, and files over 256 MiB are skipped. Contents of
-//! tmpfs files are sent every time, because mmap stores do not update the ctime there.
+//! Hashes that cannot be cached, as on tmpfs, are still sent: the watch keeps them valid for that session.
+//!
+//! A file is hashed during the open if it is small or if the node is likely to have it: a program, a library,
+//! or a file that was just built. Other files are hashed in the background for the next open, and files over
+//! 256 MiB are skipped.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use afield_abi::fuse::{OpenReply, open_reply_flag};
 use afield_link::contents::{
@@ -34,6 +35,7 @@ use super::decode::Reply;
 use super::inodes::{Inode, device_of, stat_descriptor};
 use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
+use crate::chain::Level;
 
 /// Maximum size of a file that is hashed during the open, at a one-time cost of a few milliseconds.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
@@ -51,9 +53,28 @@ const HASHES_MAX: usize = 1 << 20;
 /// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Maximum number of a file's chunk hashes that are resent to the node on every open. Longer lists are sent
-/// once per session and file version.
-const RESENT_HASHES_MAX: usize = 64;
+/// Age up to which a large file is hashed during the open. It is probably in the page cache, and a node may
+/// have written it or an identical predecessor.
+const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// Signatures of large files that programs use on every run: ELF, `ar`, Rust metadata, GCC's and Clang's
+/// precompiled headers, and Java's runtime image.
+const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
+    b"\x7fELF",
+    b"!<ar",
+    b"rust",
+    b"gpch",
+    b"CPCH",
+    b"\xda\xda\xfe\xca",
+];
+
+/// Maximum number of versions of one file that are hashed during opens within [`VERSIONS_PERIOD`]. Without a
+/// limit, reading the end of a growing log would hash all of it each time.
+const VERSIONS_MAX: usize = 4;
+const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
+
+/// Number of file versions that are remembered to enforce [`VERSIONS_MAX`].
+const RECENT_MAX: usize = 256;
 
 /// Age that a file's ctime must reach before any further change is certain to alter it, whatever the kernel's
 /// tick rate.
@@ -87,6 +108,10 @@ impl Stamp {
 
     /// Returns true if any future change would produce a different ctime.
     fn is_settled(&self) -> bool {
+        self.is_older_than(CTIME_GRANULARITY)
+    }
+
+    fn is_older_than(&self, age: Duration) -> bool {
         let (seconds, nanoseconds) = self.changed;
         let Ok(seconds) = u64::try_from(seconds) else {
             return false;
@@ -95,13 +120,11 @@ impl Stamp {
         // A ctime in the future guarantees nothing.
         SystemTime::now()
             .duration_since(changed)
-            .is_ok_and(|since| since > CTIME_GRANULARITY)
+            .is_ok_and(|since| since > age)
     }
 
-    /// Returns a non-zero value that distinguishes this version from other versions of the same file.
-    fn number(&self) -> u64 {
-        let (seconds, nanoseconds) = self.changed;
-        ((seconds as u64) << 30 ^ u64::from(nanoseconds) ^ self.size.rotate_left(40)) | 1
+    fn is_other_version_of(&self, other: &Self) -> bool {
+        self != other && (self.device, self.inode, self.birth) == (other.device, other.inode, other.birth)
     }
 }
 
@@ -116,9 +139,29 @@ struct Table {
     hashes: usize,
     /// Files queued for background hashing.
     waiting: HashSet<Stamp>,
+    /// The file versions that were last hashed during opens, oldest first.
+    recent: VecDeque<(Instant, Stamp)>,
 }
 
 impl Table {
+    /// Records that a file is to be hashed during an open. Returns false if it changes too often for that.
+    fn admit(&mut self, stamp: &Stamp, now: Instant) -> bool {
+        self.recent
+            .retain(|(at, other)| now - *at < VERSIONS_PERIOD && other != stamp);
+        let versions = self
+            .recent
+            .iter()
+            .filter(|(_, other)| other.is_other_version_of(stamp));
+        if versions.count() >= VERSIONS_MAX {
+            return false;
+        }
+        if self.recent.len() >= RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((now, *stamp));
+        true
+    }
+
     fn add(&mut self, stamp: Stamp, hashes: Hashes) {
         self.hashes += hashes.len();
         if let Some(old) = self.files.insert(stamp, hashes) {
@@ -203,10 +246,15 @@ fn hash_worker(jobs: &Receiver<Job>) {
     }
 }
 
-/// Hashes a file. Returns `None` unless it matches `stamp` both before and after.
+/// Hashes a file if its ctime is old enough for the result to be cached.
 fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
+    stamp.is_settled().then(|| current_hashes(stamp, file))?
+}
+
+/// Hashes a file. Returns `None` unless it matches `stamp` both before and after.
+fn current_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     let is_same = || stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
-    if !stamp.is_settled() || !is_same() {
+    if !is_same() {
         return None;
     }
     let quiet = reopen_noatime(file);
@@ -247,6 +295,14 @@ fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|figures| KINDS.contains(&(figures.f_type as u32)))
 }
 
+/// Returns whether a file starts with one of the [`TOOLCHAIN_SIGNATURES`].
+fn is_toolchain_file(file: BorrowedFd<'_>) -> bool {
+    let quiet = reopen_noatime(file);
+    let mut head = [0; 4];
+    rustix::io::pread(quiet.as_ref().map_or(file, AsFd::as_fd), &mut head, 0).is_ok()
+        && TOOLCHAIN_SIGNATURES.contains(&&head)
+}
+
 /// Reads an entire small file.
 fn read_whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
     let quiet = reopen_noatime(file);
@@ -275,6 +331,12 @@ enum OwnedContentInfo {
 }
 
 impl FileService {
+    /// Returns whether the node may keep written data on its disk, which rules out encrypted and private files.
+    pub(super) fn allows_storing_writes(&self) -> bool {
+        let chain = &self.inodes.chain;
+        self.sends_contents && !chain.has(Level::Translate) && !chain.has(Level::Redirect)
+    }
+
     /// Hashes a file that a program will need, if that is worthwhile and its hashes are not cached.
     pub(super) fn hash_needed(&self, node: u64) {
         if !self.sends_contents || !self.is_prefetch_enabled() {
@@ -303,6 +365,7 @@ impl FileService {
         node: &Inode,
         file: &OpenFile,
         open: &OpenReply,
+        node_has_hashes: bool,
         reply: &mut Reply<'_>,
     ) {
         let kept = open_reply_flag::KEEP_CACHE | open_reply_flag::DIRECT_IO;
@@ -321,7 +384,10 @@ impl FileService {
             return;
         }
         let stamp = Stamp::of(&stat);
-        let owned_info = content_info(&stamp, file, &node.sent_version);
+        let owned_info = match node_has_hashes {
+            true => OwnedContentInfo::Nothing,
+            false => content_info(&stamp, file),
+        };
         // The /proc link gives the file's current path.
         let path = match &owned_info {
             OwnedContentInfo::Hashes(_) => {
@@ -344,41 +410,39 @@ impl FileService {
     }
 }
 
-fn content_info(stamp: &Stamp, file: BorrowedFd<'_>, sent: &AtomicU64) -> OwnedContentInfo {
-    let known = DIGESTS.get(stamp);
-    if known.is_none() && stamp.size <= INLINE_BYTES_MAX as u64 {
+fn content_info(stamp: &Stamp, file: BorrowedFd<'_>) -> OwnedContentInfo {
+    if let Some(hashes) = DIGESTS.get(stamp) {
+        return OwnedContentInfo::Hashes(hashes);
+    }
+    let is_cacheable = stamp.is_settled() && mmap_updates_ctime(file);
+    if stamp.size <= INLINE_BYTES_MAX as u64 {
         // The file has not been requested recently, so no node is likely to have it.
         let Ok(data) = read_whole(file, stamp.size as usize) else {
             return OwnedContentInfo::Nothing;
         };
-        let settled = stamp.is_settled() && mmap_updates_ctime(file);
         let is_same = || stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
         if data.len() as u64 != stamp.size {
             return OwnedContentInfo::Nothing;
         }
-        if settled && is_same() {
+        if is_cacheable && is_same() {
             DIGESTS.table().add(*stamp, [hash(&data)].into());
         }
         return OwnedContentInfo::Whole(data);
     }
-    let hashes = match known {
-        Some(hashes) => hashes,
-        None if !mmap_updates_ctime(file) => return OwnedContentInfo::Nothing,
-        None if stamp.size > SYNC_HASH_BYTES_MAX => {
+    let is_worthwhile = stamp.size <= SYNC_HASH_BYTES_MAX
+        || !stamp.is_older_than(NEW_FILE_AGE_MAX)
+        || is_toolchain_file(file);
+    if !is_worthwhile || !DIGESTS.table().admit(stamp, Instant::now()) {
+        if is_cacheable {
             DIGESTS.enqueue(*stamp, file);
-            return OwnedContentInfo::Nothing;
         }
-        None => match settled_hashes(stamp, file) {
-            Some(hashes) => {
-                DIGESTS.table().add(*stamp, Arc::clone(&hashes));
-                hashes
-            }
-            None => return OwnedContentInfo::Nothing,
-        },
-    };
-    let number = stamp.number();
-    if sent.swap(number, Ordering::Relaxed) == number && hashes.len() > RESENT_HASHES_MAX {
         return OwnedContentInfo::Nothing;
+    }
+    let Some(hashes) = current_hashes(stamp, file) else {
+        return OwnedContentInfo::Nothing;
+    };
+    if is_cacheable {
+        DIGESTS.table().add(*stamp, Arc::clone(&hashes));
     }
     OwnedContentInfo::Hashes(hashes)
 }
@@ -390,7 +454,6 @@ mod tests {
     use crate::skip::skip;
     use std::fs::File;
     use std::path::PathBuf;
-    use std::time::Instant;
 
     /// A temporary file that is deleted on drop.
     struct Temporary(PathBuf);
@@ -420,26 +483,25 @@ mod tests {
         }
     }
 
-    fn say(stamp: &Stamp, file: &File, sent: &AtomicU64) -> OwnedContentInfo {
-        content_info(stamp, file.as_fd(), sent)
+    fn say(stamp: &Stamp, file: &File) -> OwnedContentInfo {
+        content_info(stamp, file.as_fd())
     }
 
     #[test]
     fn a_small_file_is_sent_whole_and_later_by_its_hash() {
         let place = Temporary::new("small", b"contents");
-        let sent = AtomicU64::new(0);
         let file = File::open(&place.0).unwrap();
         let stamp = Stamp::of(&stat_descriptor(&file).unwrap());
-        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Whole(data) if data == b"contents"));
+        assert!(matches!(say(&stamp, &file), OwnedContentInfo::Whole(data) if data == b"contents"));
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
         // The hash was not cached above, because the new file could have been rewritten within the same clock
         // tick.
-        let info = say(&stamp, &file, &sent);
+        let info = say(&stamp, &file);
         assert!(!matches!(info, OwnedContentInfo::Nothing));
         for _ in 0..2 {
-            let OwnedContentInfo::Hashes(hashes) = say(&stamp, &file, &sent) else {
+            let OwnedContentInfo::Hashes(hashes) = say(&stamp, &file) else {
                 panic!("hashes were expected");
             };
             assert_eq!(*hashes, [hash(b"contents")]);
@@ -452,8 +514,7 @@ mod tests {
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
-        let sent = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
+        assert!(matches!(say(&stamp, &file), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
         let times = file.metadata().unwrap().modified().unwrap();
         std::fs::write(&place.0, [2; 100_000]).unwrap();
         File::options()
@@ -466,38 +527,28 @@ mod tests {
             return skip("contents on this file system are not cached by hash");
         };
         assert_ne!(changed, stamp);
-        assert_ne!(changed.number(), stamp.number());
         let piece = hash(&[2; CHUNK_BYTES]);
-        assert!(
-            matches!(say(&changed, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes[0] == piece)
-        );
+        assert!(matches!(say(&changed, &file), OwnedContentInfo::Hashes(hashes) if hashes[0] == piece));
         // A file that no longer matches a stamp is not hashed under that stamp.
         assert!(settled_hashes(&stamp, file.as_fd()).is_none());
     }
 
     #[test]
-    fn large_file_is_hashed_for_reuse_and_announced_once() {
-        let size = SYNC_HASH_BYTES_MAX as usize + 100;
-        let place = Temporary::new("large", &vec![3; size]);
+    fn a_file_that_keeps_changing_is_hashed_in_the_background() {
+        let place = Temporary::new("growing", &[3; 100_000]);
         let Some((stamp, file)) = place.settled() else {
             return skip("contents on this file system are not cached by hash");
         };
-        let sent = AtomicU64::new(0);
-        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Nothing));
         let until = Instant::now() + Duration::from_secs(60);
+        for size in 0..VERSIONS_MAX as u64 {
+            assert!(DIGESTS.table().admit(&Stamp { size, ..stamp }, until));
+        }
+        assert!(matches!(say(&stamp, &file), OwnedContentInfo::Nothing));
         while DIGESTS.get(&stamp).is_none() {
             assert!(Instant::now() < until, "it is not hashed");
             std::thread::sleep(Duration::from_millis(10));
         }
-        let count = size.div_ceil(CHUNK_BYTES);
-        assert!(
-            matches!(say(&stamp, &file, &sent), OwnedContentInfo::Hashes(hashes) if hashes.len() == count)
-        );
-        assert!(matches!(say(&stamp, &file, &sent), OwnedContentInfo::Nothing));
-        assert!(matches!(
-            say(&stamp, &file, &AtomicU64::new(0)),
-            OwnedContentInfo::Hashes(_)
-        ));
+        assert!(matches!(say(&stamp, &file), OwnedContentInfo::Hashes(hashes) if hashes.len() == 2));
     }
 
     #[test]

@@ -4,10 +4,11 @@ use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
     AllocateRequest, CopyRange64Reply, CopyRangeRequest, FileIoctl, IoctlReply, IoctlRequest, PollReply,
-    PollRequest, READ_HAND_OVER, READ_SHARED, ReadRequest, SYNC_DATA_ONLY, SeekReply, SeekRequest,
-    SharedReadReply, SyncRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, shared_read_flag,
-    write_flag,
+    PollRequest, READ_HAND_OVER, READ_IF_DIFFERENT, READ_MATCHES, READ_SHARED, ReadRequest, SYNC_DATA_ONLY,
+    SeekReply, SeekRequest, SharedReadReply, SyncRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest,
+    shared_read_flag, write_flag,
 };
+use afield_link::contents::{Hash, hash};
 use afield_link::fd_channel::DescriptorId;
 use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -32,6 +33,7 @@ impl FileService {
         file.node.0.check_complete()?;
         let translated = file.translated(false)?;
         if record.read_flags & READ_SHARED == 0 {
+            let start = reply.buffer().len();
             read_all(size, record.offset, |left, offset| {
                 let Some(contents) = translated else {
                     return sys::read_append(file.as_fd(), reply.buffer(), left, offset);
@@ -40,6 +42,11 @@ impl FileService {
                 reply.bytes(&data);
                 Ok(data.len())
             })?;
+            if record.read_flags & READ_IF_DIFFERENT != 0
+                && request.record::<Hash>()? == hash(&reply.buffer()[start..])
+            {
+                return Err(Errno::from_raw_os_error(READ_MATCHES));
+            }
             return Ok(());
         }
         let mut buffer = self.shared_buffer(record.shared_offset, size)?;

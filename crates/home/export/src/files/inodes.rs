@@ -167,8 +167,6 @@ pub struct Inode {
     reader: Mutex<Weak<OpenFile>>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
-    /// The content version whose hashes were last sent to the node; 0 if none.
-    pub sent_version: AtomicU64,
     /// The errno with which storing data that the node had kept has failed, until it is reported; otherwise 0.
     pub spill_error: AtomicI32,
     /// Whether data is missing from the file, because the node's last attempt to send it failed.
@@ -189,7 +187,6 @@ impl Inode {
             watch: Mutex::default(),
             reader: Mutex::default(),
             unwatchable: AtomicBool::new(false),
-            sent_version: AtomicU64::new(0),
             spill_error: AtomicI32::new(0),
             is_incomplete: AtomicBool::new(false),
         }

@@ -8,8 +8,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use afield_abi::fuse::{
     ACCESS_JOB_START, AccessRequest, CREATE_LOCKED, CreateRequest, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,
-    LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, Opcode, OpenReply, OpenRequest, ReleaseRequest, ReplyHeader,
-    SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag, write_flag,
+    LockRequest, OPEN_ASYNC, OPEN_FOR_EXECUTION, OPEN_HAS_HASHES, Opcode, OpenReply, OpenRequest,
+    ReleaseRequest, ReplyHeader, SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag,
+    write_flag,
 };
 use rustix::fs::{Access, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -334,6 +335,9 @@ impl FileService {
         if writes && !flags.intersects(waits) && write_behind::allows_write_behind(&descriptor) {
             open_flags |= open_reply_flag::BEHIND;
         }
+        if writes && self.allows_storing_writes() {
+            open_flags |= open_reply_flag::STORE_WRITES;
+        }
         // Start watching before any data is read.
         let cached = !direct
             && self
@@ -411,7 +415,13 @@ impl FileService {
         if record.open_flags & OPEN_ASYNC == 0
             && let Ok(file) = self.open_file(open.handle, node.id)
         {
-            self.append_contents(&node, &file, &open, reply);
+            self.append_contents(
+                &node,
+                &file,
+                &open,
+                record.open_flags & OPEN_HAS_HASHES != 0,
+                reply,
+            );
         }
         Ok(())
     }

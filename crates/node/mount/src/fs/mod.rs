@@ -450,6 +450,9 @@ impl Files {
         mut reply: Vec<u8>,
         passing: bool,
     ) -> Result<Vec<Invalidation>, LinkError> {
+        if let Some(contents) = &self.contents {
+            contents.complete_conditional(unique, &mut reply);
+        }
         let malformed = WireError::Malformed("file reply");
         let Ok((header, _)) = ReplyHeader::read_from_prefix(&reply) else {
             return Err(malformed.into());
@@ -573,10 +576,11 @@ pub fn data_reply(unique: u64, parts: &[&[u8]]) -> Vec<u8> {
 /// Serves FUSE requests until the file system is unmounted.
 pub fn serve(shared: &Arc<Shared>) {
     loop {
-        if let Err(error) = shared.files.connections.wait() {
-            return warn!("waiting for FUSE requests: {error}");
-        }
-        if let Err(error) = drain_requests(shared) {
+        let ready = match shared.files.connections.wait() {
+            Ok(ready) => ready,
+            Err(error) => return warn!("waiting for FUSE requests: {error}"),
+        };
+        if let Err(error) = drain_connections(shared, Some(ready)) {
             return debug!("the FUSE server is stopping: {error}");
         }
     }
@@ -595,12 +599,19 @@ pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
 
 /// Like [`drain_requests`], but returns true if no requests remain.
 fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
+    drain_connections(shared, None)
+}
+
+fn drain_connections(
+    shared: &Arc<Shared>,
+    ready: Option<connections::ConnectionSet>,
+) -> Result<bool, rustix::io::Errno> {
     let mut intake = lock(&shared.files.reading);
     let serve = |request: &mut [u8], data| serve_bytes(shared, request, data);
     shared
         .files
         .connections
-        .drain(&mut intake, BATCH_REQUESTS_MAX, serve)
+        .drain(ready, &mut intake, BATCH_REQUESTS_MAX, serve)
 }
 
 fn header_of(bytes: &[u8]) -> Option<RequestHeader> {

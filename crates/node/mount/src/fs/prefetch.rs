@@ -185,7 +185,7 @@ fn register_contents(
     };
     let received = contents::decode(encoded)?;
     let mut reply = data_reply(0, &[body, encoded]);
-    contents.opened(node, &mut reply, true)?;
+    contents.opened(node, &mut reply, true, None)?;
     let nothing = contents::Contents {
         info: ContentInfo::Nothing,
         ..received

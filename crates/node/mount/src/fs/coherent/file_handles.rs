@@ -5,9 +5,38 @@ use afield_abi::fuse::{
 };
 use zerocopy::IntoBytes;
 
+use super::Coherence;
 use super::opens::{LOCAL, OpenKey};
 use super::state::State;
-use crate::fs::Request;
+use crate::fs::{Request, lock};
+use crate::session::Shared;
+
+impl Coherence {
+    /// Returns a new session-local file handle for an `OPEN` request, if a matching home handle is cached.
+    pub fn open_cached(&self, request: &Request<'_>) -> Option<u64> {
+        let key = self.open_key(request)?;
+        lock(&self.state).opens.open(key)
+    }
+
+    /// Releases a handle from [`open_cached`](Self::open_cached) on which no lock was taken.
+    pub fn release_cached(&self, shared: &Shared, node: u64, handle: u64) {
+        let key = OpenKey {
+            node,
+            flags: 0,
+            directory: false,
+        };
+        let released = lock(&self.state).opens.release(handle);
+        self.close(
+            shared,
+            Vec::from_iter(released.unwrap_or_else(|home| Some((home, key)))),
+        );
+    }
+
+    /// Translates a session-local file handle into home's.
+    pub fn home_handle(&self, handle: u64) -> Option<u64> {
+        lock(&self.state).opens.home(handle)
+    }
+}
 
 pub(super) fn own_request(
     of: RequestHeader,

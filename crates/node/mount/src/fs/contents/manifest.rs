@@ -93,6 +93,11 @@ impl FileManifest {
         *lock(&self.hashes).get(index as usize)?
     }
 
+    /// Returns whether the hashes of all chunks are known.
+    pub fn is_complete(&self) -> bool {
+        lock(&self.hashes).iter().all(Option::is_some)
+    }
+
     /// Stores the hashes of all chunks of the file, as sent by home.
     pub fn set_hashes(&self, hashes: &[Hash]) {
         for (slot, hash) in lock(&self.hashes).iter_mut().zip(hashes) {

@@ -4,8 +4,8 @@
 //! whole file. Until home invalidates the contents, reads are served locally where the pieces are available.
 //! Missing data is fetched in whole pieces and cached.
 //!
-//! Once this session has opened a file for writing or truncated it, all reads of it go to home, because
-//! home's description may predate the writes.
+//! While a guest has a file open for writing, all reads of it go to home, because home's description may
+//! predate the writes. The written data is cached too (`written`).
 //!
 //! | thread | task |
 //! |---|---|
@@ -22,6 +22,7 @@ mod manifest;
 mod pool;
 mod queue;
 mod readahead;
+mod written;
 
 use std::collections::HashMap;
 use std::io;
@@ -31,13 +32,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::{
-    Opcode, OpenReply, OpenRequest, ReadRequest, ReplyHeader, RequestHeader, SetAttributesRequest,
-    open_reply_flag, set_flag,
+    OPEN_HAS_HASHES, Opcode, OpenReply, OpenRequest, ReadRequest, ReplyHeader, RequestHeader, open_reply_flag,
 };
 use afield_link::contents::{self, CHUNK_BYTES, ContentInfo, Hash, hash};
 use afield_link::frame::{FILE_ID, Kind};
 use afield_link::stream::LinkError;
 use afield_store::Store;
+use afield_store::writers::Writers;
 use tracing::{debug, warn};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -56,7 +57,7 @@ const READS_MAX: usize = 256;
 
 /// Maximum number of received file bytes in each of the queues for hashing and for writing to the disk cache.
 /// Further data is not cached.
-const QUEUED_BYTES_MAX: usize = 32 << 20;
+const QUEUED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of read-ahead bytes in flight. Smaller than the in-memory cache of file chunks, which would
 /// otherwise evict that data before it is read.
@@ -81,18 +82,11 @@ const HASHES_MAX: usize = 1 << 20;
 const WIDENED_BYTES_MIN: usize = 16 << 10;
 const SMALL_BYTES: u64 = 1 << 20;
 
-/// The caching state of a file's contents.
-#[derive(Debug)]
-enum State {
-    /// This session may have written to the file, so the cache is bypassed.
-    Written,
-    /// Home has reported the file's size and possibly its chunk hashes, so reads can use the cache.
-    Known(Arc<FileManifest>),
-}
-
 #[derive(Debug, Default)]
 struct Table {
-    files: HashMap<u64, State>,
+    /// The files that can be read from the cache, by inode.
+    files: HashMap<u64, Arc<FileManifest>>,
+    writers: Writers,
     /// Number of chunk hashes added since the table was last cleared, including those of entries that have
     /// since been dropped.
     hashes: usize,
@@ -136,12 +130,8 @@ struct ReceivedData {
     head: usize,
 }
 
-/// File chunks to write to the disk cache, each given by its hash and a range of `bytes`.
-#[derive(Debug)]
-struct DiskBatch {
-    pieces: Vec<(Hash, Range<usize>)>,
-    bytes: Vec<u8>,
-}
+/// File chunks to write to the disk cache, with their hashes.
+type DiskBatch = Vec<(Hash, Arc<[u8]>)>;
 
 /// How the content cache handles a read.
 #[derive(Debug)]
@@ -165,6 +155,9 @@ pub struct ContentCache {
     disk_reads: Queue<QueuedRead>,
     received: Queue<ReceivedData>,
     disk_writes: Queue<DiskBatch>,
+    /// The chunks that are queued for the disk, so that reads can find them meanwhile.
+    unsaved: Mutex<HashMap<Hash, Arc<[u8]>>>,
+    written: written::WrittenData,
     /// Number of read-ahead bytes in flight.
     in_flight_bytes: AtomicUsize,
     next: AtomicU64,
@@ -182,44 +175,35 @@ impl ContentCache {
             disk_reads: Queue::new(READS_MAX),
             received: Queue::new(QUEUED_BYTES_MAX),
             disk_writes: Queue::new(QUEUED_BYTES_MAX),
+            unsaved: Mutex::default(),
+            written: written::WrittenData::default(),
             in_flight_bytes: AtomicUsize::new(0),
             next: AtomicU64::new(1),
             full: AtomicBool::new(false),
         }
     }
 
-    /// Disables caching for a file if the request opens it for writing or truncates it.
-    pub fn note(&self, request: &Request<'_>) {
-        let writes = match request.opcode {
-            Opcode::Open => request.record::<OpenRequest>().is_ok_and(|open| {
-                open.flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 != libc::O_RDONLY as u32
-            }),
-            Opcode::SetAttributes => request
-                .record::<SetAttributesRequest>()
-                .is_ok_and(|set| set.valid & set_flag::SIZE != 0),
-            _ => false,
-        };
-        if writes {
-            self.written(request.header.node);
+    /// Flags an `OPEN` request if the file's hashes are known, so that home does not send them again.
+    pub fn annotate_open(&self, request: &mut Request<'_>) {
+        let known = lock(&self.table).files.get(&request.header.node).cloned();
+        if known.is_some_and(|known| known.is_complete())
+            && let Ok((open, _)) =
+                OpenRequest::mut_from_prefix(&mut request.bytes[size_of::<RequestHeader>()..])
+        {
+            open.open_flags |= OPEN_HAS_HASHES;
         }
-    }
-
-    /// Disables caching for a file that this session may modify.
-    pub fn written(&self, node: u64) {
-        end(lock(&self.table).files.insert(node, State::Written));
     }
 
     /// Drops the state of a file that the kernel has forgotten.
     pub fn forget(&self, node: u64) {
-        end(lock(&self.table).files.remove(&node));
+        self.changed(node);
+        self.discard_written(node);
+        lock(&self.table).writers.forget(node);
     }
 
     /// Invalidates the recorded size and hashes of a file whose contents have changed at home.
     pub fn changed(&self, node: u64) {
-        let mut table = lock(&self.table);
-        if let Some(State::Known(_)) = table.files.get(&node) {
-            end(table.files.remove(&node));
-        }
+        end(lock(&self.table).files.remove(&node));
     }
 
     /// Invalidates the recorded sizes and hashes of all files.
@@ -228,8 +212,14 @@ impl ContentCache {
     }
 
     /// Records the file size and the chunk hashes or inline data that home appends to the [`OpenReply`].
-    /// Strips the appended part from `reply`.
-    pub fn opened(&self, node: u64, reply: &mut Vec<u8>, read_only: bool) -> Result<(), LinkError> {
+    /// Strips the appended part from `reply`. `requested_at` is `None` for a prefetched reply.
+    pub fn opened(
+        &self,
+        node: u64,
+        reply: &mut Vec<u8>,
+        read_only: bool,
+        requested_at: Option<Instant>,
+    ) -> Result<(), LinkError> {
         let at = size_of::<ReplyHeader>() + size_of::<OpenReply>();
         let Some((open, received)) = reply
             .get(size_of::<ReplyHeader>()..)
@@ -246,8 +236,8 @@ impl ContentCache {
             let received = contents::decode(received)?;
             let mut table = lock(&self.table);
             match table.files.get(&node) {
-                Some(State::Written) => {}
-                Some(State::Known(known)) if known.matches(&received) => {}
+                _ if !table.writers.is_current(node, requested_at) => {}
+                Some(known) if known.matches(&received) => {}
                 _ => {
                     let known = Arc::new(FileManifest::new(received.size, received.path));
                     match received.info {
@@ -310,7 +300,7 @@ impl ContentCache {
             return (Step::Pass, Vec::new());
         };
         let known = match lock(&self.table).files.get(&request.header.node) {
-            Some(State::Known(known)) => Arc::clone(known),
+            Some(known) => Arc::clone(known),
             _ => return (Step::Pass, Vec::new()),
         };
         let reading = CachedRead {
@@ -357,9 +347,9 @@ impl ContentCache {
     fn look_ahead(&self, reading: &CachedRead) -> Vec<Fetch> {
         let known = &reading.known;
         let is_wanted = |piece| {
-            let at_hand = known
-                .hash_of(piece)
-                .is_some_and(|hash| !known.is_absent() || lock(&self.pool).get(&hash).is_some());
+            let at_hand = known.hash_of(piece).is_some_and(|hash| {
+                !known.is_absent() || self.in_memory(&hash).is_some() || self.store.has(&hash)
+            });
             !at_hand && self.try_reserve(READAHEAD_BYTES_MAX)
         };
         let range = (reading.offset, reading.size as u64);
@@ -371,7 +361,7 @@ impl ContentCache {
     /// wait until they have been fetched (see [`absent`](Self::absent)).
     pub fn reserve_pieces(&self, node: u64, pieces: Range<u64>) -> Vec<Fetch> {
         let known = match lock(&self.table).files.get(&node) {
-            Some(State::Known(known)) => Arc::clone(known),
+            Some(known) => Arc::clone(known),
             _ => return Vec::new(),
         };
         let pieces = pieces.start..pieces.end.min(known.piece_count() as u64);
@@ -475,10 +465,15 @@ impl ContentCache {
         Some(reading.reply(&pieces))
     }
 
+    fn in_memory(&self, hash: &Hash) -> Option<Arc<[u8]>> {
+        let pooled = lock(&self.pool).get(hash);
+        pooled.or_else(|| lock(&self.unsaved).get(hash).cloned())
+    }
+
     /// Loads one chunk of a home file from the in-memory cache, a copy of the file installed on the node, or
     /// the disk cache.
     fn piece(&self, known: &FileManifest, index: u64, hash: &Hash) -> Option<Arc<[u8]>> {
-        if let Some(piece) = lock(&self.pool).get(hash) {
+        if let Some(piece) = self.in_memory(hash) {
             return Some(piece);
         }
         let Some(piece) = known.local(index, hash).or_else(|| self.store.read(hash)) else {
@@ -496,8 +491,7 @@ impl ContentCache {
         self.received.is_busy() || self.disk_writes.is_busy()
     }
 
-    /// Writes pending data to disk at the end of the session. Works on the calling thread, because the
-    /// low-priority disk thread may be starved of CPU time.
+    /// Writes pending data to disk at the end of the session.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;
         self.received.finish(until, |came| self.process_received(came));
@@ -517,30 +511,42 @@ impl ContentCache {
         for (index, piece) in known.whole_pieces(from, &bytes[head..]) {
             let hash = hash(piece);
             if known.learn(index, &hash) {
-                lock(&self.pool).add(hash, piece.into());
-                let begin = head + (index * CHUNK_BYTES as u64 - from) as usize;
-                pieces.push((hash, begin..begin + piece.len()));
+                let piece: Arc<[u8]> = piece.into();
+                lock(&self.pool).add(hash, Arc::clone(&piece));
+                pieces.push((hash, piece));
             }
         }
         self.complete_fetch(&flight);
-        if pieces.is_empty() || known.is_local() || self.full.load(Ordering::Relaxed) {
+        if !known.is_local() {
+            self.save(pieces);
+        }
+    }
+
+    /// Queues chunks for the disk cache. If the queue is full, they are fetched again when needed.
+    fn save(&self, batch: DiskBatch) {
+        if batch.is_empty() || self.full.load(Ordering::Relaxed) {
             return;
         }
-        let weight = bytes.len();
-        // If the queue is full, the data is fetched again when needed.
-        let _ = self.disk_writes.push(DiskBatch { pieces, bytes }, weight);
+        let weight = batch.iter().map(|(_, piece)| piece.len()).sum();
+        let mut unsaved = lock(&self.unsaved);
+        if self.disk_writes.push(batch.clone(), weight).is_ok() {
+            unsaved.extend(batch);
+        }
     }
 
     /// Writes a batch of file chunks to the disk cache. The first error disables further writes.
-    fn write(&self, kept: &DiskBatch) {
-        if self.full.load(Ordering::Relaxed) {
-            return;
-        }
-        let pieces = kept.pieces.iter();
-        let pieces = pieces.map(|(hash, range)| (*hash, &kept.bytes[range.clone()]));
-        if let Err(error) = self.store.add(pieces) {
+    fn write(&self, batch: &DiskBatch) {
+        if !self.full.load(Ordering::Relaxed)
+            && let Err(error) = self
+                .store
+                .add(batch.iter().map(|(hash, piece)| (*hash, &piece[..])))
+        {
             warn!("content caching is disabled for the rest of this session: {error}");
             self.full.store(true, Ordering::Relaxed);
+        }
+        let mut unsaved = lock(&self.unsaved);
+        for (hash, _) in batch {
+            unsaved.remove(hash);
         }
     }
 }
@@ -553,19 +559,18 @@ impl Table {
             self.forget_known();
             self.hashes = known.piece_count();
         }
-        end(self.files.insert(node, State::Known(known)));
+        end(self.files.insert(node, known));
     }
 
     fn forget_known(&mut self) {
-        let ended = self.files.extract_if(|_, state| matches!(state, State::Known(_)));
-        ended.for_each(|(_, state)| end(Some(state)));
+        self.files.drain().for_each(|(_, known)| known.invalidate());
         self.hashes = 0;
     }
 }
 
 /// Invalidates the recorded size and hashes of a file whose entry has been dropped from the cache's table.
-fn end(state: Option<State>) {
-    if let Some(State::Known(known)) = state {
+fn end(entry: Option<Arc<FileManifest>>) {
+    if let Some(known) = entry {
         known.invalidate();
     }
 }
@@ -741,8 +746,7 @@ pub fn start(shared: &Arc<Shared>) -> io::Result<()> {
         let Some(contents) = &shared.files.contents else {
             return;
         };
-        // Yield the CPU to guests and to the threads that they wait for.
-        afield_link::sys::lower_priority();
+        // At a low priority, this thread would starve during a build, and its queue would overflow.
         contents.disk_writes.serve(|kept| contents.write(&kept))
     })
 }

@@ -133,7 +133,7 @@ pub(super) fn mark_directory(tid: i32, request: &mut [u8]) -> bool {
     let Some(Ok((access, _))) = body.map(AccessRequest::mut_from_prefix) else {
         return false;
     };
-    let changes = current_call(tid).is_some_and(changes);
+    let changes = access.mask & libc::X_OK as u32 != 0 && current_call(tid).is_some_and(changes);
     if changes {
         access.mask |= ACCESS_CHDIR;
     }

@@ -43,7 +43,9 @@ pub fn forget(shared: &Shared, request: &Request<'_>) {
     shared.files.proc.forget(forgets.iter().map(|forget| forget.node));
     if let Some(contents) = &shared.files.contents {
         for forget in &forgets {
-            contents.forget(forget.node);
+            if !shared.files.coherent.is_referenced(forget.node) {
+                contents.forget(forget.node);
+            }
         }
     }
     {

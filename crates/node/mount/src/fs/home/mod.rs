@@ -8,6 +8,7 @@ mod forgets;
 mod locked_files;
 mod pending;
 pub mod retained;
+pub mod unflushed;
 
 use std::collections::HashSet;
 use std::ffi::CString;
@@ -59,6 +60,7 @@ pub struct Home {
     direct: AtomicBool,
     /// Read-only file handles, whose `FLUSH` need not be sent to home.
     readers: Mutex<HashSet<u64>>,
+    unflushed: unflushed::UnflushedFiles,
     /// Poll handles of files for which home sends no readiness notifications. They are woken periodically.
     polled: Mutex<HashSet<u64>>,
     /// Inodes on which locks have been requested. Closing any descriptor for them may release a lock.
@@ -91,6 +93,7 @@ impl Home {
             privileged: owner.0 == 0,
             direct: AtomicBool::new(false),
             readers: Mutex::default(),
+            unflushed: Mutex::default(),
             polled: Mutex::default(),
             locked: Mutex::default(),
             replacing: Mutex::default(),
@@ -138,6 +141,9 @@ impl Home {
     /// Updates the per-file state that a request affects, mainly to decide how later closes are handled.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
+            if request.opcode == Opcode::Write && self.retained.has(request.header.node) {
+                contents.discard_written(request.header.node);
+            }
             contents.note(request);
         }
         match request.opcode {
@@ -147,6 +153,7 @@ impl Home {
             }
             Opcode::Release => {
                 if let Ok(release) = request.record::<ReleaseRequest>() {
+                    self.release_unflushed(shared, request.header.node, &release);
                     lock(&self.readers).remove(&release.handle);
                     self.locked_files.closed(release.handle);
                     shared.files.write_behind.released(release.handle);
@@ -165,7 +172,10 @@ impl Home {
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
-        reply.open_flags &= !(open_reply_flag::BEHIND | open_reply_flag::LOCKED | open_reply_flag::RETAIN);
+        reply.open_flags &= !(open_reply_flag::BEHIND
+            | open_reply_flag::LOCKED
+            | open_reply_flag::RETAIN
+            | open_reply_flag::STORE_WRITES);
         let directory = how.opcode == Opcode::OpenDirectory;
         let kept = reply.open_flags & open_reply_flag::KEEP_CACHE != 0 && !how.uncached;
         if kept {
@@ -243,6 +253,9 @@ impl Home {
             opcode @ (Opcode::Open | Opcode::OpenDirectory) => {
                 let flags = request.record::<OpenRequest>().map_or(0, |open| open.flags);
                 let way = shared.files.coherent.open_key(request);
+                if let Some(contents) = &shared.files.contents {
+                    contents.annotate_open(request);
+                }
                 Some(PendingRequest::Open(PendingOpen::new(
                     opcode,
                     request.header.node,
@@ -311,6 +324,9 @@ impl Home {
     /// Serves a request from the caches, or forwards it to home.
     pub(super) fn relay(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, i32> {
         let unique = request.header.unique;
+        if let Some(reply) = self.answer_unflushed(shared, &request) {
+            return Ok(Outcome::Reply(reply));
+        }
         if let Some(reply) = self.locked_files.answer(&request) {
             return Ok(Outcome::Reply(reply));
         }
@@ -361,7 +377,10 @@ impl Home {
             }
         }
         self.note(shared, &request);
-        let caller = shared.guests.find_inner(request.header.pid);
+        // `RELEASE` has no caller, and searching for one would visit every thread.
+        let caller = (request.header.pid != 0)
+            .then(|| shared.guests.find_inner(request.header.pid))
+            .flatten();
         let caller =
             caller.filter(|(_, pid)| request.opcode != Opcode::Flush || !lock(&self.replacing).contains(pid));
         if dev::has_no_terminal(shared, &request, caller) {
@@ -669,7 +688,12 @@ impl Home {
         let coherent = &shared.files.coherent;
         coherent.asks_home(request.opcode, request.header.node);
         let unique = RequestHeader::read_from_prefix(bytes).map_or(0, |(header, _)| header.unique);
-        match self.retained.send(shared, bytes) {
+        let contents = shared.files.contents.as_ref();
+        let conditional = contents.and_then(|contents| contents.make_conditional(bytes));
+        match self
+            .retained
+            .send(shared, conditional.as_deref().unwrap_or(bytes))
+        {
             Ok(()) => Ok(Outcome::Later),
             Err(error) => {
                 debug!("relaying {:?}: {error}", request.opcode);

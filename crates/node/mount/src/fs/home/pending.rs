@@ -89,6 +89,8 @@ pub struct PendingOpen {
     pub(super) open_key: Option<OpenKey>,
     /// The create request's context, if the caller may lock the file next.
     pub(super) create: Option<PendingCreate>,
+    /// When the request was made. Home executes it after all writes to files that were closed by then.
+    pub(super) requested_at: Instant,
 }
 
 impl PendingOpen {
@@ -103,6 +105,7 @@ impl PendingOpen {
             uncached: flags & (libc::O_APPEND | libc::O_DIRECT) as u32 != 0,
             open_key: way,
             create: None,
+            requested_at: Instant::now(),
         }
     }
 }
@@ -173,9 +176,6 @@ pub fn replied(
             let (mut at, mut node) = (0, how.node);
             if matches!(how.opcode, Opcode::Create | Opcode::TemporaryFile) {
                 node = EntryReply::read_from_prefix(body).map_or(0, |(entry, _)| entry.node);
-                if let Some(contents) = &shared.files.contents {
-                    contents.written(node);
-                }
                 if let Some(owners) = home.owners() {
                     owners.hide_in_reply(how.opcode, body);
                 }
@@ -185,10 +185,13 @@ pub fn replied(
                 if let Some(making) = how.create {
                     home.early_locks.made(shared, making, node, open);
                 }
+                if let (Some(contents), false) = (&shared.files.contents, how.read_only) {
+                    contents.opened_for_writing(node, open, how.opcode != Opcode::Open);
+                }
                 home.opened(&shared.files, node, open, how);
             }
             if let (Some(contents), Opcode::Open) = (&shared.files.contents, how.opcode) {
-                contents.opened(how.node, reply, how.read_only && !passing)?;
+                contents.opened(how.node, reply, how.read_only && !passing, Some(how.requested_at))?;
             }
         }
         PendingRequest::FileSystem { inner } if error == 0 => {

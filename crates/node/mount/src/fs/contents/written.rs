@@ -1,0 +1,157 @@
+//! Keeps the node from fetching data that its own guests have written.
+//!
+//! When the last writer closes a new file, its chunks enter the content cache. Later opens find them by the
+//! hashes that home reports, so the file may be renamed, linked or copied in between. While the file is open
+//! for writing, reads go to home with the hash of the predicted result, and home sends data only if it
+//! differs. This covers linkers, which map a sparse output file or read their output back.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use afield_abi::fuse::{
+    AllocateRequest, Opcode, OpenReply, OpenRequest, READ_IF_DIFFERENT, READ_MATCHES, ReadRequest,
+    ReleaseRequest, ReplyHeader, RequestHeader, SetAttributesRequest, WriteRequest, open_reply_flag,
+    set_flag,
+};
+use afield_link::contents::hash;
+use afield_store::assembler::Assembler;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::{ContentCache, end};
+use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, lock};
+
+/// Maximum number of reads in flight whose predicted results are kept.
+const PREDICTIONS_MAX: usize = 64;
+
+/// The content cache's copies of data that guests are writing.
+#[derive(Debug, Default)]
+pub(super) struct WrittenData {
+    pub(super) assembler: Mutex<Assembler>,
+    /// The predicted results of reads in flight, by request ID.
+    predictions: Mutex<HashMap<u64, Vec<u8>>>,
+    /// Home allows written data on the node's disk, because the session has no encrypted or private files.
+    is_storable: AtomicBool,
+}
+
+impl ContentCache {
+    /// Records the effect of a FUSE request that opens, changes or closes a writable file.
+    pub fn note(&self, request: &Request<'_>) {
+        let node = request.header.node;
+        let assembler = || lock(&self.written.assembler);
+        match request.opcode {
+            Opcode::Open => {
+                let flags = request
+                    .record::<OpenRequest>()
+                    .map_or(0, |open| open.flags as i32);
+                if flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY {
+                    self.begin_change(node);
+                }
+                if flags & libc::O_TRUNC != 0 {
+                    assembler().begin(node);
+                }
+            }
+            Opcode::SetAttributes => {
+                if let Ok(set) = request.record::<SetAttributesRequest>()
+                    && set.valid & set_flag::SIZE != 0
+                {
+                    let has_writer = lock(&self.table).writers.has_handle(node, set.handle);
+                    if set.valid & set_flag::HANDLE == 0 || !has_writer {
+                        self.begin_change(node);
+                    }
+                    assembler().resize(node, set.size);
+                }
+            }
+            Opcode::Allocate => {
+                if let Ok(AllocateRequest {
+                    mode: 0,
+                    offset,
+                    length,
+                    ..
+                }) = request.record()
+                {
+                    assembler().extend(node, offset.saturating_add(length));
+                }
+            }
+            Opcode::Write => {
+                if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
+                    let evicted = assembler().write(node, write.offset, data);
+                    self.add_written(evicted);
+                }
+            }
+            Opcode::Release => {
+                if let Ok(ReleaseRequest { handle, flags, .. }) = request.record()
+                    && flags as i32 & libc::O_ACCMODE != libc::O_RDONLY
+                    && lock(&self.table).writers.closed(node, handle, Instant::now())
+                {
+                    let chunks = assembler().finish(node);
+                    self.add_written(chunks);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops serving a file from the cache, because a guest is about to change it.
+    fn begin_change(&self, node: u64) {
+        let mut table = lock(&self.table);
+        table.writers.begin(node);
+        end(table.files.remove(&node));
+    }
+
+    /// Records home's reply to a request that created a file (`is_new`) or opened it for writing.
+    pub fn opened_for_writing(&self, node: u64, open: &OpenReply, is_new: bool) {
+        if open.open_flags & open_reply_flag::STORE_WRITES != 0 {
+            self.written.is_storable.store(true, Ordering::Relaxed);
+        }
+        if is_new {
+            self.begin_change(node);
+            lock(&self.written.assembler).begin(node);
+        }
+        // A retained file's data can reach home after its last close, so home's hashes are never current.
+        if open.open_flags & open_reply_flag::RETAIN == 0 {
+            lock(&self.table).writers.opened(node, open.handle);
+        }
+    }
+
+    /// Discards the copy of a file's written data, because the node keeps that data elsewhere.
+    pub fn discard_written(&self, node: u64) {
+        lock(&self.written.assembler).forget(node);
+    }
+
+    /// Hashes chunks on the calling thread, so that a read that follows at once finds them.
+    fn add_written(&self, chunks: Vec<Vec<u8>>) {
+        let chunks = chunks.into_iter().map(|chunk| (hash(&chunk), Arc::from(chunk)));
+        match self.written.is_storable.load(Ordering::Relaxed) {
+            true => self.save(chunks.collect()),
+            false => chunks.for_each(|(hash, chunk)| lock(&self.pool).add(hash, chunk)),
+        }
+    }
+
+    /// If `request` is a read whose result can be predicted, returns a conditional read to send instead.
+    pub fn make_conditional(&self, request: &[u8]) -> Option<Vec<u8>> {
+        let (mut header, body) = RequestHeader::read_from_prefix(request).ok()?;
+        if header.opcode != Opcode::Read as u32 || lock(&self.written.predictions).len() >= PREDICTIONS_MAX {
+            return None;
+        }
+        let mut read = ReadRequest::read_from_bytes(body).ok()?;
+        let size = (read.size as usize).min(TRANSFER_BYTES_MAX);
+        let data = lock(&self.written.assembler).read(header.node, read.offset, size)?;
+        let expected = hash(&data);
+        lock(&self.written.predictions).insert(header.unique, data);
+        read.read_flags |= READ_IF_DIFFERENT;
+        header.length += expected.len() as u32;
+        Some([header.as_bytes(), read.as_bytes(), &expected].concat())
+    }
+
+    /// Replaces home's reply to a conditional read with the predicted data, if home has confirmed it.
+    pub fn complete_conditional(&self, unique: u64, reply: &mut Vec<u8>) {
+        let predicted = lock(&self.written.predictions).remove(&unique);
+        if let Some(data) = predicted
+            && ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error == -READ_MATCHES)
+        {
+            *reply = data_reply(unique, &[&data]);
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Assembles guests' writes to new files into chunks for the content cache. Does no I/O.
+//!
+//! The result is only a prediction of what home stores: a write can fail, and other processes can change the
+//! file. It is used only where home reports the same hash.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
+
+use afield_link::contents::{CHUNK_BYTES, FILE_BYTES_MAX, INLINE_BYTES_MAX};
+
+/// Maximum number of chunks buffered for all open files (32 MiB).
+const CHUNKS_MAX: usize = 512;
+
+const CHUNK: u64 = CHUNK_BYTES as u64;
+
+#[derive(Debug, Default)]
+struct File {
+    size: u64,
+    /// The buffered chunks, by index. Missing bytes are zero.
+    chunks: BTreeMap<u64, Vec<u8>>,
+    /// Indices of the chunks that were evicted. Later writes to them are ignored.
+    evicted: HashSet<u64>,
+}
+
+/// The data written so far to files that were empty when guests opened them, by inode.
+#[derive(Debug, Default)]
+pub struct Assembler {
+    files: HashMap<u64, File>,
+    chunk_count: usize,
+}
+
+/// Splits a byte range of a file into chunk indices, each with the range within that chunk.
+fn split(bytes: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
+    (bytes.start / CHUNK..bytes.end.div_ceil(CHUNK)).map(move |index| {
+        let within = |offset: u64| offset.saturating_sub(index * CHUNK).min(CHUNK) as usize;
+        (index, within(bytes.start)..within(bytes.end))
+    })
+}
+
+/// Gives a chunk the length that it has in a file of `size` bytes.
+fn padded(size: u64, (index, mut chunk): (u64, Vec<u8>)) -> Vec<u8> {
+    chunk.resize(size.saturating_sub(index * CHUNK).min(CHUNK) as usize, 0);
+    chunk
+}
+
+impl Assembler {
+    /// Starts recording the writes to an empty file.
+    pub fn begin(&mut self, inode: u64) {
+        self.forget(inode);
+        self.files.insert(inode, File::default());
+    }
+
+    /// Records a write, and returns the chunks that were evicted to make space for it.
+    pub fn write(&mut self, inode: u64, offset: u64, mut data: &[u8]) -> Vec<Vec<u8>> {
+        let end = offset.saturating_add(data.len() as u64);
+        self.extend(inode, end);
+        let Some(file) = self.files.get_mut(&inode) else {
+            return Vec::new();
+        };
+        for (index, range) in split(offset..end) {
+            let part;
+            (part, data) = data.split_at(range.len());
+            if file.evicted.contains(&index) {
+                continue;
+            }
+            let chunk = file.chunks.entry(index).or_insert_with(|| {
+                self.chunk_count += 1;
+                Vec::with_capacity(CHUNK_BYTES)
+            });
+            chunk.resize(chunk.len().max(range.end), 0);
+            chunk[range].copy_from_slice(part);
+        }
+        (CHUNKS_MAX..self.chunk_count)
+            .filter_map(|_| self.evict())
+            .collect()
+    }
+
+    /// Removes an early chunk of the largest file. The first one is spared, since headers are often written
+    /// last.
+    fn evict(&mut self) -> Option<Vec<u8>> {
+        let file = self.files.values_mut().max_by_key(|file| file.chunks.len())?;
+        let index = *file.chunks.keys().take(2).max()?;
+        let chunk = file.chunks.remove_entry(&index)?;
+        file.evicted.insert(index);
+        self.chunk_count -= 1;
+        Some(padded(file.size, chunk))
+    }
+
+    /// Records that a file has at least `size` bytes. Drops a file that is too large for home to hash.
+    pub fn extend(&mut self, inode: u64, size: u64) {
+        if size > FILE_BYTES_MAX {
+            self.forget(inode);
+        } else if let Some(file) = self.files.get_mut(&inode) {
+            file.size = file.size.max(size);
+        }
+    }
+
+    /// Records that a file was truncated or extended to `size` bytes.
+    pub fn resize(&mut self, inode: u64, size: u64) {
+        self.extend(inode, size);
+        let Some(file) = self.files.get_mut(&inode) else {
+            return;
+        };
+        file.size = size;
+        self.chunk_count -= file.chunks.split_off(&size.div_ceil(CHUNK)).len();
+        if let Some(last) = file.chunks.get_mut(&(size / CHUNK)) {
+            last.truncate((size % CHUNK) as usize);
+        }
+    }
+
+    /// Predicts the result of reading `size` bytes at `offset`, unless some of them were not recorded.
+    pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
+        let file = self.files.get(&inode)?;
+        let end = offset.saturating_add(size as u64).min(file.size);
+        let mut data = Vec::new();
+        for (index, range) in split(offset.min(end)..end) {
+            if file.evicted.contains(&index) {
+                return None;
+            }
+            let chunk = file.chunks.get(&index).map_or(&[][..], Vec::as_slice);
+            let length = data.len() + range.len();
+            data.extend_from_slice(&chunk[range.start.min(chunk.len())..range.end.min(chunk.len())]);
+            data.resize(length, 0);
+        }
+        Some(data)
+    }
+
+    /// Stops recording a file and returns its remaining chunks. Returns none for a small file, which home
+    /// sends with its open reply anyway.
+    pub fn finish(&mut self, inode: u64) -> Vec<Vec<u8>> {
+        match self.remove(inode) {
+            Some(File { size, chunks, .. }) if size > INLINE_BYTES_MAX as u64 => {
+                chunks.into_iter().map(|chunk| padded(size, chunk)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Stops recording a file and discards its data.
+    pub fn forget(&mut self, inode: u64) {
+        self.remove(inode);
+    }
+
+    fn remove(&mut self, inode: u64) -> Option<File> {
+        let file = self.files.remove(&inode)?;
+        self.chunk_count -= file.chunks.len();
+        Some(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_changes_match_a_model() {
+        for seed in 1..20_u64 {
+            let mut state = seed;
+            let mut below = |bound: usize| {
+                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                (state >> 33) as usize % bound
+            };
+            let (mut assembler, mut model) = (Assembler::default(), Vec::new());
+            assembler.begin(7);
+            for step in 1..40 {
+                let (offset, length) = (below(4 * CHUNK_BYTES), 1 + below(2 * CHUNK_BYTES));
+                let expected = &model[offset.min(model.len())..(offset + length).min(model.len())];
+                assert!(
+                    assembler.read(7, offset as u64, length).unwrap() == expected,
+                    "seed {seed}"
+                );
+                if below(4) == 0 {
+                    assembler.resize(7, offset as u64);
+                    model.resize(offset, 0_u8);
+                } else {
+                    assert!(assembler.write(7, offset as u64, &vec![step; length]).is_empty());
+                    model.resize(model.len().max(offset + length), 0);
+                    model[offset..offset + length].fill(step);
+                }
+            }
+            let chunks = assembler.finish(7);
+            for chunk in model
+                .chunks(CHUNK_BYTES)
+                .filter(|_| model.len() > INLINE_BYTES_MAX)
+            {
+                let is_hole = chunk.iter().all(|byte| *byte == 0);
+                assert!(
+                    is_hole || chunks.iter().any(|other| other == chunk),
+                    "seed {seed}"
+                );
+            }
+            assert_eq!(assembler.chunk_count, 0);
+        }
+    }
+
+    #[test]
+    fn a_large_file_is_evicted_except_for_its_header() {
+        let mut assembler = Assembler::default();
+        assembler.begin(7);
+        let write = |index| assembler.write(7, index * CHUNK, b"x").len();
+        assert_eq!((0..CHUNKS_MAX as u64 + 3).map(write).sum::<usize>(), 3);
+        assert_eq!(assembler.read(7, 0, 2).unwrap(), b"x\0");
+        assert_eq!(assembler.read(7, CHUNK, 2), None);
+        assert!(assembler.write(7, u64::MAX, b"x").is_empty());
+        assert_eq!(assembler.chunk_count, 0);
+    }
+}

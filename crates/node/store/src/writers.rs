@@ -1,0 +1,100 @@
+//! Decides whether home's description of a file can be older than the session's own writes. Does no I/O.
+//!
+//! Home does not send a session invalidations for that session's writes. A description is therefore usable
+//! only if it was requested after the last writer on the node had closed the file.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+#[derive(Debug, Default)]
+struct File {
+    /// Number of changes that have been requested and are not tied to a file handle yet.
+    unbound: u32,
+    /// The FUSE handles through which the file can be written.
+    handles: Vec<u64>,
+    closed_at: Option<Instant>,
+}
+
+/// The files that a session's guests have opened for writing or truncated, by inode.
+#[derive(Debug, Default)]
+pub struct Writers(HashMap<u64, File>);
+
+impl Writers {
+    /// Records a request that may change a file. Unless [`opened`](Self::opened) follows, the file counts as
+    /// being written until it is forgotten.
+    pub fn begin(&mut self, inode: u64) {
+        let file = self.0.entry(inode).or_default();
+        file.unbound = file.unbound.saturating_add(1);
+    }
+
+    /// Records that a request passed to [`begin`](Self::begin) has opened the file as `handle`.
+    pub fn opened(&mut self, inode: u64, handle: u64) {
+        let file = self.0.entry(inode).or_default();
+        file.unbound = file.unbound.saturating_sub(1);
+        file.handles.push(handle);
+    }
+
+    /// Returns whether `handle` is open for writing.
+    pub fn has_handle(&self, inode: u64, handle: u64) -> bool {
+        self.0
+            .get(&inode)
+            .is_some_and(|file| file.handles.contains(&handle))
+    }
+
+    /// Records the release of a file handle. Returns true if it was the file's last writable one.
+    pub fn closed(&mut self, inode: u64, handle: u64, now: Instant) -> bool {
+        let Some(file) = self
+            .0
+            .get_mut(&inode)
+            .filter(|file| file.handles.contains(&handle))
+        else {
+            return false;
+        };
+        file.handles.retain(|other| *other != handle);
+        file.closed_at = Some(now);
+        file.handles.is_empty()
+    }
+
+    /// Returns whether home's reply to a request reflects all of the session's writes to a file.
+    /// `requested_at` is `None` for a prefetched reply, whose age is unknown.
+    pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
+        self.0
+            .get(&inode)
+            .is_none_or(|file| file.unbound == 0 && file.handles.is_empty() && file.closed_at < requested_at)
+    }
+
+    /// Drops the record of an inode that the kernel has forgotten.
+    pub fn forget(&mut self, inode: u64) {
+        self.0.remove(&inode);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_requests_after_the_last_close_are_current() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut writers = Writers::default();
+        assert!(writers.is_current(7, None));
+        for handle in [1, 2] {
+            writers.begin(7);
+            assert!(!writers.is_current(7, Some(at(9))));
+            writers.opened(7, handle);
+        }
+        assert!(!writers.closed(7, 1, at(1)) && !writers.closed(7, 3, at(1)));
+        assert!(!writers.is_current(7, Some(at(2))));
+        assert!(writers.closed(7, 2, at(3)));
+        assert!(!writers.is_current(7, Some(at(2))) && !writers.is_current(7, None));
+        assert!(writers.is_current(7, Some(at(4))));
+        // A truncation by path has no handle.
+        writers.begin(7);
+        assert!(!writers.is_current(7, Some(at(5))));
+        writers.forget(7);
+        assert!(writers.is_current(7, None));
+    }
+}
