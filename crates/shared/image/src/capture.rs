@@ -15,6 +15,7 @@ use crate::injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, succeeded
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
 use crate::origin::{self, Origin};
 use crate::procfs::{self, Status};
+use crate::rescue::Injection;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 use crate::waits::{self, SleepSamples};
@@ -52,12 +53,21 @@ struct FrozenThread {
 /// # Errors
 /// [`Error::Refused`] gives the reason why the process cannot be moved.
 pub fn capture(threads: &[ThreadId], sleepers: &SleepSamples) -> Result<Image, Error> {
+    capture_with(threads, sleepers, Injection::Fast)
+}
+
+/// Like [`capture`], with a choice of how system calls are injected.
+pub(crate) fn capture_with(
+    threads: &[ThreadId],
+    sleepers: &SleepSamples,
+    injection: Injection,
+) -> Result<Image, Error> {
     let leader = threads.first().ok_or(Error::Malformed("no thread"))?.outer;
     let status = procfs::status(leader)?;
     checks::before_injection(leader, threads)?;
     let mut frozen = Vec::with_capacity(threads.len());
-    let image =
-        freeze(threads, &status, sleepers, &mut frozen).and_then(|()| capture_frozen(&frozen, &status));
+    let image = freeze(threads, &status, sleepers, injection, &mut frozen)
+        .and_then(|()| capture_frozen(&frozen, &status, injection));
     for thread in &frozen {
         // These fail harmlessly if the thread has been killed.
         let _ = ptrace::set_registers(thread.tid, &thread.registers);
@@ -112,12 +122,13 @@ pub(crate) fn has_pending_trap(tid: i32) -> bool {
     signals.flatten().any(|signal| signal.number() == libc::SIGTRAP)
 }
 
-/// Blocks signals in all threads and moves them out of the vDSO and of rseq critical sections, which cannot
-/// be resumed elsewhere.
+/// Moves all threads out of the vDSO and of rseq critical sections, which cannot be resumed elsewhere. For a
+/// fast injection, also blocks their signals.
 fn freeze(
     threads: &[ThreadId],
     status: &Status,
     sleepers: &SleepSamples,
+    injection: Injection,
     frozen: &mut Vec<FrozenThread>,
 ) -> Result<(), Error> {
     let leader = threads.first().map_or(0, |leader| leader.outer);
@@ -129,7 +140,15 @@ fn freeze(
         }
         let interrupted = has_handler_waiting(tid, status)?;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
-        ptrace::set_blocked(tid, ALL_BUT_TRAP).step("blocking signals")?;
+        let address = registers.instruction_pointer();
+        let in_vdso = vdso.filter(|vdso| (vdso.start..vdso.end).contains(&address));
+        if in_vdso.is_some_and(|vdso| vdso.end - address <= arch::RESCUE_BYTES as u64) {
+            // The thread has yet to recover from the death of an earlier tracer.
+            return Err(Refusal::InVdso.into());
+        }
+        if injection == Injection::Fast || in_vdso.is_some() && registers.system_call().is_none() {
+            ptrace::set_blocked(tid, ALL_BUT_TRAP).step("blocking signals")?;
+        }
         frozen.push(FrozenThread {
             tid,
             inner,
@@ -142,6 +161,10 @@ fn freeze(
         {
             leave_vdso(thread, vdso)?;
             abort_rseq(tid, &mut thread.registers);
+        }
+        if let (Injection::Recoverable, Some(thread)) = (injection, frozen.last()) {
+            ptrace::set_registers(tid, &thread.registers).step("registers")?;
+            ptrace::set_blocked(tid, blocked).step("blocked signals")?;
         }
     }
     Ok(())
@@ -188,6 +211,8 @@ fn abort_rseq(tid: i32, registers: &mut Registers) {
     };
     if registers.rip.wrapping_sub(start) < length {
         registers.rip = abort;
+        // The thread must not be left inside the sequence if the tracer dies after the next step.
+        let _ = ptrace::set_registers(tid, registers);
     }
     // Clearing `rseq_cs` only discards a stale hint.
     let _ = memory::write(tid, area.address.wrapping_add(SEQUENCE), &[0; 8]);
@@ -221,7 +246,7 @@ impl Scratch {
     }
 }
 
-fn capture_frozen(frozen: &[FrozenThread], status: &Status) -> Result<Image, Error> {
+fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection) -> Result<Image, Error> {
     let callers: Vec<Caller> = frozen
         .iter()
         .map(|thread| Caller {
@@ -241,7 +266,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status) -> Result<Image, Err
     }
     let vdso = read_vdso(leader.tid, &mappings)?;
 
-    let mut injector = Injector::new(leader.tid)?;
+    let mut injector = Injector::with(leader.tid, injection)?;
     let length = STUB_PAGE_BYTES + RECORDS_BYTES + (RECORDS * RESULT_BYTES) as u64;
     let (access, kind) = (
         (libc::PROT_READ | libc::PROT_WRITE) as u64,
@@ -281,8 +306,8 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
     let ignored = [libc::SIG_IGN as u64, 0, 0, 0];
     memory::write(leader.tid, place, ignored.as_bytes()).step("ignoring SIGTRAP")?;
     let call = Call::new(libc::SYS_rt_sigaction, [libc::SIGTRAP as u64, place, 0, 8]);
-    succeeded(injector.interrupted(leader, call)?).step("ignoring SIGTRAP")?;
-    Ok(())
+    injector.avoid_traps();
+    injector.call_checked(leader, "ignoring SIGTRAP", call).map(drop)
 }
 
 /// Returns the index of the executable among the mapped files. Matches by path, because `stat` could block on

@@ -1,14 +1,20 @@
 //! Attaches to an untraced process and stops it.
 
 use std::fs;
+use std::time::Duration;
 
 use afield_abi::state::process as rows;
 
 use crate::error::{Error, Refusal, Step};
 use crate::image::ThreadId;
+use crate::rescue::{Injection, RescueArea};
 use crate::sys::ptrace::{self, Resume};
 use crate::waits::SleepSamples;
-use crate::{monitor, procfs};
+use crate::{maps, monitor, procfs};
+
+/// How often, and for how long, a thread that has stopped in the vDSO runs on before it is single-stepped out.
+const VDSO_ATTEMPTS_MAX: u32 = 200;
+const VDSO_RUN_TIME: Duration = Duration::from_micros(20);
 
 /// The ptrace options that this crate relies on.
 pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
@@ -26,6 +32,8 @@ pub struct StoppedProcess {
     pub sleepers: SleepSamples,
     /// A signal had stopped the process. The kernel stops it again when it is released, unless `SIGCONT` has arrived.
     pub is_group_stopped: bool,
+    /// How a capture injects system calls.
+    pub injection: Injection,
 }
 
 impl StoppedProcess {
@@ -34,10 +42,17 @@ impl StoppedProcess {
     /// # Errors
     /// [`Refusal::NotAllowed`] explains why tracing is not permitted.
     pub fn stop(pid: i32) -> Result<Self, Error> {
+        Self::stop_for(pid, Injection::Fast)
+    }
+
+    /// Like [`stop`](Self::stop), with a choice of how system calls are injected. Falls back to
+    /// [`Injection::Fast`] if the kernel does not let a tracer write to code.
+    pub fn stop_for(pid: i32, injection: Injection) -> Result<Self, Error> {
         let mut held = Self {
             threads: Vec::new(),
             sleepers: SleepSamples::sample(pid),
             is_group_stopped: false,
+            injection,
         };
         let monitored = monitor::take(pid);
         let result = held.stop_all(pid);
@@ -49,11 +64,18 @@ impl StoppedProcess {
         }
         if result.is_err() {
             held.release();
+        } else if injection == Injection::Recoverable && RescueArea::open(pid).is_err() {
+            held.injection = Injection::Fast;
         }
         result.map(|()| held)
     }
 
     fn stop_all(&mut self, pid: i32) -> Result<(), Error> {
+        let is_recoverable = self.injection == Injection::Recoverable;
+        let vdso = is_recoverable
+            .then(|| maps::vdso_of(pid).ok().flatten())
+            .flatten();
+        let vdso = vdso.map_or(0..0, |vdso| vdso.start..vdso.end);
         // Repeat, because threads that still run may create more.
         loop {
             let mut none = true;
@@ -72,7 +94,11 @@ impl StoppedProcess {
                 let inner = procfs::status(tid)?.inner_id;
                 self.threads.push(ThreadId { outer: tid, inner });
                 ptrace::interrupt(tid).step("interrupting a thread")?;
-                self.await_stop(tid)?;
+                self.await_stop(tid, &vdso)?;
+                if is_recoverable {
+                    // This fails only if the thread has exited.
+                    let _ = crate::capture::hide_stop(tid);
+                }
             }
             if none {
                 return Ok(());
@@ -80,7 +106,9 @@ impl StoppedProcess {
         }
     }
 
-    fn await_stop(&mut self, tid: i32) -> Result<(), Error> {
+    /// Waits until an interrupted thread has stopped, if possible outside the code at the addresses `avoided`.
+    fn await_stop(&mut self, tid: i32, avoided: &std::ops::Range<u64>) -> Result<(), Error> {
+        let mut attempts = 0..VDSO_ATTEMPTS_MAX;
         loop {
             let status = ptrace::wait(tid).step("waiting for a thread")?;
             if !libc::WIFSTOPPED(status) {
@@ -89,6 +117,14 @@ impl StoppedProcess {
             }
             if status >> 16 == ptrace::EVENT_STOP {
                 self.is_group_stopped |= libc::WSTOPSIG(status) != libc::SIGTRAP;
+                let is_inside = ptrace::registers(tid)
+                    .is_ok_and(|registers| avoided.contains(&registers.instruction_pointer()));
+                if is_inside && !self.is_group_stopped && attempts.next().is_some() {
+                    ptrace::resume(tid, Resume::Run, 0).step("continuing a thread")?;
+                    std::thread::sleep(VDSO_RUN_TIME);
+                    ptrace::interrupt(tid).step("interrupting a thread")?;
+                    continue;
+                }
                 return ptrace::set_options(tid, OPTIONS).step("tracing a thread");
             }
             // A signal or event came first and cancelled the interrupt. Pass it on and interrupt again.

@@ -14,6 +14,7 @@ use std::io;
 use crate::arch::{self, Call, RECORD_BYTES, Registers, STUB, STUB_END};
 use crate::capture::has_pending_trap;
 use crate::error::{Error, Step};
+use crate::rescue::{Injection, RescueArea};
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 use crate::{maps, procfs};
@@ -55,6 +56,8 @@ pub struct Injector {
     /// Whether injection must use syscall stops, because single steps and breakpoints would raise `SIGTRAP`.
     avoids_traps: bool,
     stub: Option<Stub>,
+    /// Present if the process must survive the death of its tracer.
+    rescue: Option<RescueArea>,
     /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
     stopped: bool,
     /// The thread or process created by the last injected call.
@@ -83,9 +86,76 @@ impl Injector {
             avoids_traps: procfs::status(tid)?.ignored & !ALL_BUT_TRAP != 0,
             instruction: code.start + at as u64,
             stub: None,
+            rescue: None,
             stopped: false,
             child: None,
         })
+    }
+
+    /// Like [`Injector::new`], with a choice of method. Threads must come from [`Injector::prepare`].
+    pub(crate) fn with(tid: i32, injection: Injection) -> Result<Self, Error> {
+        let mut injector = Self::new(tid)?;
+        if injection == Injection::Recoverable {
+            injector.rescue = Some(RescueArea::open(tid).step("writing code")?);
+        }
+        Ok(injector)
+    }
+
+    /// Like [`Caller::prepare`], but a recoverable injection blocks signals only during each call.
+    pub(crate) fn prepare(&self, tid: i32) -> Result<Caller, Error> {
+        match self.rescue {
+            Some(_) => Ok(Caller {
+                tid,
+                registers: ptrace::registers(tid).step("registers")?,
+            }),
+            None => Caller::prepare(tid),
+        }
+    }
+
+    /// Returns an injector for a thread that this one has created, and that must never run the program.
+    pub(crate) fn for_temporary_thread(&self) -> Result<Self, Error> {
+        let mut injector = Self::new(self.tid)?;
+        if let Some(rescue) = &self.rescue {
+            injector.instruction = rescue.address + arch::TEMPORARY_THREAD_ENTRY;
+            injector.avoid_traps();
+        }
+        Ok(injector)
+    }
+
+    /// Injects the calls that `next` chooses from the raw results so far, and returns all results. A recoverable
+    /// injection leaves the thread's registers and signal mask as they were.
+    pub(crate) fn run_with(
+        &mut self,
+        caller: &Caller,
+        mut next: impl FnMut(&[i64]) -> Option<Call>,
+    ) -> Result<Vec<i64>, Error> {
+        let (tid, mut results) = (caller.tid, Vec::new());
+        let Some(rescue) = &self.rescue else {
+            while let Some(call) = next(&results) {
+                results.push(self.call(caller, call)?);
+            }
+            return Ok(results);
+        };
+        let (code, registers) = (rescue.address, ptrace::registers(tid).step("registers")?);
+        let blocked = ptrace::blocked(tid).step("blocked signals")?;
+        rescue.save(&registers, blocked).step("writing code")?;
+        // Signals are blocked only while the thread points into the code that would unblock them.
+        let mut inject = || -> Result<(), Error> {
+            while let Some(Call { number, arguments }) = next(&results) {
+                let calling = registers.calling(code + arch::rescue_entry(number), number, arguments);
+                ptrace::set_registers(tid, &calling).step("registers")?;
+                ptrace::set_blocked(tid, u64::MAX).step("blocking signals")?;
+                self.resume_to_trap(tid, Resume::ToCall)?;
+                self.resume_to_trap(tid, Resume::ToCall)?;
+                results.push(ptrace::registers(tid).step("registers")?.result());
+            }
+            self.leave_call(tid).map(drop)
+        };
+        let injected = inject();
+        // These fail only if the thread has been killed.
+        let _ = ptrace::set_blocked(tid, blocked);
+        let _ = ptrace::set_registers(tid, &registers);
+        injected.map(|()| results)
     }
 
     /// Returns the address of the `syscall` instruction used for injection.
@@ -145,6 +215,9 @@ impl Injector {
 
     /// Injects one call and returns its raw result, which may be a negated errno.
     pub fn call(&mut self, caller: &Caller, call: Call) -> Result<i64, Error> {
+        if self.rescue.is_some() {
+            return Ok(self.run(caller, &[call])?[0]);
+        }
         if !self.may_trap(caller.tid) {
             self.begin(caller, call)?;
             self.resume_to_trap(caller.tid, Resume::ToCall)?;
@@ -179,6 +252,9 @@ impl Injector {
     /// Installs the code that runs batched system calls in a writable page of the tracee. The following pages
     /// hold the list of calls.
     pub(crate) fn place_stub(&mut self, caller: &Caller, page: u64, records_max: usize) -> Result<(), Error> {
+        if self.rescue.is_some() {
+            return Ok(());
+        }
         memory::write(caller.tid, page, &STUB).step("writing code")?;
         let executable = (libc::PROT_READ | libc::PROT_EXEC) as u64;
         let call = Call::new(libc::SYS_mprotect, [page, STUB_PAGE_BYTES, executable]);
@@ -202,7 +278,7 @@ impl Injector {
     /// Injects calls in order and returns their raw results.
     pub fn run(&mut self, caller: &Caller, calls: &[Call]) -> Result<Vec<i64>, Error> {
         let Some(stub) = self.stub.filter(|_| self.may_trap(caller.tid)) else {
-            return calls.iter().map(|call| self.call(caller, *call)).collect();
+            return self.run_with(caller, |results| calls.get(results.len()).copied());
         };
         let mut results = Vec::with_capacity(calls.len());
         for calls in calls.chunks(stub.records_max) {

@@ -7,7 +7,7 @@ use afield_abi::state::{memory as memory_rows, process as rows};
 use rustix::thread::CapabilitySet;
 
 use crate::arch::Call;
-use crate::capture::capture;
+use crate::capture::capture_with;
 use crate::credentials::{Credentials, Privileges};
 use crate::error::{Error, Refusal, Step};
 use crate::hold::StoppedProcess;
@@ -73,7 +73,7 @@ impl StoppedProcess {
                 ));
             }
         }
-        let image = capture(&self.threads, &self.sleepers)?;
+        let image = capture_with(&self.threads, &self.sleepers, self.injection)?;
         // The capability does not count in a node's sandbox, so later allocations would fail there.
         if image.future_locks != 0 && privileges.has(CapabilitySet::IPC_LOCK) {
             return Err(Refusal::state(
@@ -91,16 +91,18 @@ impl StoppedProcess {
     }
 
     fn check_by_injection(&self, leader: i32) -> Result<(), Error> {
-        let mut injector = Injector::new(leader)?;
-        let leader = Caller::prepare(leader)?;
+        let mut injector = Injector::with(leader, self.injection)?;
+        let leader = injector.prepare(leader)?;
         let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
         let map = Call::new(libc::SYS_mmap, [0, PAGE_BYTES, access, kind, u64::MAX, 0]);
         let scratch = injector.call_checked(&leader, "memory for calls", map)?;
         let checked = Credentials::read(&mut injector, &leader, scratch).and_then(|credentials| {
             credentials.check()?;
-            let check =
-                |thread: &ThreadId| check_thread(&mut injector, &Caller::prepare(thread.outer)?, scratch);
+            let check = |thread: &ThreadId| {
+                let caller = injector.prepare(thread.outer)?;
+                check_thread(&mut injector, &caller, scratch)
+            };
             self.threads.iter().try_for_each(check)
         });
         injector.call(&leader, Call::new(libc::SYS_munmap, [scratch, PAGE_BYTES]))?;
@@ -139,6 +141,7 @@ fn has_landlock_layer(injector: &mut Injector, caller: &Caller, scratch: u64) ->
     let flags = libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD;
     let tid = injector.clone(caller, STEP, Call::new(libc::SYS_clone, [flags as u64]))?;
     let probe = Caller::prepare(tid)?;
+    let mut injector = injector.for_temporary_thread()?;
     injector.call(&probe, prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0))?;
     let ruleset = injector.call(&probe, Call::new(libc::SYS_landlock_create_ruleset, [scratch, 8]))?;
     let restrict = Call::new(libc::SYS_landlock_restrict_self, [ruleset as u64]);

@@ -15,9 +15,10 @@ use std::os::fd::{OwnedFd, RawFd};
 use crate::arch::Call;
 use crate::error::{Error, Step};
 use crate::image::{Image, ThreadId};
-use crate::injector::{Caller, Injector};
+use crate::injector::{Caller, Injector, succeeded};
 use crate::maps::{Mapping, flags};
 use crate::pages::{self, PageSelection, Pages, ScanRange};
+use crate::rescue::Injection;
 use crate::reuse;
 use crate::sys::memory::Span;
 use crate::sys::pagemap::{self, Filter};
@@ -42,10 +43,16 @@ impl Tracking {
     /// # Errors
     /// Fails before Linux 6.7, leaving the process unchanged.
     pub fn begin(leader: ThreadId, image: &Image) -> Result<Self, Error> {
+        Self::begin_with(leader, image, Injection::Fast)
+    }
+
+    /// Like [`begin`](Self::begin), with a choice of how system calls are injected.
+    pub fn begin_with(leader: ThreadId, image: &Image, injection: Injection) -> Result<Self, Error> {
         let tid = leader.outer;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
-        let caller = Caller::prepare(tid)?;
-        let descriptor = make_descriptor(&caller);
+        let mut injector = Injector::with(tid, injection)?;
+        let caller = injector.prepare(tid)?;
+        let descriptor = make_descriptor(&mut injector, &caller);
         ptrace::set_registers(tid, &caller.registers).step("registers")?;
         ptrace::set_blocked(tid, blocked).step("blocked signals")?;
         let descriptor = descriptor?;
@@ -218,12 +225,16 @@ fn protect(tid: i32, tracked: &[Span]) -> io::Result<()> {
     Ok(())
 }
 
-fn make_descriptor(caller: &Caller) -> Result<OwnedFd, Error> {
-    const STEP: &str = "tracking dirty pages";
-    let mut injector = Injector::new(caller.tid)?;
-    let make = Call::new(libc::SYS_userfaultfd, [userfault::FLAGS]);
-    let number = injector.call_checked(caller, STEP, make)?;
-    let taken = userfault::take_descriptor(caller.tid, number as RawFd).step(STEP);
-    injector.call_checked(caller, STEP, Call::new(libc::SYS_close, [number]))?;
-    taken
+fn make_descriptor(injector: &mut Injector, caller: &Caller) -> Result<OwnedFd, Error> {
+    let mut taken = Err(io::Error::from(io::ErrorKind::Unsupported));
+    injector.run_with(caller, |results| match *results {
+        [] => Some(Call::new(libc::SYS_userfaultfd, [userfault::FLAGS])),
+        [number] => {
+            taken =
+                succeeded(number).and_then(|number| userfault::take_descriptor(caller.tid, number as RawFd));
+            (number >= 0).then(|| Call::new(libc::SYS_close, [number as u64]))
+        }
+        _ => None,
+    })?;
+    taken.step("tracking dirty pages")
 }

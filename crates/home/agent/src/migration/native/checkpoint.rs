@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use afield_deputy::run::descriptors::Inventory;
-use afield_image::{Image, Pages, Tracking};
+use afield_image::{Image, Injection, Pages, Tracking};
 use afield_link::migration::{CHUNK_BYTES_MAX, Refusal};
 use afield_link::sharing::ALIAS_PREFIX;
 use afield_link::wire::Inherited;
@@ -88,14 +88,20 @@ impl Native {
         {
             return Ok(None);
         }
-        let (process, begun) = (Process::stop(self.pid)?, Instant::now());
+        let (process, begun) = (
+            Process::stop_for(self.pid, Injection::Recoverable)?,
+            Instant::now(),
+        );
         let image = capture(&process)?;
         self.pages = Some(match &mut self.tracking {
             Some(tracking) => tracking.next_round()?,
             None => {
                 let leader = *process.held.threads.first().ok_or("it has ended")?;
                 self.tracking
-                    .insert(Tracking::begin(leader, &image).map_err(|error| error.to_string())?)
+                    .insert(
+                        Tracking::begin_with(leader, &image, process.held.injection)
+                            .map_err(|error| error.to_string())?,
+                    )
                     .round()?
             }
         });
@@ -103,7 +109,7 @@ impl Native {
     }
 
     pub fn stop(&mut self) -> Result<(), Refusal> {
-        let process = Process::stop(self.pid)?;
+        let process = Process::stop_for(self.pid, Injection::Recoverable)?;
         process.held.threads.first().ok_or("it has ended")?;
         afield_sharing::check_address_space(self.pid as i32, all_pids().map(|pid| (pid, pid as i32)))?;
         self.stopped = Some(process);

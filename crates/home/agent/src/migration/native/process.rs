@@ -7,7 +7,9 @@ use std::{fs, io};
 use afield_abi::state::process as rows;
 use afield_deputy::run::stand_in::{self, DeputyHandoff};
 use afield_image::sys::{memory, ptrace};
-use afield_image::{Call, Caller, Image, Injector, Program, StoppedProcess, check_confinement, replace};
+use afield_image::{
+    Call, Caller, Image, Injection, Injector, Program, StoppedProcess, check_confinement, replace,
+};
 use afield_link::migration::Refusal;
 use afield_link::wire::plain_error;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
@@ -72,8 +74,12 @@ impl Drop for Process {
 
 impl Process {
     pub(super) fn stop(pid: u32) -> Result<Self, String> {
+        Self::stop_for(pid, Injection::Fast)
+    }
+
+    pub(super) fn stop_for(pid: u32, injection: Injection) -> Result<Self, String> {
         open_files::refuse_rings(pid)?;
-        let held = StoppedProcess::stop(pid as i32).map_err(|refusal| refusal.to_string())?;
+        let held = StoppedProcess::stop_for(pid as i32, injection).map_err(|refusal| refusal.to_string())?;
         Ok(Self {
             pid,
             held,

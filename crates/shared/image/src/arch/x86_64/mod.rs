@@ -2,12 +2,14 @@
 
 mod checks;
 mod cpu;
+mod rescue;
 mod signal_frame;
 mod state;
 mod stub;
 
 pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
+pub use rescue::{RESCUE_BYTES, TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
 pub use signal_frame::{SignalFrame, signal_frame};
 pub use state::{ExtendedState, query_permitted_components, request_components};
 pub use stub::{Call, RECORD_BYTES, STUB, STUB_END, records};

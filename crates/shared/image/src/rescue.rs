@@ -1,0 +1,66 @@
+//! Lets a process survive the death of a tracer that is injecting system calls into it.
+//!
+//! The kernel resumes a dead tracer's threads with whatever registers they have. The injected `syscall`
+//! instruction is therefore followed by code that restores the thread's signal mask and registers. That code
+//! runs only if the tracer is gone. It temporarily replaces the end of the vDSO, which holds padding or section
+//! headers, because allocating memory would itself need an injected call.
+//!
+//! The code holds the state of one thread, so all others must be ready to run. Single steps and breakpoints
+//! cannot be used, because their `SIGTRAP` would reach the program.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use crate::arch::{self, RESCUE_BYTES, Registers};
+use crate::maps;
+
+/// Selects between the speed of injected system calls and the tracee's safety.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Injection {
+    /// A batch of calls takes one ptrace stop. The process crashes if its tracer dies meanwhile.
+    Fast,
+    /// Each call takes two ptrace stops. The process continues if its tracer dies.
+    Recoverable,
+}
+
+/// The part of a tracee's vDSO that holds the code for returning to its program. Dropping this restores the
+/// original bytes.
+#[derive(Debug)]
+pub(crate) struct RescueArea {
+    memory: File,
+    pub address: u64,
+    original: [u8; RESCUE_BYTES],
+}
+
+impl RescueArea {
+    /// Fails if the kernel does not let a tracer write to code.
+    pub fn open(tid: i32) -> io::Result<Self> {
+        let address = maps::vdso_of(tid)?.ok_or(io::ErrorKind::NotFound)?.end - RESCUE_BYTES as u64;
+        let memory = File::options()
+            .read(true)
+            .write(true)
+            .open(format!("/proc/{tid}/mem"))?;
+        let mut original = [0; RESCUE_BYTES];
+        memory.read_exact_at(&mut original, address)?;
+        memory.write_all_at(&original, address)?;
+        Ok(Self {
+            memory,
+            address,
+            original,
+        })
+    }
+
+    /// Writes the code that resumes a thread with `registers` and the signal mask `blocked`.
+    pub fn save(&self, registers: &Registers, blocked: u64) -> io::Result<()> {
+        self.memory
+            .write_all_at(&arch::rescue_code(registers, blocked), self.address)
+    }
+}
+
+impl Drop for RescueArea {
+    fn drop(&mut self) {
+        // This fails only if the process has been killed.
+        let _ = self.memory.write_all_at(&self.original, self.address);
+    }
+}
