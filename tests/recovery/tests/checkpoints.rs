@@ -97,6 +97,9 @@ scenarios! {
     #[ignore = "long run"]
     the_command_is_killed_while_writing: "interrupted client";
     the_agent_is_killed_while_writing: "interrupted agent";
+    the_agent_is_killed_during_injected_calls: "injections 4";
+    #[ignore = "long run"]
+    the_agent_is_killed_during_many_injected_calls: "injections 100";
     refusals_name_their_cause: "refusals";
     a_scripts_log_is_not_cut_back: "shared_log";
     commands_reach_into_namespaces: "namespaces";

@@ -53,12 +53,13 @@ a_drain_saves_every_guest() {
     start_node n1
     start_node n2 memory=40M
     for name in a b c d e f g h i; do submit $name 8 --on n1; done
-    submit group '4 shared' --on n1
+    submit group '4 shared' --on n1 2> said
     afield run --stay --on n1 bash -o pipefail -c 'holder piped 1 | cat | cat' & pid[piped]=$!
     for name in "${!pid[@]}"; do await test -s $name; done
     (on_node n1 node drain)
     afield ps | grep ' n2 '
     finish "${!pid[@]}"
+    grep 'node n1 is shutting down' said
 }
 
 the_owner_limits_a_drain() {

@@ -142,6 +142,9 @@ pub(crate) struct SavedFile {
     pub is_appended: bool,
     /// The BLAKE3 hash of a mapped file that must not change, in hexadecimal.
     pub digest: Option<String>,
+    /// The BLAKE3 hash of the last 4 KiB of an appended file, by which it is recognized before it is cut back.
+    #[serde(default)]
+    pub tail: Option<String>,
     /// The stream that holds a copy of the file.
     pub copy: Option<u64>,
     /// Pid and start time of the eldest unsaved ancestor whose standard output or error was this file too.

@@ -54,6 +54,12 @@ impl Deputy {
     /// Prints a message about an outage to standard error, unless that is the terminal, which has its own.
     pub(crate) fn print_outage(&self, text: &str) {
         let stderr = self.stderr().and_then(|stderr| lock(&self.handles).get(stderr));
+        // Blocking on a full pipe would keep the job from leaving its node.
+        let stderr = stderr.filter(|stderr| {
+            use rustix::event::{PollFd, PollFlags, Timespec, poll};
+            let mut polls = [PollFd::new(&*stderr.file, PollFlags::OUT)];
+            poll(&mut polls, Some(&Timespec::default())).is_ok() && polls[0].revents() == PollFlags::OUT
+        });
         if stderr.is_some_and(|stderr| stderr.kind != FileKind::Terminal || self.terminal.is_none()) {
             self.print_to_user(text);
         }

@@ -20,6 +20,10 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// Number of bytes recorded for one stream. Further ones are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
+/// Number of transfers on a stream that are recorded even if the agent is killed during one. Each costs a
+/// `vfork`, which suits a compiler's messages but not bulk data.
+const PROTECTED_TRANSFERS_MAX: u64 = 128;
+
 /// The device and inode number of a file.
 pub type FileId = (u64, u64);
 
@@ -54,6 +58,8 @@ enum Field {
     Replay,
     /// Number of transfers that the agent has begun but not recorded.
     Unrecorded,
+    /// Number of transfers that the agent has begun in the current run.
+    Transfers,
     Count,
 }
 
@@ -203,6 +209,7 @@ impl<'a> Stream<'a> {
         let position = self.field(Field::Position).swap(0, SeqCst);
         self.field(Field::Replay).fetch_max(position, SeqCst);
         self.field(Field::Unrecorded).store(0, SeqCst);
+        self.field(Field::Transfers).store(0, SeqCst);
     }
 }
 
@@ -237,17 +244,20 @@ impl Tap {
             None => 0,
         };
         match delivered {
-            0 => self.pass(data, |data| write(data)),
+            0 => self
+                .pass(data, |data| write(data).map_err(Errno::raw_os_error))
+                .map_err(Errno::from_raw_os_error),
             count => Ok(count),
         }
     }
 
     /// Runs `transfer`, which reads into or writes from `buffer`, and records as many bytes as it returns.
-    pub fn pass<B: AsRef<[u8]>, E>(
+    /// It must neither allocate nor take a lock. The error is an errno.
+    pub fn pass<B: AsRef<[u8]>>(
         &self,
         mut buffer: B,
-        transfer: impl FnOnce(&mut B) -> Result<usize, E>,
-    ) -> Result<usize, E> {
+        transfer: impl FnOnce(&mut B) -> Result<usize, i32>,
+    ) -> Result<usize, i32> {
         let Some((journal, index)) = &self.0 else {
             return transfer(&mut buffer);
         };
@@ -255,9 +265,56 @@ impl Tap {
             journal,
             index: *index,
         };
-        stream.field(Field::Unrecorded).fetch_add(1, SeqCst);
-        let result = transfer(&mut buffer).inspect(|&count| stream.record(&buffer.as_ref()[..count]));
-        stream.field(Field::Unrecorded).fetch_sub(1, SeqCst);
-        result
+        let is_protected = stream.field(Field::Transfers).fetch_add(1, SeqCst) < PROTECTED_TRANSFERS_MAX
+            && stream.get(Field::Position) as usize + buffer.as_ref().len() <= STREAM_BYTES;
+        let step = || {
+            stream.field(Field::Unrecorded).fetch_add(1, SeqCst);
+            let result = transfer(&mut buffer).inspect(|&count| stream.record(&buffer.as_ref()[..count]));
+            stream.field(Field::Unrecorded).fetch_sub(1, SeqCst);
+            result
+        };
+        match is_protected {
+            true => crate::sys::run_to_completion(step).unwrap_or(Err(libc::EIO)),
+            false => step(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::fd::AsFd;
+
+    use afield_home_sys::process::{self, Forked};
+
+    use super::*;
+
+    #[test]
+    fn a_write_is_recorded_although_the_writer_is_killed() {
+        let policy = crate::Policy {
+            automatic: true,
+            retries: 0,
+        };
+        let journal = Arc::new(Journal::create(policy, |file| file).unwrap());
+        let (mut reader, writer) = std::io::pipe().unwrap();
+        let id = file_id(writer.as_fd()).unwrap();
+        journal.add_stream(id, Role::Data);
+        let Forked::Parent(agent) = process::fork().unwrap() else {
+            let agent = std::process::id();
+            let _ = Tap::new(&journal, writer.as_fd(), false).write(b"output", |data| {
+                rustix::io::write(&writer, &data[..3]).inspect(|_| _ = process::kill(agent, libc::SIGKILL))
+            });
+            process::exit(0)
+        };
+        drop(writer);
+        assert_eq!(reader.read_to_end(&mut Vec::new()).unwrap(), 3);
+        process::reap(agent);
+        journal.check_transfers();
+        assert_eq!(journal.obstacle(), None);
+        journal.begin_rerun();
+        assert_eq!(
+            journal.stream(id, false).unwrap().skip_delivered(b"output"),
+            Some(3)
+        );
     }
 }

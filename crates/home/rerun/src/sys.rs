@@ -1,10 +1,11 @@
-//! A shared mapping of a memfd.
+//! A shared mapping of a memfd, and a way to complete a step even if the process is killed.
 
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::ptr;
 use std::sync::atomic::AtomicU64;
 
+use afield_home_sys::signals;
 use rustix::fs::SealFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 
@@ -78,4 +79,37 @@ impl Drop for Mapping {
         // SAFETY: `self` owns the mapping, and all borrows of it have ended.
         let _ = unsafe { rustix::mm::munmap(self.base.cast(), self.length) };
     }
+}
+
+/// Runs `step` in a child that shares this process's memory and descriptors, and waits for it. If this process
+/// is killed, the step still completes, and only then are the descriptors closed. It must therefore neither
+/// allocate nor take a lock, and it has 64 KiB of stack.
+///
+/// Runs `step` directly if no child can be created. Returns `None` if the child was killed.
+pub fn run_to_completion<T, F: FnOnce() -> T>(step: F) -> Option<T> {
+    extern "C" fn enter<T, F: FnOnce() -> T>(state: *mut libc::c_void) -> i32 {
+        // SAFETY: the pointer is to the state below, whose owner is suspended.
+        let (step, result) = unsafe { &mut *state.cast::<(Option<F>, Option<T>)>() };
+        *result = step.take().map(|step| step());
+        0
+    }
+    let mut stack = std::mem::MaybeUninit::<[u128; 4096]>::uninit();
+    let mut state: (Option<F>, Option<T>) = (Some(step), None);
+    let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_FILES | libc::CLONE_FS;
+    let blocked = signals::set_blocked(signals::ALL);
+    // SAFETY: the child has its own aligned stack and runs no signal handlers. `CLONE_VFORK` suspends this
+    // thread until the child has exited, so the child has sole use of its locals and thread-local storage.
+    unsafe {
+        let child = libc::clone(
+            enter::<T, F>,
+            stack.as_mut_ptr().add(1).cast(),
+            flags,
+            (&raw mut state).cast(),
+        );
+        if child > 0 {
+            libc::waitpid(child, ptr::null_mut(), libc::__WCLONE);
+        }
+    }
+    signals::set_blocked(blocked);
+    state.0.map(|step| step()).or(state.1)
 }

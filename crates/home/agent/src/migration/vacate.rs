@@ -3,7 +3,7 @@
 //! The node may have only seconds left. Its guests are therefore paused, so that they do not compete with
 //! their own moves for the CPU, and are moved in parallel, the smallest first.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, channel};
@@ -98,6 +98,13 @@ pub(crate) fn begin(session: &Arc<Session>, answer: Answer<u32>) {
             let pids = session.all_deputies().iter().map(|deputy| deputy.pid).collect();
             // If the link is gone, the session ends and reports that.
             let _ = session.node.pause(PAUSE_ID, pids);
+            let jobs: BTreeSet<u32> = session.all_deputies().iter().map(|deputy| deputy.job).collect();
+            for job in jobs {
+                agent.notify_stderr(
+                    job,
+                    &format!("node {} is shutting down; moving this job off it", session.name),
+                );
+            }
             let refuges = Refuges::find(&agent, &session);
             // The scope lasts until all processes run, which may take hours if home's clocks are behind.
             std::thread::scope(|scope| {
@@ -246,8 +253,21 @@ impl Agent {
         nodes
     }
 
-    /// Prints a line on a job's terminal, if it has one.
+    /// Prints a line on a job's standard error, unless that is its terminal. This needs the job's deputy, so a
+    /// move that may lead home is announced in advance. Programs under `--spread` are skipped, because
+    /// configure scripts take their messages for failures.
+    pub(super) fn notify_stderr(&self, job: u32, text: &str) {
+        if let Some((root, session)) = self.find_guest(job)
+            && root.job_record.supervisor.is_none()
+            && let Err(error) = session.send_message(&root, 0, &ToDeputy::Outage(text.to_owned()), None)
+        {
+            session.end(&error);
+        }
+    }
+
+    /// Prints a line on a job's terminal and, unless the job has come home, on its standard error.
     pub(crate) fn notify_job(&self, job: u32, text: &str) {
+        self.notify_stderr(job, text);
         let of = |session: &Arc<Session>| Some((session.deputy(job)?, Arc::clone(session)));
         let found: Option<(Arc<DeputyEntry>, Arc<Session>)> = self.sessions().iter().find_map(of);
         match found {

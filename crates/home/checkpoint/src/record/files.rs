@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -33,6 +33,14 @@ pub(crate) fn digest(path: &Path) -> io::Result<String> {
         .update_reader(File::open(path)?)?
         .finalize()
         .to_string())
+}
+
+/// Returns the BLAKE3 hash of the 4 KiB of a file that precede the offset `end`, in hexadecimal.
+pub(crate) fn tail_digest(path: &Path, end: u64) -> Option<String> {
+    let start = end.saturating_sub(4096);
+    let mut tail = vec![0; (end - start) as usize];
+    File::open(path).ok()?.read_exact_at(&mut tail, start).ok()?;
+    Some(blake3::hash(&tail).to_string())
 }
 
 pub(super) fn proc_path(file: &OwnedFd) -> PathBuf {
@@ -78,6 +86,9 @@ impl Files {
         saved.is_written |= writes(flags);
         saved.is_appended |=
             writes(flags) && (flags & libc::O_APPEND as u32 != 0 || offset as u64 >= saved.size);
+        if saved.is_appended && saved.is_regular() {
+            saved.tail = tail_digest(&proc_path(file), saved.size);
+        }
         Ok(index)
     }
 

@@ -15,7 +15,7 @@ use afield_link::wire::{Descriptor, Inherited};
 use self::descriptions::OpenFile;
 pub use self::files::Digests;
 use self::files::Files;
-pub(crate) use self::files::digest;
+pub(crate) use self::files::{digest, tail_digest};
 use crate::effects::ReadWatch;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};

@@ -11,7 +11,7 @@ use rustix::fs::{Mode, OFlags, SeekFrom};
 use super::notify;
 use crate::container::temporary_name;
 use crate::error::{Context, Error, item};
-use crate::record::digest;
+use crate::record::{digest, tail_digest};
 use crate::state::{Kind, SavedFile, State, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
 
@@ -170,14 +170,37 @@ impl<'a> Files<'a> {
             .iter()
             .flat_map(|effects| &effects.appended)
             .map(|(path, size)| (path, *size));
-        let mut notices = Vec::new();
+
         let is_log = |path: &[u8]| {
             self.writers
                 .logs
                 .iter()
                 .any(|index| self.saved[*index].path == path)
         };
-        for (path, size) in appended.chain(later).filter(|(path, _)| !is_log(path)) {
+        // Cutting back a file that has been replaced or rewritten would destroy unrelated data.
+        let is_replaced = |saved: &&SavedFile| {
+            let found = || tail_digest(as_path(&saved.path), saved.size);
+            saved
+                .tail
+                .as_ref()
+                .is_some_and(|tail| !is_log(&saved.path) && found().is_some_and(|found| found != *tail))
+        };
+        let replaced: Vec<_> = named
+            .clone()
+            .filter(is_replaced)
+            .map(|saved| &saved.path)
+            .collect();
+        if let (Some(path), None) = (replaced.first(), effects) {
+            return Err(Error::Refused(format!(
+                "{} no longer has the contents that it had at the checkpoint; put it back, or restore with --keep-files",
+                shown(path)
+            )));
+        }
+        let mut notices = Vec::new();
+        for (path, size) in appended
+            .chain(later)
+            .filter(|(path, _)| !is_log(path) && !replaced.contains(path))
+        {
             if let Ok(found) = fs::symlink_metadata(as_path(path))
                 && found.is_file()
                 && found.len() > size

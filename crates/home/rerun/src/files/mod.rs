@@ -37,6 +37,8 @@ struct Identity(u32, u32, u64, i64, u32);
 struct Status {
     identity: Identity,
     mode: u32,
+    /// User and group id.
+    owner: (u32, u32),
     size: u64,
     modified: (i64, u32),
 }
@@ -53,6 +55,7 @@ impl Status {
                 born.tv_nsec,
             ),
             mode: stat.stx_mode.into(),
+            owner: (stat.stx_uid, stat.stx_gid),
             size: stat.stx_size,
             modified: (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec),
         }

@@ -177,6 +177,22 @@ impl Rollback {
         self.owned
             .entry(status.identity)
             .and_modify(|closed| *closed = None);
+        let (user, group) = (
+            fs::Uid::from_raw(status.owner.0),
+            fs::Gid::from_raw(status.owner.1),
+        );
+        let mode = match fs::chownat(
+            &location.directory,
+            location.name,
+            Some(user),
+            Some(group),
+            AtFlags::SYMLINK_NOFOLLOW,
+        ) {
+            Ok(()) => status.mode,
+            // Another user's program must not gain this user's privileges.
+            Err(_) => status.mode & !(libc::S_ISUID | libc::S_ISGID),
+        };
+        let status = &Status { mode, ..*status };
         location.set_attributes(status)
     }
 
