@@ -15,9 +15,10 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 KERNELS = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "afield-kernels"
-PACKAGES = ["qemu-system-x86", "busybox-static", "cpio", "gcc", "libc6-dev", "make", "golang-go"]
+PACKAGES = ["qemu-system-x86", "busybox-static", "cpio", "gcc", "libc6-dev", "make", "golang-go", "libdrm-dev"]
 # In the order of their dependencies. Some are built into a kernel.
 MODULES = "virtio_ring virtio virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net fuse".split()
+GPU_MODULES = "drm drm_kms_helper drm_shmem_helper vgem virtio_dma_buf virtio-gpu".split()
 BOOT_SECONDS_MAX = 300
 
 
@@ -38,12 +39,12 @@ def install_packages() -> None:
         run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "-y", "--no-install-recommends", *missing)
 
 
-def fetch_kernel(series: str) -> Path:
-    """Returns the directory in which the newest cloud kernel of a series is unpacked."""
-    unpacked = KERNELS / series
+def fetch_kernel(series: str, is_generic: bool) -> Path:
+    """Returns the directory in which the newest kernel of a series is unpacked. Only generic ones have GPU drivers."""
+    unpacked = KERNELS / (f"{series}-generic" if is_generic else series)
     if not unpacked.exists():
         names = run("apt-cache", "pkgnames", f"linux-image-{series}.").split()
-        names = [name for name in names if name.endswith("-cloud-amd64")]
+        names = [name for name in names if re.search(r"\d-amd64$" if is_generic else "-cloud-amd64$", name)]
         if not names:
             raise RuntimeError(f"apt has no Linux {series}: run `apt-get update`, or unpack Debian's package in {unpacked}")
         KERNELS.mkdir(parents=True, exist_ok=True)
@@ -61,6 +62,7 @@ class Machine:
     name: str
     kernel: str
     cpu: str
+    has_gpus: bool = False
 
     def put(self, path: str, contents: bytes) -> None:
         file = Path(self.name + path)
@@ -71,11 +73,11 @@ class Machine:
     @contextmanager
     def boot(self, job: str, until: str, forward: str = "") -> Iterator[None]:
         """Runs a shell script as root, and enters the context once it has printed `until`."""
-        kernel = fetch_kernel(self.kernel)
-        for index, name in enumerate(MODULES):
+        kernel = fetch_kernel(self.kernel, self.has_gpus)
+        for index, name in enumerate(MODULES + GPU_MODULES * self.has_gpus):
             for module in kernel.rglob(f"{name}.ko*"):
                 contents = module.read_bytes()
-                self.put(f"/modules/{index}.ko", lzma.decompress(contents) if module.suffix == ".xz" else contents)
+                self.put(f"/modules/{index:02}.ko", lzma.decompress(contents) if module.suffix == ".xz" else contents)
         for path, source in ("/init", HERE / "init"), ("/bin/afield", Path("afield")), ("/bin/busybox", Path("/bin/busybox")):
             self.put(path, source.read_bytes())
         self.put("/job", job.encode())
@@ -86,6 +88,7 @@ class Machine:
             *["-cpu", f"{self.cpu},check=off", "-kernel", str(next(kernel.glob("boot/vmlinuz-*"))), "-initrd", f"{self.name}.cpio"],
             *["-append", "console=ttyS0 quiet panic=-1 no_timer_check mitigations=off"],
             *["-netdev", f"user,id=net,restrict=on{forward}", "-device", "virtio-net-pci,netdev=net,romfile="],
+            *["-device", "virtio-gpu-pci"] * self.has_gpus,
         ]
         console = Path(f"{self.name}.console")
         with console.open("w") as output, subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as qemu:
@@ -109,7 +112,7 @@ class Machine:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             address = f"127.0.0.1:{probe.getsockname()[1]}"
         run("afield", "trust", "add", self.name, address, run(*there, "key", "--fingerprint").strip())
-        run(*there, "trust", "admit", run("afield", "key", "--fingerprint").strip(), "home")
+        run(*there, "trust", "admit", run("afield", "key", "--fingerprint").strip(), "home", "--options", "devices=gpus")
         with self.boot("su node -c 'afield node --listen 0.0.0.0:7070'", "listening on", f",hostfwd=tcp:{address}-:7070"):
             yield
 

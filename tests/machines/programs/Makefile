@@ -1,5 +1,8 @@
 CFLAGS = -O2
 
+buffers: CFLAGS += -I/usr/include/libdrm
+buffers: LDLIBS = -ldrm
+
 server: server.go
 	CGO_ENABLED=0 go build -o $@ $<
 

@@ -3,10 +3,12 @@
 //! * [`connections`], [`request_buffers`]: reading requests from the FUSE devices, and writing replies.
 //! * [`leases`], [`write_coalescing`]: passing a request's data on with few copies and frames.
 //! * [`owners`]: file owners that the sandbox's user namespace cannot represent.
+//! * [`grafts`]: entries for the node's devices and drivers.
 //! * [`kernel_cache`]: the record of what the kernel caches.
 //! * [`notifier`], [`revalidator`]: invalidating and refreshing those caches.
 
 pub mod connections;
+pub mod grafts;
 pub mod kernel_cache;
 pub mod leases;
 pub mod notifier;

@@ -47,6 +47,7 @@ mod coalesce;
 pub mod contents;
 pub mod control;
 pub mod deferred;
+pub mod devices;
 pub mod fd_channel;
 pub mod frame;
 pub mod invalidation;

@@ -1,0 +1,206 @@
+//! The devices of this node: those in CDI specs, discovered GPUs, and device files that a home names.
+
+use std::path::{Path, PathBuf};
+
+use afield_link::devices::{Device, Inventory, NAMES_MAX, Vendor};
+
+use crate::edits::{Bind, Edits, check_path, is_device};
+use crate::{Grant, cdi, discovery, entries, name_of, reservations};
+
+/// A named device, and all that a sandbox needs for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Definition {
+    pub name: String,
+    pub description: String,
+    /// The CDI spec that defines the device.
+    pub spec: Option<PathBuf>,
+    /// Identifiers of the hardware that a job occupies by using the device.
+    pub units: Vec<String>,
+    pub edits: Edits,
+}
+
+impl Definition {
+    /// Combines the edits that all devices of a driver have in `common` with the device's `own`.
+    pub fn new(name: String, description: String, common: &Edits, own: &Edits) -> Self {
+        let (mut edits, mut units) = (common.clone(), own.units());
+        edits.merge(own);
+        if units.is_empty() {
+            units.push(name.clone());
+        }
+        Self {
+            name,
+            description,
+            spec: None,
+            units,
+            edits,
+        }
+    }
+
+    /// Describes `PATH` or `PATH:PATH_IN_JOB`. A directory stands for the device files in it.
+    fn of_path(name: &str) -> Self {
+        let (source, target) = name
+            .find(":/")
+            .map_or((name, name), |at| (&name[..at], &name[at + 1..]));
+        let (source, target) = (Path::new(source), Path::new(target));
+        // Grants apply to the real file, not to a symbolic link.
+        let resolve = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let inside = entries(source)
+            .into_iter()
+            .filter(|file| !file.is_symlink() && is_device(file));
+        let mut device_files: Vec<Bind> = inside
+            .map(|file| Bind::new(resolve(&file), target.join(name_of(&file))))
+            .collect();
+        if device_files.is_empty() {
+            device_files.push(Bind::new(resolve(source), target));
+        }
+        let edits = Edits {
+            device_files,
+            obstacle: check_path(source).and(check_path(target)).err(),
+            ..Edits::default()
+        };
+        Self {
+            name: name.to_owned(),
+            description: String::new(),
+            spec: None,
+            units: edits.units(),
+            edits,
+        }
+    }
+
+    /// Returns the `VENDOR/CLASS` part of the name.
+    pub fn kind(&self) -> &str {
+        self.name.split('=').next().unwrap_or_default()
+    }
+
+    /// Returns the vendor if the device's class is `gpu`.
+    pub fn vendor(&self) -> Option<Vendor> {
+        match self.kind().split_once('/')? {
+            ("nvidia.com", "gpu") => Some(Vendor::Nvidia),
+            ("amd.com", "gpu") => Some(Vendor::Amd),
+            ("intel.com", "gpu") => Some(Vendor::Intel),
+            (vendor, class) => (class == "gpu" && !vendor.is_empty()).then_some(Vendor::Other),
+        }
+    }
+
+    fn is_all(&self) -> bool {
+        self.name.ends_with("=all")
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        self.units.iter().any(|unit| other.units.contains(unit))
+    }
+
+    fn problem(&self) -> Option<String> {
+        let remedy = match &self.spec {
+            Some(spec) => format!(
+                "load the driver, or generate {} again if the driver has changed",
+                spec.display()
+            ),
+            None => "load its driver on the node, or see `afield nodes` for other devices".to_owned(),
+        };
+        self.edits.check(&remedy).err()
+    }
+}
+
+/// A snapshot of the node's devices.
+pub(crate) struct Catalog {
+    pub definitions: Vec<Definition>,
+    warnings: Vec<String>,
+}
+
+impl Catalog {
+    /// Reads the specs and looks for GPUs. The paths among `names` become devices too.
+    pub fn load(names: &[String]) -> Self {
+        let mut warnings = Vec::new();
+        let mut definitions = cdi::load(&cdi::directories(), &mut warnings);
+        let mut discovered = discovery::gpus();
+        for gpu in discovered.iter().filter(|gpu| !gpu.is_all()) {
+            for same in definitions
+                .iter_mut()
+                .filter(|other| !other.is_all() && other.overlaps(gpu))
+            {
+                same.description.clone_from(&gpu.description);
+            }
+        }
+        discovered.retain(|gpu| definitions.iter().all(|other| other.kind() != gpu.kind()));
+        definitions.extend(discovered);
+        let mut well_known: Vec<PathBuf> = ["/dev/dri", "/dev/accel"].into_iter().flat_map(entries).collect();
+        well_known.extend(["/dev/kfd", "/dev/kvm"].map(PathBuf::from));
+        let well_known = well_known
+            .iter()
+            .filter(|path| is_device(path))
+            .filter_map(|path| path.to_str());
+        for name in well_known.chain(names.iter().take(NAMES_MAX).map(String::as_str)) {
+            if name.starts_with('/') && definitions.iter().all(|other| other.name != name) {
+                definitions.push(Definition::of_path(name));
+            }
+        }
+        Self::new(definitions, warnings)
+    }
+
+    /// Creates a catalog in which a device named `all` occupies all others of its kind.
+    pub fn new(mut definitions: Vec<Definition>, warnings: Vec<String>) -> Self {
+        let members: Vec<(String, String)> = (definitions.iter())
+            .flat_map(|device| {
+                device
+                    .units
+                    .iter()
+                    .map(|unit| (device.kind().to_owned(), unit.clone()))
+            })
+            .collect();
+        for all in definitions.iter_mut().filter(|device| device.is_all()) {
+            all.units = members
+                .iter()
+                .filter(|(kind, _)| kind == all.kind())
+                .map(|(_, unit)| unit.clone())
+                .collect();
+            all.units.sort();
+            all.units.dedup();
+        }
+        Self {
+            definitions,
+            warnings,
+        }
+    }
+
+    /// Describes the devices to the home with this grant and key fingerprint.
+    pub fn inventory(&self, grant: &Grant, home: &str) -> Inventory {
+        let mut candidates: Vec<&Definition> = self
+            .definitions
+            .iter()
+            .filter(|device| device.vendor().is_some())
+            .collect();
+        candidates.sort_by_key(|gpu| (gpu.spec.is_none(), gpu.vendor(), gpu.is_all()));
+        let mut gpus: Vec<&Definition> = Vec::new();
+        for gpu in candidates {
+            if !gpus.iter().any(|other| other.overlaps(gpu)) {
+                gpus.push(gpu);
+            }
+        }
+        let describe = |device: &Definition| {
+            let is_granted = grant.allows(device, &self.definitions);
+            // A home must not learn about arbitrary paths by asking for them.
+            let units = if is_granted {
+                device.units.clone()
+            } else {
+                Vec::new()
+            };
+            Device {
+                name: device.name.clone(),
+                description: device.description.clone(),
+                gpu: device
+                    .vendor()
+                    .filter(|_| gpus.iter().any(|gpu| gpu.name == device.name)),
+                occupancy: reservations::occupancy(&units),
+                units,
+                is_granted,
+                problem: is_granted.then(|| device.problem()).flatten(),
+            }
+        };
+        Inventory {
+            devices: self.definitions.iter().map(describe).collect(),
+            warnings: self.warnings.clone(),
+            grant_command: grant.command(home),
+        }
+    }
+}

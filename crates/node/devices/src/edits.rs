@@ -1,0 +1,177 @@
+//! The changes that a device needs in a sandbox, whether they come from a spec or from discovery.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::Access;
+
+use crate::{describe, name_of};
+
+/// Device files that all GPUs of a driver have in common, and that no job can reserve.
+const CONTROL_FILES: [&str; 5] = [
+    "kfd",
+    "nvidiactl",
+    "nvidia-modeset",
+    "nvidia-uvm",
+    "nvidia-uvm-tools",
+];
+
+/// A file or directory of the node, and where a job sees it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Bind {
+    pub target: PathBuf,
+    pub source: PathBuf,
+    pub is_writable: bool,
+}
+
+impl Bind {
+    pub fn new(source: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Self {
+        Self {
+            target: target.into(),
+            source: source.into(),
+            is_writable: false,
+        }
+    }
+
+    /// Shows a file read-only under the path that it has on the node.
+    pub fn in_place(path: impl AsRef<Path>) -> Self {
+        Self::new(path.as_ref(), path.as_ref())
+    }
+}
+
+/// What a sandbox needs for one or more devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Edits {
+    pub device_files: Vec<Bind>,
+    pub mounts: Vec<Bind>,
+    /// Symbolic links, each as its path and its target.
+    pub links: Vec<(PathBuf, PathBuf)>,
+    /// Directories in the sandbox whose libraries belong in the dynamic linker's cache.
+    pub library_directories: Vec<PathBuf>,
+    /// Assignments of the form `NAME=VALUE`.
+    pub environment: Vec<String>,
+    /// Supplementary groups, as IDs of the node.
+    pub groups: Vec<u32>,
+    /// A reason why the edits cannot be applied.
+    pub obstacle: Option<String>,
+}
+
+impl Edits {
+    /// Appends the edits of `other` that are not present yet.
+    pub fn merge(&mut self, other: &Self) {
+        fn append<T: Clone + PartialEq>(list: &mut Vec<T>, more: &[T]) {
+            for item in more {
+                if !list.contains(item) {
+                    list.push(item.clone());
+                }
+            }
+        }
+        append(&mut self.device_files, &other.device_files);
+        append(&mut self.mounts, &other.mounts);
+        append(&mut self.links, &other.links);
+        append(&mut self.library_directories, &other.library_directories);
+        append(&mut self.environment, &other.environment);
+        append(&mut self.groups, &other.groups);
+        self.obstacle = self.obstacle.take().or_else(|| other.obstacle.clone());
+    }
+
+    /// Identifies the hardware behind the device files, for reservations.
+    pub fn units(&self) -> Vec<String> {
+        // The partitions of one NVIDIA GPU (MIG) share its device file, and differ in these.
+        let is_partition = |file: &Bind| file.target.starts_with("/dev/nvidia-caps");
+        let has_partitions = self.device_files.iter().any(is_partition);
+        let identify = |file: &Bind| {
+            // Specs for simulated hardware use a memory device such as `/dev/null` for every unit.
+            let is_stand_in =
+                fs::metadata(&file.source).is_ok_and(|found| rustix::fs::major(found.rdev()) == 1);
+            let path = if is_stand_in { &file.target } else { &file.source };
+            fs::canonicalize(path)
+                .unwrap_or_else(|_| path.clone())
+                .display()
+                .to_string()
+        };
+        self.device_files
+            .iter()
+            .filter(|file| {
+                is_partition(file) == has_partitions && !CONTROL_FILES.contains(&name_of(&file.target))
+            })
+            .map(identify)
+            .collect()
+    }
+
+    /// Checks that this process can use all files. `remedy` is the advice for a missing one.
+    pub fn check(&self, remedy: &str) -> Result<(), String> {
+        if let Some(obstacle) = &self.obstacle {
+            return Err(obstacle.clone());
+        }
+        let inspect = |path: &Path| {
+            let remedy = match name_of(path).starts_with("nvidia-uvm") {
+                true => "run `nvidia-modprobe -u -c 0` on the node",
+                false => remedy,
+            };
+            fs::metadata(path).map_err(|error| format!("{}: {}; {remedy}", path.display(), describe(&error)))
+        };
+        for Bind { source, .. } in &self.device_files {
+            let found = inspect(source)?;
+            if !is_device(source) {
+                return Err(format!("{} is not a device file", source.display()));
+            }
+            if !may_open(source) {
+                let remedy = match found.mode() & 0o060 == 0o060 && found.gid() != 0 {
+                    true => format!(
+                        "add that user to the group {} and restart the node",
+                        group_name(found.gid())
+                    ),
+                    false => "allow it with a udev rule or `setfacl`".to_owned(),
+                };
+                return Err(format!(
+                    "the node's user may not open {}; {remedy}",
+                    source.display()
+                ));
+            }
+        }
+        self.mounts
+            .iter()
+            .try_for_each(|mount| inspect(&mount.source).map(drop))
+    }
+}
+
+pub(crate) fn is_device(path: &Path) -> bool {
+    fs::metadata(path)
+        .is_ok_and(|found| found.file_type().is_char_device() || found.file_type().is_block_device())
+}
+
+/// Checks the permissions of a device without opening it, which could start the hardware.
+pub(crate) fn may_open(path: &Path) -> bool {
+    rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK).is_ok()
+}
+
+/// Fails unless `path` is absolute, is not the root directory, and has no `..`.
+pub(crate) fn check_path(path: &Path) -> Result<(), String> {
+    let is_plain = path.is_absolute()
+        && path.file_name().is_some()
+        && !path.as_os_str().as_encoded_bytes().contains(&0)
+        && path
+            .components()
+            .all(|component| component != Component::ParentDir);
+    match is_plain {
+        true => Ok(()),
+        false => Err(format!(
+            "`{}` must be an absolute path below / without `..`",
+            path.display()
+        )),
+    }
+}
+
+fn group_name(id: u32) -> String {
+    let (groups, id) = (
+        fs::read_to_string("/etc/group").unwrap_or_default(),
+        id.to_string(),
+    );
+    let line = groups
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(id.as_str()));
+    line.and_then(|line| line.split(':').next())
+        .map_or(id, str::to_owned)
+}

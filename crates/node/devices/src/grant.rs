@@ -1,0 +1,103 @@
+//! The `devices=` option of `authorized_homes`.
+
+use std::path::Path;
+
+use crate::catalog::Definition;
+
+/// The devices that a node's owner lets one home use. The default is none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Grant {
+    patterns: Vec<String>,
+}
+
+impl Grant {
+    /// Grants every device that the node's user can open.
+    pub fn all() -> Self {
+        Self {
+            patterns: vec!["all".to_owned()],
+        }
+    }
+
+    /// Adds the value of one `devices=` option.
+    ///
+    /// # Errors
+    /// Returns a message that lists the valid forms.
+    pub fn add(&mut self, value: &str) -> Result<(), String> {
+        let stem = value.strip_suffix('*').unwrap_or(value);
+        match value.to_ascii_lowercase().as_str() {
+            "none" => {}
+            keyword @ ("all" | "gpus") => self.patterns.push(keyword.to_owned()),
+            _ if stem.contains('/') && !stem.contains(['*', ' ']) => self.patterns.push(value.to_owned()),
+            _ => {
+                return Err(format!(
+                    "`devices` must be all, gpus, none, a name such as nvidia.com/gpu=0 or a path such as /dev/kvm, not `{value}`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the start of a command that extends this grant. `afield trust limit` replaces the whole list.
+    pub(crate) fn command(&self, home: &str) -> String {
+        let start = format!("afield trust limit {home} devices=");
+        self.patterns
+            .iter()
+            .fold(start, |text, pattern| format!("{text}{pattern},devices="))
+    }
+
+    /// Returns whether a pattern matches a device's CDI name, its kind or its class.
+    fn covers_name(&self, device: &Definition) -> bool {
+        !device.name.starts_with('/')
+            && self
+                .patterns
+                .iter()
+                .any(|pattern| match pattern.strip_suffix('*') {
+                    Some(prefix) => device.name.starts_with(prefix),
+                    None if pattern == "gpus" => device.vendor().is_some(),
+                    None => ["all", device.name.as_str(), device.kind()].contains(&pattern.as_str()),
+                })
+    }
+
+    /// Returns whether a pattern matches a device file or one of its parent directories.
+    fn covers_path(&self, path: &Path) -> bool {
+        self.patterns
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => path.to_string_lossy().starts_with(prefix),
+                None if pattern.starts_with('/') => {
+                    path.starts_with(std::fs::canonicalize(pattern).unwrap_or_else(|_| pattern.into()))
+                }
+                None => pattern == "all",
+            })
+    }
+
+    /// Returns whether `device` is granted by name, or gives no more access than the granted paths and the granted
+    /// devices among `all`. The grant of a GPU's index thus covers its UUID and its device files.
+    pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
+        if self.covers_name(device) {
+            return true;
+        }
+        let named: Vec<&Definition> = all.iter().filter(|other| self.covers_name(other)).collect();
+        let has_file = |path: &Path| {
+            self.covers_path(path)
+                || named
+                    .iter()
+                    .flat_map(|other| &other.edits.device_files)
+                    .any(|file| file.source == path)
+        };
+        let has_unit = |unit: &String| {
+            self.covers_path(Path::new(unit)) || named.iter().any(|other| other.units.contains(unit))
+        };
+        let edits = &device.edits;
+        edits.device_files.iter().all(|file| has_file(&file.source))
+            && (device.name.starts_with('/') || device.units.iter().all(has_unit))
+            && edits
+                .mounts
+                .iter()
+                .all(|mount| named.iter().any(|other| other.edits.mounts.contains(mount)))
+            && edits
+                .groups
+                .iter()
+                .all(|group| named.iter().any(|other| other.edits.groups.contains(group)))
+    }
+}

@@ -1,0 +1,268 @@
+//! Adds devices and their drivers to a sandbox whose root is home's file tree.
+//!
+//! The sandbox's init takes detached copies of the node's files before it changes its root, and attaches them
+//! afterwards. It creates nothing in home's tree: mount points, links and missing directories exist only in the FUSE
+//! server ([`afield_fuse::grafts`]). Parent directories are resolved through home's symbolic links.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use afield_fuse::grafts::{Graft, GraftKind};
+use afield_guests::sys::inodes::fuse_inode_of;
+use afield_guests::sys::namespaces::{mount, unshare};
+use rustix::fs::{Access, CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags};
+
+use crate::Loan;
+use crate::edits::Bind;
+use crate::linker_cache::{self, LinkerCache};
+use crate::sys::restrict_tree;
+
+/// Maximum number of bytes read from home's linker cache.
+const CACHE_BYTES_MAX: u64 = 16 << 20;
+
+const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// A device's file could not be added to the sandbox.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot provide {} to the job", path.display())]
+pub struct InstallError {
+    pub path: PathBuf,
+    pub source: io::Error,
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> InstallError {
+    |source| InstallError {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// Returns a detached bind mount. A device on a read-only mount can still be written, but its mode cannot be changed.
+fn detach(path: &Path, is_writable: bool) -> io::Result<OwnedFd> {
+    let flags =
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let tree = rustix::mount::open_tree(CWD, path, flags)?;
+    restrict_tree(&tree, is_writable)?;
+    Ok(tree)
+}
+
+/// Creates copies of device files that any user can open, as detached mounts. The guests of a daemon that runs as root
+/// have IDs with no rights on the node.
+pub(crate) fn copy_device_files(files: &[Bind]) -> io::Result<HashMap<PathBuf, OwnedFd>> {
+    let originals = files
+        .iter()
+        .map(|file| fs::metadata(&file.source))
+        .collect::<io::Result<Vec<_>>>()?;
+    let copy = || -> io::Result<HashMap<PathBuf, OwnedFd>> {
+        unshare(libc::CLONE_NEWNS)?;
+        mount(c"", c"/", c"", libc::MS_REC | libc::MS_PRIVATE, c"")?;
+        mount(c"afield", c"/tmp", c"tmpfs", 0, c"mode=700")?;
+        let mut copies = HashMap::new();
+        for (index, (file, original)) in files.iter().zip(&originals).enumerate() {
+            let path = PathBuf::from(format!("/tmp/{index}"));
+            rustix::fs::mknodat(
+                CWD,
+                &path,
+                FileType::from_raw_mode(original.mode()),
+                Mode::empty(),
+                original.rdev(),
+            )?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o666))?;
+            copies.insert(file.target.clone(), detach(&path, false)?);
+        }
+        Ok(copies)
+    };
+    // The mount namespace ends with the thread.
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, copy)?;
+        thread
+            .join()
+            .map_err(|_| io::Error::other("the thread panicked"))?
+    })
+}
+
+/// Detached mounts of the files that a job borrows from the node.
+#[derive(Debug)]
+pub struct Sources<'a> {
+    loan: &'a Loan,
+    /// Each mount with its path in the sandbox, parents first.
+    trees: Vec<(&'a Path, OwnedFd)>,
+}
+
+impl<'a> Sources<'a> {
+    /// Opens the files. The caller must have its own mount namespace, which still shows the node's tree.
+    pub fn open(loan: &'a Loan) -> Result<Self, InstallError> {
+        let mut binds: Vec<&Bind> = loan.edits.device_files.iter().chain(&loan.edits.mounts).collect();
+        binds.sort();
+        binds.dedup_by(|later, first| later.target == first.target);
+        let mut trees = Vec::new();
+        for bind in binds {
+            let tree = match loan.copies.get(&bind.target) {
+                Some(copy) => copy.try_clone(),
+                None => detach(&bind.source, bind.is_writable),
+            };
+            trees.push((bind.target.as_path(), tree.map_err(at(&bind.source))?));
+        }
+        Ok(Self { loan, trees })
+    }
+
+    /// Returns the descriptors that must stay open until [`install`](Self::install) is called.
+    pub fn descriptors(&self) -> Vec<RawFd> {
+        self.trees.iter().map(|(_, tree)| tree.as_raw_fd()).collect()
+    }
+
+    /// Attaches everything below the caller's root directory. `scratch` is a node-local directory for generated files,
+    /// and `register` passes an entry to the FUSE server. The result must stay open as long as the sandbox exists.
+    pub fn install(
+        self,
+        scratch: &Path,
+        register: &mut dyn FnMut(Graft) -> io::Result<()>,
+    ) -> Result<Vec<OwnedFd>, InstallError> {
+        let Loan {
+            edits,
+            libraries,
+            overrides,
+            ..
+        } = self.loan;
+        let mut tree = Tree {
+            register,
+            directories: HashMap::new(),
+            taken: HashSet::new(),
+        };
+        let (mut links, mut files) = (edits.links.clone(), overrides.files.clone());
+        if !libraries.is_empty() {
+            let mut cache = read_cache().unwrap_or_default();
+            for library in libraries {
+                // `LD_LIBRARY_PATH` or a run path could still lead to home's version of the library.
+                let others = cache
+                    .paths_of(&library.name)
+                    .into_iter()
+                    .filter(|path| crate::edits::check_path(path).is_ok());
+                links.extend(others.take(4).map(|path| (path, library.path.clone())));
+                cache.insert(library);
+            }
+            files.push((linker_cache::PATH.into(), cache.encode()));
+        }
+        for path in overrides
+            .directories
+            .iter()
+            .filter(|path| self.trees.iter().all(|(target, _)| *target != path.as_path()))
+        {
+            tree.add(path, GraftKind::Placeholder(libc::S_IFDIR))
+                .map_err(at(path))?;
+        }
+        for (path, source) in &self.trees {
+            tree.attach(path, source).map_err(at(path))?;
+        }
+        for (index, (path, contents)) in files.iter().enumerate() {
+            let file = scratch.join(format!("generated-{index}"));
+            fs::write(&file, contents)
+                .and_then(|()| tree.attach(path, &detach(&file, false)?))
+                .map_err(at(path))?;
+        }
+        for (path, target) in &links {
+            tree.add(path, GraftKind::Link(target.as_os_str().as_bytes().to_vec()))
+                .map_err(at(path))?;
+        }
+        for path in &overrides.hidden {
+            tree.add(path, GraftKind::Absent).map_err(at(path))?;
+        }
+        for Bind { target, .. } in &edits.device_files {
+            rustix::fs::access(target, Access::READ_OK | Access::WRITE_OK)
+                .map_err(io::Error::from)
+                .map_err(at(target))?;
+        }
+        Ok(tree
+            .directories
+            .into_values()
+            .map(|(directory, _)| directory)
+            .collect())
+    }
+}
+
+fn read_cache() -> Option<LinkerCache> {
+    let mut bytes = Vec::new();
+    fs::metadata(linker_cache::PATH)
+        .ok()
+        .filter(fs::Metadata::is_file)?;
+    fs::File::open(linker_cache::PATH)
+        .ok()?
+        .take(CACHE_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .ok()?;
+    LinkerCache::parse(&bytes)
+}
+
+/// The sandbox's file tree while entries are being added.
+struct Tree<'a> {
+    register: &'a mut dyn FnMut(Graft) -> io::Result<()>,
+    /// The parent directories used so far, each with its path after resolving symbolic links.
+    directories: HashMap<PathBuf, (OwnedFd, PathBuf)>,
+    /// The resolved paths of the added entries.
+    taken: HashSet<PathBuf>,
+}
+
+impl Tree<'_> {
+    /// Opens a directory, adding it and its ancestors where home has none.
+    fn enter(&mut self, path: &Path) -> io::Result<()> {
+        if !self.directories.contains_key(path) {
+            let open = || rustix::fs::open(path, PATH_ONLY | OFlags::DIRECTORY, Mode::empty());
+            let directory = match open() {
+                Err(Errno::NOENT | Errno::ACCESS) => {
+                    self.add(path, GraftKind::Placeholder(libc::S_IFDIR))?;
+                    open()?
+                }
+                result => result?,
+            };
+            self.directories
+                .insert(path.to_owned(), (directory, fs::canonicalize(path)?));
+        }
+        Ok(())
+    }
+
+    /// Adds an entry. Returns false if an earlier one has its place, as `/lib/x` and `/usr/lib/x` may.
+    fn add(&mut self, path: &Path, kind: GraftKind) -> io::Result<bool> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        self.enter(parent)?;
+        let (directory, resolved) = &self.directories[parent];
+        let path = resolved.join(name);
+        if !self.taken.insert(path.clone()) {
+            return Ok(false);
+        }
+        // An entry that the kernel has cached, such as one of home's mount points, stays and is mounted over.
+        let is_cached = rustix::fs::openat2(
+            directory,
+            name,
+            PATH_ONLY | OFlags::NOFOLLOW,
+            Mode::empty(),
+            ResolveFlags::CACHED,
+        )
+        .is_ok();
+        if let Some((_, parent)) = fuse_inode_of(directory.as_fd()).filter(|_| !is_cached) {
+            (self.register)(Graft {
+                parent,
+                name: name.as_bytes().to_vec(),
+                path,
+                kind,
+            })?;
+        }
+        Ok(true)
+    }
+
+    fn attach(&mut self, path: &Path, source: &OwnedFd) -> io::Result<()> {
+        if self.add(
+            path,
+            GraftKind::Placeholder(rustix::fs::fstat(source)?.st_mode & libc::S_IFMT),
+        )? {
+            rustix::mount::move_mount(source, c"", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        }
+        Ok(())
+    }
+}

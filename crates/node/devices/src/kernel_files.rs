@@ -1,0 +1,169 @@
+//! Selects the parts of the node's `/proc`, `/sys` and `/dev` through which libraries find a device.
+//!
+//! The rest of these trees stays home's, since a job's network interfaces and disks are there.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use crate::edits::{Bind, Edits};
+use crate::{entries, link_name, name_of};
+
+/// Where a job sees the node's whole device tree. Home's `/sys/devices` has other hardware at the same PCI addresses.
+const NODE_SYSFS: &str = "/sys/.node";
+
+const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
+
+/// Number of `/dev/nvidiaN` files that are hidden unless they are lent. The driver supports no more GPUs.
+const NVIDIA_GPUS_MAX: u32 = 32;
+
+/// Changes to a sandbox that keep drivers away from home's own devices.
+#[derive(Debug, Default)]
+pub(crate) struct Overrides {
+    /// Directories that show only the node's entries.
+    pub directories: Vec<PathBuf>,
+    /// Paths that do not exist unless the node provides them.
+    pub hidden: Vec<PathBuf>,
+    /// Generated files, with their contents.
+    pub files: Vec<(PathBuf, Vec<u8>)>,
+}
+
+#[derive(Default)]
+struct Collector {
+    edits: Edits,
+    overrides: Overrides,
+}
+
+/// Adds the mounts and links that describe the device files in `edits`.
+pub(crate) fn collect(edits: &mut Edits) -> Overrides {
+    let mut collector = Collector::default();
+    for file in &edits.device_files {
+        collector.sysfs_device(&file.source);
+        collector.driver(&file.source);
+    }
+    // ROCm probes the render nodes of all GPUs, including those that are not lent.
+    if edits
+        .device_files
+        .iter()
+        .any(|file| file.target.starts_with("/dev/dri") || file.target == Path::new("/dev/kfd"))
+    {
+        collector
+            .overrides
+            .directories
+            .extend(["/dev/dri", "/sys/class/drm"].map(PathBuf::from));
+        // Intel's compute runtime finds its devices here.
+        for link in entries("/dev/dri/by-path") {
+            if fs::canonicalize(&link)
+                .is_ok_and(|target| edits.device_files.contains(&Bind::in_place(target)))
+            {
+                collector.link(link);
+            }
+        }
+    }
+    if edits
+        .device_files
+        .iter()
+        .any(|file| name_of(&file.target).starts_with("nvidia"))
+    {
+        collector.nvidia();
+    }
+    edits.merge(&collector.edits);
+    collector.overrides
+}
+
+impl Collector {
+    fn mount(&mut self, path: impl AsRef<Path>) {
+        self.edits
+            .mounts
+            .extend(Some(Bind::in_place(path)).filter(|bind| bind.source.exists()));
+    }
+
+    /// Copies one of the node's symbolic links, if it exists.
+    fn link(&mut self, path: PathBuf) {
+        self.edits
+            .links
+            .extend(fs::read_link(&path).ok().map(|target| (path, target)));
+    }
+
+    /// Adds the sysfs directory of the hardware behind a device file, and the links that lead there.
+    fn sysfs_device(&mut self, file: &Path) -> Option<()> {
+        let found = fs::metadata(file).ok()?;
+        let kind = if found.file_type().is_block_device() {
+            "block"
+        } else {
+            "char"
+        };
+        let number = format!(
+            "/sys/dev/{kind}/{}:{}",
+            rustix::fs::major(found.rdev()),
+            rustix::fs::minor(found.rdev())
+        );
+        let directory = fs::canonicalize(&number).ok()?;
+        self.link(number.into());
+        let mut hardware = fs::canonicalize(directory.join("device")).unwrap_or_else(|_| directory.clone());
+        let module = fs::canonicalize(hardware.join("driver/module"));
+        module.into_iter().for_each(|module| self.mount(module));
+        // libdrm identifies a virtio device by its parent.
+        if link_name(hardware.join("subsystem")) == "virtio" {
+            hardware.pop();
+        }
+        for member in entries(Path::new("/sys/class").join(link_name(directory.join("subsystem")))) {
+            if fs::canonicalize(&member).is_ok_and(|member| member.starts_with(&hardware)) {
+                self.link(member);
+            }
+        }
+        if link_name(hardware.join("subsystem")) == "pci" {
+            self.pci_bus();
+        }
+        self.mount(hardware);
+        Some(())
+    }
+
+    /// Adds the files of the kernel modules that are named like a device file, such as `kvm_amd` for `/dev/kvm`.
+    fn driver(&mut self, file: &Path) {
+        let stem = match name_of(file).trim_end_matches(|character: char| character.is_ascii_digit()) {
+            "kfd" => "amdgpu",
+            stem => stem,
+        };
+        for entry in ["/proc/driver", "/sys/module"].into_iter().flat_map(entries) {
+            if name_of(&entry).split(['-', '_']).next() == Some(stem) {
+                self.mount(entry);
+            }
+        }
+        for list in ["/proc/devices", "/proc/misc", "/proc/modules"] {
+            self.mount(list);
+        }
+    }
+
+    /// Shows the node's PCI topology, which NCCL and hwloc follow from a GPU up to its CPU.
+    fn pci_bus(&mut self) {
+        for name in ["bus", "class", "devices", "module"] {
+            let bind = Bind::new(Path::new("/sys").join(name), Path::new(NODE_SYSFS).join(name));
+            self.edits
+                .mounts
+                .extend(Some(bind).filter(|bind| bind.source.exists()));
+        }
+        for name in ["bus/pci", "class/pci_bus"] {
+            self.edits
+                .links
+                .push((Path::new("/sys").join(name), Path::new(NODE_SYSFS).join(name)));
+        }
+    }
+
+    /// Adds what NVIDIA's libraries read. Their device files have no entries in sysfs.
+    fn nvidia(&mut self) {
+        self.driver(Path::new("/dev/nvidia0"));
+        self.pci_bus();
+        self.mount("/sys/devices/system/memory");
+        self.overrides
+            .hidden
+            .extend((0..NVIDIA_GPUS_MAX).map(|minor| PathBuf::from(format!("/dev/nvidia{minor}"))));
+        // The libraries would otherwise create missing device files, in home's `/dev`.
+        if let Ok(text) = fs::read_to_string(NVIDIA_PARAMETERS) {
+            let text = text.replace("ModifyDeviceFiles: 1", "ModifyDeviceFiles: 0");
+            self.overrides
+                .files
+                .push((NVIDIA_PARAMETERS.into(), text.into_bytes()));
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Lends a node's devices, with their drivers, to the sandbox of one job.
+//!
+//! Device files are bind-mounted, so system calls on them go straight to the node's kernel. They could not be relayed:
+//! a GPU's `ioctl` requests contain pointers and descriptors.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `cdi`, `hooks` | reads Container Device Interface (CDI) specs |
+//! | `discovery` | describes the GPUs that have no spec |
+//! | `catalog`, `grant` | combines both, and decides what a home may use |
+//! | `reservations` | tracks which devices the daemon's sessions use |
+//! | `loan` | reserves one job's devices, and collects what they need |
+//! | `kernel_files`, `libraries`, `linker_cache` | the drivers' parts of `/proc` and `/sys`, and their libraries |
+//! | `install` | adds all this to the sandbox |
+
+mod catalog;
+mod cdi;
+mod discovery;
+mod edits;
+mod grant;
+mod hooks;
+mod install;
+mod kernel_files;
+mod libraries;
+mod linker_cache;
+mod loan;
+mod reservations;
+mod sys;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+
+pub use grant::Grant;
+pub use install::{InstallError, Sources};
+pub use loan::{Lender, Loan};
+pub use reservations::share_reservations;
+
+/// Returns the sorted paths of a directory's entries, or nothing if it cannot be read.
+fn entries(directory: impl AsRef<Path>) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+/// Returns the last component of a path, or an empty string if there is none in UTF-8.
+fn name_of(path: &Path) -> &str {
+    path.file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default()
+}
+
+/// Returns the last component of a symbolic link's target, which is how sysfs names a driver or subsystem.
+fn link_name(link: impl AsRef<Path>) -> String {
+    name_of(&std::fs::read_link(link).unwrap_or_default()).to_owned()
+}
+
+/// Describes an error without its number.
+fn describe(error: &std::io::Error) -> String {
+    error
+        .raw_os_error()
+        .map_or_else(|| error.to_string(), afield_link::wire::plain_error)
+}

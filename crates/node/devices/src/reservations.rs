@@ -1,0 +1,62 @@
+//! Tracks which devices the sessions of one daemon are using.
+//!
+//! Each piece of hardware is one byte of an empty memfd, and a session holds a POSIX record lock on that byte. The
+//! kernel releases the lock however the session's process ends.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::OnceLock;
+
+use afield_link::devices::Occupancy;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::sys::record_lock;
+
+static TABLE: OnceLock<OwnedFd> = OnceLock::new();
+
+/// Makes the sessions that this process forks from now on see each other's use of devices.
+pub fn share_reservations() -> io::Result<()> {
+    let table = memfd_create(c"afield-devices", MemfdFlags::CLOEXEC)?;
+    TABLE.get_or_init(|| table);
+    Ok(())
+}
+
+/// Applies an `fcntl` lock command to a unit's byte, and returns the resulting lock type.
+fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
+    let mut hasher = DefaultHasher::new();
+    unit.hash(&mut hasher);
+    TABLE.get().map_or(Ok(libc::F_UNLCK), |table| {
+        record_lock(table, command, kind, (hasher.finish() >> 2) as i64)
+    })
+}
+
+/// Returns the strongest claim that another session has on any of `units`.
+pub(crate) fn occupancy(units: &[String]) -> Occupancy {
+    let of_unit = |unit: &String| match control(unit, libc::F_GETLK, libc::F_WRLCK) {
+        Ok(libc::F_UNLCK) => Occupancy::Free,
+        Ok(libc::F_RDLCK) => Occupancy::Shared,
+        _ => Occupancy::Reserved,
+    };
+    units.iter().map(of_unit).max().unwrap_or_default()
+}
+
+/// Claims `units` until this process ends. Returns false if another session has a conflicting claim.
+pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
+    let kind = if is_exclusive {
+        libc::F_WRLCK
+    } else {
+        libc::F_RDLCK
+    };
+    units
+        .iter()
+        .all(|unit| control(unit, libc::F_SETLK, kind).is_ok())
+}
+
+/// Gives up this process's claims on `units`.
+pub(crate) fn release(units: &[String]) {
+    for unit in units {
+        // Removing a whole lock cannot fail.
+        let _ = control(unit, libc::F_SETLK, libc::F_UNLCK);
+    }
+}

@@ -1,0 +1,46 @@
+//! System calls for which rustix has no wrapper.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+/// Calls `fcntl` with `F_GETLK` or `F_SETLK` for one byte. Returns the lock type that the kernel leaves in the record.
+pub(crate) fn record_lock(file: &OwnedFd, command: i32, kind: i32, offset: i64) -> io::Result<i32> {
+    let mut lock = libc::flock {
+        l_type: kind as i16,
+        l_whence: libc::SEEK_SET as i16,
+        l_start: offset,
+        l_len: 1,
+        l_pid: 0,
+    };
+    // SAFETY: both commands access only the record, which outlives the call.
+    match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
+        0 => Ok(lock.l_type.into()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Makes all mounts in a detached tree private and `nosuid`, and read-only unless `is_writable` is set.
+pub(crate) fn restrict_tree(tree: &OwnedFd, is_writable: bool) -> io::Result<()> {
+    let attributes = libc::mount_attr {
+        attr_set: libc::MOUNT_ATTR_NOSUID | if is_writable { 0 } else { libc::MOUNT_ATTR_RDONLY },
+        attr_clr: 0,
+        propagation: libc::MS_PRIVATE,
+        userns_fd: 0,
+    };
+    let (flags, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of_val(&attributes));
+    // SAFETY: the path is NUL-terminated, and the kernel reads `size` bytes of the attributes.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            tree.as_raw_fd(),
+            c"".as_ptr(),
+            flags,
+            &raw const attributes,
+            size,
+        )
+    };
+    match result {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

@@ -1,0 +1,151 @@
+use std::path::Path;
+
+use afield_fuzz::Random;
+
+use crate::catalog::{Catalog, Definition};
+use crate::edits::check_path;
+use crate::libraries::Library;
+use crate::linker_cache::{self, LinkerCache};
+use crate::{Grant, cdi};
+
+/// A GPU with an alias, and another that is divided into two partitions.
+const SPEC: &str = "
+cdiVersion: 0.5.0
+kind: nvidia.com/gpu
+containerEdits:
+  env: [A=b]
+  hooks: [{path: /bin/hook, args: [hook, create-symlinks, '--link=a::/lib/b']}]
+devices:
+- {name: all, containerEdits: {deviceNodes: [path: /dev/nvidia0, path: /dev/nvidia1]}}
+- {name: 0, containerEdits: {deviceNodes: [path: /dev/nvidia0, path: /dev/nvidiactl]}}
+- {name: GPU-a, containerEdits: {deviceNodes: [path: /dev/nvidia0]}}
+- {name: '1:0', containerEdits: {deviceNodes: [path: /dev/nvidia1, path: /dev/nvidia-caps/a]}}
+- {name: '1:1', containerEdits: {deviceNodes: [path: /dev/nvidia1, path: /dev/nvidia-caps/b]}}
+";
+
+fn parse(text: &str) -> Result<Vec<Definition>, String> {
+    cdi::parse(Path::new("a.yaml"), text, &mut Vec::new())
+}
+
+#[test]
+fn aliases_share_a_grant_and_count_as_one_gpu() {
+    let catalog = Catalog::new(parse(SPEC).unwrap(), Vec::new());
+    for (pattern, granted) in [
+        ("none", [false; 5]),
+        ("gpus", [true; 5]),
+        ("/dev/nvidia0", [false, false, true, false, false]),
+        ("nvidia.com/gpu=0", [false, true, true, false, false]),
+        ("nvidia.com/gpu=1:*", [false, false, false, true, true]),
+    ] {
+        let mut grant = Grant::default();
+        grant.add(pattern).unwrap();
+        let devices = catalog.inventory(&grant, "").devices;
+        assert!(
+            devices.iter().map(|device| device.is_granted).eq(granted),
+            "{pattern}"
+        );
+        assert!(
+            devices
+                .iter()
+                .map(|device| device.gpu.is_some())
+                .eq([false, true, false, true, true])
+        );
+    }
+}
+
+#[test]
+fn json_and_yaml_are_equivalent() {
+    let text = r#"{"cdiVersion": "1.0.0", "kind": "a.org/b", "devices": [{"name": "c", "containerEdits":
+        {"env": null, "deviceNodes": [{"path": "/dev/c"}], "hooks": [{"path": "/bin/other"}]}}]}"#;
+    let mut warnings = Vec::new();
+    let json = cdi::parse(Path::new("a.json"), text, &mut warnings).unwrap();
+    assert_eq!(json[0].edits, parse(text).unwrap()[0].edits);
+    assert_eq!(json[0].units, ["/dev/c"]);
+    assert!(warnings[0].contains("`/bin/other` in a.json is skipped"));
+}
+
+#[test]
+fn errors_name_the_mistake() {
+    for (good, bad, message) in [
+        ("0.5.0", "2.0.0", "`cdiVersion`"),
+        ("nvidia.com/gpu", "gpu", "VENDOR/CLASS"),
+        ("A=b", "A", "NAME=VALUE"),
+        ("a::", "a:", "TARGET::LINK"),
+        ("/lib/b", "/lib/../b", "`/lib/../b`"),
+        ("/dev/nvidiactl", "ctl", "device `0`: `ctl`"),
+        ("env:", "environment:", "line 5"),
+        ("GPU-a", "GPU a", "`GPU a`"),
+    ] {
+        let error = parse(&SPEC.replace(good, bad)).unwrap_err();
+        assert!(error.contains(message), "{error}");
+    }
+}
+
+#[test]
+fn mutated_specs_yield_errors_or_valid_paths() {
+    afield_fuzz::run(&[SPEC.into()], |_, bytes| {
+        for device in parse(&String::from_utf8_lossy(bytes)).unwrap_or_default() {
+            assert!(
+                device
+                    .edits
+                    .device_files
+                    .iter()
+                    .all(|file| check_path(&file.target).is_ok())
+            );
+        }
+    });
+}
+
+fn cache_of(names: &[&str]) -> LinkerCache {
+    let mut cache = LinkerCache::default();
+    for name in names {
+        cache.insert(&Library {
+            name: (*name).to_owned(),
+            path: Path::new("/lib").join(name),
+        });
+    }
+    cache
+}
+
+#[test]
+fn libraries_are_ordered_as_by_ldconfig() {
+    let list = |file: &Path| {
+        let output = std::process::Command::new("/sbin/ldconfig")
+            .arg("-pC")
+            .arg(file)
+            .output()
+            .unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let lines = text.lines().filter(|line| line.contains("=>"));
+        let mut names: Vec<String> = lines
+            .filter_map(|line| line.split_whitespace().next())
+            .map(str::to_owned)
+            .collect();
+        names.dedup();
+        names
+    };
+    let (expected, mut random) = (list(Path::new(linker_cache::PATH)), Random::new(1));
+    let mut names: Vec<&str> = expected.iter().map(String::as_str).collect();
+    assert!(names.contains(&"libc.so.6"));
+    names.sort_by_cached_key(|_| random.number());
+    let file = std::env::temp_dir().join(format!("afield-linker-cache-{}", std::process::id()));
+    std::fs::write(&file, cache_of(&names).encode()).unwrap();
+    let found = list(&file);
+    std::fs::remove_file(file).unwrap();
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn mutated_caches_are_rejected_or_survive_a_round_trip() {
+    let good = cache_of(&["liba.so.10", "liba.so.9", "libb.so"]).encode();
+    let with_old_table = [&b"ld.so-1.7.0\0\0\0\0\0"[..], &good].concat();
+    assert_eq!(
+        LinkerCache::parse(&with_old_table).unwrap().paths_of("libb.so"),
+        [Path::new("/lib/libb.so")]
+    );
+    afield_fuzz::run(&[good, with_old_table], |_, bytes| {
+        if let Some(cache) = LinkerCache::parse(bytes) {
+            assert_eq!(LinkerCache::parse(&cache.encode()), Some(cache));
+        }
+    });
+}

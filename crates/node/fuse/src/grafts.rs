@@ -1,0 +1,368 @@
+//! Directory entries that the node adds to home's tree, or substitutes for home's, to provide devices and drivers.
+//!
+//! A *graft* is a mount point, a symbolic link or a read-only directory that exists only in the FUSE server. Requests
+//! that name one never reach home. Home's listing of the parent directory is edited on its way to the kernel.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use afield_abi::fuse::{
+    AccessRequest, Attributes, AttributesReply, DirectoryEntry, EntryReply, FileSystemReply, Opcode,
+    OpenReply, ReadRequest, Rename2Request, RenameRequest, ReplyHeader, RequestHeader, StatxReply,
+    entry_bytes,
+};
+use afield_link::invalidation::FOREVER_SECONDS;
+use serde::{Deserialize, Serialize};
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::{HIDDEN, lock};
+
+/// The inode ID of the first graft. The others follow consecutively.
+const FIRST_INODE: u64 = HIDDEN | 1 << 32;
+
+/// The upper half of the directory offsets of grafts. It is arbitrary, so that home's offsets are unlikely to have it.
+const OFFSET_TAG: u64 = 0x7ffe_a51d;
+
+/// An entry that the node adds to a directory of the sandbox.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Graft {
+    /// The inode ID of the directory. It must be held open, or home may give it another ID.
+    pub parent: u64,
+    pub name: Vec<u8>,
+    /// The entry's absolute path.
+    pub path: PathBuf,
+    pub kind: GraftKind,
+}
+
+/// The type of an entry that the node adds to the sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GraftKind {
+    /// An empty directory, or a mount point for a file with this type (`S_IFMT`).
+    Placeholder(u32),
+    /// A symbolic link with this target.
+    Link(Vec<u8>),
+    /// Hides home's entry of the same name.
+    Absent,
+}
+
+/// The entries that the node has added to a sandbox.
+#[derive(Debug, Default)]
+pub struct Grafts {
+    /// False in a sandbox without devices, whose requests then need no lock.
+    is_active: AtomicBool,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// Each graft, and whether home's listing of the directory has an entry with its name.
+    grafts: Vec<(Graft, bool)>,
+    /// Indices into `grafts`, by directory and name.
+    names: HashMap<u64, BTreeMap<Vec<u8>, usize>>,
+    /// The requests whose replies need editing, by FUSE request ID.
+    pending: HashMap<u64, Pending>,
+    is_growing: bool,
+}
+
+#[derive(Debug)]
+enum Pending {
+    Lookup,
+    Listing(Listing),
+}
+
+/// The parameters of a `READDIR` or `READDIRPLUS` request.
+#[derive(Debug, Clone, Copy)]
+struct Listing {
+    directory: u64,
+    /// The size of the lookup reply that precedes each entry; zero for `READDIR`.
+    prefix_bytes: usize,
+    bytes_max: usize,
+}
+
+impl Listing {
+    /// Encodes one entry without attributes, so that the kernel looks it up.
+    fn encode(self, name: &[u8], (inode, file_type): (u64, u32), offset: u64) -> Vec<u8> {
+        let entry = DirectoryEntry {
+            inode,
+            offset,
+            name_length: name.len() as u32,
+            kind: file_type >> 12,
+        };
+        let mut record = vec![0; self.prefix_bytes];
+        record.extend_from_slice(entry.as_bytes());
+        record.extend_from_slice(name);
+        record.resize(entry_bytes(record.len(), 0), 0);
+        record
+    }
+}
+
+/// Returns whether an inode ID belongs to an entry that the node has added.
+pub fn is_graft(inode: u64) -> bool {
+    inode >> 32 == FIRST_INODE >> 32
+}
+
+impl Grafts {
+    /// Keeps the kernel from caching names that may still be replaced, until [`finish`](Self::finish) is called.
+    pub fn begin(&self) {
+        lock(&self.table).is_growing = true;
+        self.is_active.store(true, Ordering::SeqCst);
+    }
+
+    pub fn add(&self, graft: Graft) {
+        let Table { grafts, names, .. } = &mut *lock(&self.table);
+        names
+            .entry(graft.parent)
+            .or_default()
+            .insert(graft.name.clone(), grafts.len());
+        grafts.push((graft, false));
+    }
+
+    /// Declares that all grafts have been added.
+    pub fn finish(&self) {
+        lock(&self.table).is_growing = false;
+    }
+
+    /// Returns whether the sandbox has any grafts.
+    pub fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether an absolute path is a graft or lies below one. Of symbolic links, only those from the root
+    /// directory into `/usr` are considered.
+    pub fn covers(&self, path: &Path) -> bool {
+        self.is_active() && {
+            let merged = Path::new("/usr").join(path.strip_prefix("/").unwrap_or(path));
+            let table = lock(&self.table);
+            table
+                .grafts
+                .iter()
+                .any(|(graft, _)| path.starts_with(&graft.path) || merged.starts_with(&graft.path))
+        }
+    }
+
+    /// Returns the body of the reply, or the errno, if a FUSE request concerns a graft.
+    pub fn answer(
+        &self,
+        opcode: Opcode,
+        header: &RequestHeader,
+        body: &[u8],
+    ) -> Option<Result<Vec<u8>, i32>> {
+        if !self.is_active() || matches!(opcode, Opcode::Forget | Opcode::BatchForget) {
+            return None;
+        }
+        let (mut table, inode) = (lock(&self.table), header.node);
+        let name = |skipped: usize, index: usize| body.get(skipped..)?.split(|byte| *byte == 0).nth(index);
+        let other_inode = || u64::read_from_prefix(body).ok().map(|(inode, _)| inode);
+        let is_change = match opcode {
+            Opcode::Lookup => {
+                match table.find(inode, name(0, 0)?) {
+                    Some(index) => return Some(table.look_up(index)),
+                    None if is_graft(inode) => return Some(Err(libc::ENOENT)),
+                    None if table.is_growing => _ = table.pending.insert(header.unique, Pending::Lookup),
+                    None => {}
+                }
+                false
+            }
+            Opcode::ReadDirectory | Opcode::ReadDirectoryPlus
+                if is_graft(inode) || table.names.contains_key(&inode) =>
+            {
+                let (read, _) = ReadRequest::read_from_prefix(body).ok()?;
+                let listing = Listing {
+                    directory: inode,
+                    prefix_bytes: if opcode == Opcode::ReadDirectory {
+                        0
+                    } else {
+                        size_of::<EntryReply>()
+                    },
+                    bytes_max: read.size as usize,
+                };
+                if is_graft(inode) || read.offset >> 32 == OFFSET_TAG {
+                    return Some(Ok(table.list(listing, read.offset as u32 as usize)));
+                }
+                table.pending.insert(header.unique, Pending::Listing(listing));
+                false
+            }
+            _ if is_graft(inode) => return Some(table.serve(opcode, inode as u32 as usize, body)),
+            Opcode::Unlink | Opcode::RemoveDirectory => table.find(inode, name(0, 0)?).is_some(),
+            Opcode::Link => is_graft(other_inode()?),
+            Opcode::Rename | Opcode::Rename2 => {
+                let skipped = match opcode {
+                    Opcode::Rename => size_of::<RenameRequest>(),
+                    _ => size_of::<Rename2Request>(),
+                };
+                is_graft(other_inode()?)
+                    || table.find(inode, name(skipped, 0)?).is_some()
+                    || table.find(other_inode()?, name(skipped, 1)?).is_some()
+            }
+            _ => false,
+        };
+        is_change.then_some(Err(libc::EROFS))
+    }
+
+    /// Returns the FUSE reply to give the kernel instead of `reply`, if grafts affect it.
+    pub fn edit(&self, reply: &[u8]) -> Option<Vec<u8>> {
+        if !self.is_active() {
+            return None;
+        }
+        let (mut header, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        let mut table = lock(&self.table);
+        let body = match table
+            .pending
+            .remove(&header.unique)
+            .filter(|_| header.error == 0)?
+        {
+            Pending::Lookup => {
+                let mut entry = EntryReply::read_from_bytes(body).ok()?;
+                if entry.attributes.mode & libc::S_IFMT != libc::S_IFDIR {
+                    (entry.entry_valid, entry.entry_valid_nanoseconds) = (0, 0);
+                }
+                entry.as_bytes().to_vec()
+            }
+            Pending::Listing(listing) => match table.substitute(listing, body)? {
+                // The other grafts follow home's last entry.
+                entries if entries.is_empty() => table.list(listing, 0),
+                entries => entries,
+            },
+        };
+        header.length = (size_of::<ReplyHeader>() + body.len()) as u32;
+        Some([header.as_bytes(), &body].concat())
+    }
+}
+
+impl Table {
+    fn find(&self, directory: u64, name: &[u8]) -> Option<usize> {
+        self.names.get(&directory)?.get(name).copied()
+    }
+
+    /// Returns the inode number and file type with which a graft is listed.
+    fn listed(&self, index: usize) -> Option<(u64, u32)> {
+        let file_type = match self.grafts.get(index)?.0.kind {
+            GraftKind::Placeholder(file_type) => file_type,
+            GraftKind::Link(_) => libc::S_IFLNK,
+            GraftKind::Absent => return None,
+        };
+        Some((FIRST_INODE + index as u64, file_type))
+    }
+
+    fn target(&self, index: usize) -> &[u8] {
+        match self.grafts.get(index).map(|(graft, _)| &graft.kind) {
+            Some(GraftKind::Link(target)) => target,
+            _ => &[],
+        }
+    }
+
+    fn attributes(&self, index: usize) -> Result<Attributes, i32> {
+        let (inode, file_type) = self.listed(index).ok_or(libc::ENOENT)?;
+        Ok(Attributes {
+            inode,
+            mode: match file_type {
+                libc::S_IFDIR => file_type | 0o755,
+                libc::S_IFLNK => file_type | 0o777,
+                _ => libc::S_IFREG,
+            },
+            size: self.target(index).len() as u64,
+            links: 1,
+            block_size: 4096,
+            ..Attributes::default()
+        })
+    }
+
+    fn look_up(&self, index: usize) -> Result<Vec<u8>, i32> {
+        let attributes = self.attributes(index)?;
+        let entry = EntryReply {
+            node: attributes.inode,
+            entry_valid: FOREVER_SECONDS,
+            attributes_valid: FOREVER_SECONDS,
+            attributes,
+            ..EntryReply::default()
+        };
+        Ok(entry.as_bytes().to_vec())
+    }
+
+    /// Serves a request on a graft's own inode.
+    fn serve(&self, opcode: Opcode, index: usize, body: &[u8]) -> Result<Vec<u8>, i32> {
+        let attributes = self.attributes(index)?;
+        let writes = || {
+            AccessRequest::read_from_prefix(body)
+                .is_ok_and(|(access, _)| access.mask & libc::W_OK as u32 != 0)
+        };
+        Ok(match opcode {
+            Opcode::GetAttributes => {
+                let reply = AttributesReply {
+                    valid: FOREVER_SECONDS,
+                    attributes,
+                    ..AttributesReply::default()
+                };
+                reply.as_bytes().to_vec()
+            }
+            Opcode::Statx => {
+                let mut reply = StatxReply::default();
+                let statx = &mut reply.statx;
+                (statx.mask, statx.block_size) = (libc::STATX_BASIC_STATS, attributes.block_size);
+                (statx.inode, statx.size) = (attributes.inode, attributes.size);
+                (statx.mode, statx.links) = (attributes.mode as u16, attributes.links);
+                reply.as_bytes().to_vec()
+            }
+            Opcode::ReadLink => self.target(index).to_vec(),
+            Opcode::OpenDirectory => OpenReply::default().as_bytes().to_vec(),
+            Opcode::FileSystem => {
+                let reply = FileSystemReply {
+                    block_size: attributes.block_size,
+                    name_length: 255,
+                    ..FileSystemReply::default()
+                };
+                reply.as_bytes().to_vec()
+            }
+            Opcode::Access if !writes() => Vec::new(),
+            Opcode::ReleaseDirectory | Opcode::SyncDirectory => Vec::new(),
+            Opcode::GetExtended | Opcode::ListExtended => return Err(libc::EOPNOTSUPP),
+            Opcode::Ioctl => return Err(libc::ENOTTY),
+            _ => return Err(libc::EROFS),
+        })
+    }
+
+    /// Encodes those entries of a directory that home does not list, from position `start` on.
+    fn list(&self, listing: Listing, start: usize) -> Vec<u8> {
+        let own = is_graft(listing.directory).then_some((listing.directory, libc::S_IFDIR));
+        let dots = [(&b"."[..], own), (&b".."[..], own)];
+        let grafts = self.names.get(&listing.directory).into_iter().flatten();
+        let grafts =
+            grafts.map(|(name, &index)| (&name[..], self.listed(index).filter(|_| !self.grafts[index].1)));
+        let mut entries = Vec::new();
+        for (position, (name, file)) in (1u64..).zip(dots.into_iter().chain(grafts)).skip(start) {
+            let Some(file) = file else { continue };
+            let record = listing.encode(name, file, OFFSET_TAG << 32 | position);
+            if entries.len() + record.len() > listing.bytes_max {
+                break;
+            }
+            entries.extend(record);
+        }
+        entries
+    }
+
+    /// Replaces the entries in a part of home's listing that have the names of grafts. The kernel would otherwise
+    /// cache home's inodes under these names, and detach the mounts on them.
+    fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
+        let mut entries = Vec::new();
+        while !rest.is_empty() {
+            let (entry, tail) = DirectoryEntry::read_from_prefix(rest.get(listing.prefix_bytes..)?).ok()?;
+            let name = tail.get(..entry.name_length as usize)?;
+            let (record, next) = rest.split_at_checked(entry_bytes(rest.len() - tail.len(), name.len()))?;
+            match self.find(listing.directory, name) {
+                Some(index) => {
+                    self.grafts[index].1 = true;
+                    entries.extend(
+                        self.listed(index)
+                            .into_iter()
+                            .flat_map(|file| listing.encode(name, file, entry.offset)),
+                    );
+                }
+                None => entries.extend_from_slice(record),
+            }
+            rest = next;
+        }
+        Some(entries)
+    }
+}
