@@ -133,6 +133,10 @@ impl Agent {
                 );
                 Ok(())
             }
+            Request::Supersede { pid: program } => {
+                self.supersede(pid, program);
+                Ok(())
+            }
             Request::Ps => {
                 let mut processes: Vec<_> = self
                     .sessions()

@@ -173,7 +173,7 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
 }
 
 /// Ends a job's guests on all nodes, because the job starts again as a whole.
-fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
+pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     lost.journal
         .record(Kind::Link, job.pid, format!("starts again: {why}"));
     let agent = lost.agent.get().and_then(Weak::upgrade);

@@ -130,6 +130,12 @@ pub enum Request {
     Journal,
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
+    /// Ends a program of the sender's spread job as if its node were lost, provided that all of its effects can be
+    /// undone. There is no answer.
+    Supersede {
+        /// The program whose second copy has finished first.
+        pid: u32,
+    },
 }
 
 /// Maximum number of sessions, and thus sandboxes, per node.
@@ -223,7 +229,7 @@ pub enum ToSupervisor {
         state: Result<Capacity, String>,
     },
     /// The CPU time used so far by each process that the supervisor dispatched to a node.
-    CpuTimes(Vec<(u32, Duration)>),
+    CpuTimes(Vec<RemoteProgress>),
     /// The final resource usage of a dispatched program that is about to exit on its node.
     Used(RemoteUsage),
     /// The dispatched process with this pid has migrated back home and continues there.
@@ -277,6 +283,25 @@ pub struct RemoteUsage {
     pub home_bytes: u64,
     /// Whether any descendant of the program called `execve`.
     pub executes: bool,
+    /// Number of the program's descendants that have exited.
+    pub descendants: u32,
+    /// CPU time of the descendants that were waited for.
+    pub descendants_cpu: Duration,
+    /// Peak resident set size of the largest descendant.
+    pub descendants_memory_bytes: u64,
+    /// Whether all effects of the program and its descendants could have been undone.
+    pub can_rerun: bool,
+}
+
+/// The CPU time that a program of a spread job has used on its node so far.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RemoteProgress {
+    /// The program's pid.
+    pub pid: u32,
+    /// The CPU time of the program's own process.
+    pub cpu: Duration,
+    /// The CPU time including descendants, if a second copy could still replace the program.
+    pub repeatable_cpu: Option<Duration>,
 }
 
 /// A message from the agent to a deputy. The frame's `id` is zero unless stated otherwise.

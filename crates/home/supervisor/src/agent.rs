@@ -54,7 +54,8 @@ impl Connection {
         Self::ask(spread, &request)
     }
 
-    fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
+    /// Connects to the agent and sends `request`.
+    pub fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
         let starts = !spread.agent_arguments.is_empty();
         let (socket, _) = start::connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
             .map_err(|error| error.to_string())?;

@@ -88,7 +88,7 @@ impl Supervisor {
         self.balance.next = now + PERIOD;
         self.placing.sample_home_load(|| self.running.computing_here());
         let Some((ticket, node)) = self.placing.relocate() else {
-            return;
+            return self.start_second_copy();
         };
         let Some(process) = self.running.process_of(ticket) else {
             return self.placing.relocated(None);
@@ -211,6 +211,7 @@ impl Supervisor {
         } = order;
         self.placing.relocated(outcome.as_ref().map(|moved| moved.pause));
         if outcome.is_some() {
+            self.discard_copy(process);
             if node.is_some() {
                 self.review_home_start(process, Duration::MAX);
             }

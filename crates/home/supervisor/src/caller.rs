@@ -10,6 +10,7 @@ use std::time::Duration;
 use afield_abi::native_flags;
 use afield_sched::Program;
 
+use crate::commands;
 use crate::sys::{self, Notification};
 
 /// Maximum number of `execve` arguments to read. If `-march=native` comes after them, the node detects it
@@ -34,7 +35,11 @@ const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
 /// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity, the file's
 /// metadata and the start of the command line.
-pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata, String)> {
+/// `with_files` decides whether the files that the arguments name are looked up too.
+pub fn program(
+    call: &Notification,
+    with_files: impl FnOnce(&Program) -> bool,
+) -> Option<(Vec<u8>, Program, Metadata, String)> {
     let (directory, path, arguments) = match i64::from(call.call) {
         libc::SYS_execve => (libc::AT_FDCWD, call.arguments[0], call.arguments[1]),
         _ => (call.arguments[0] as i32, call.arguments[1], call.arguments[2]),
@@ -57,6 +62,12 @@ pub fn program(call: &Notification) -> Option<(Vec<u8>, Program, Metadata, Strin
         .map_while(|address| read_string(call.thread, address))
         .collect();
     let mut program = Program::new(&path, &arguments);
+    program.is_compiler = commands::is_compilation(&at, &arguments);
+    if with_files(&program)
+        && let Ok(directory) = fs::read_link(format!("/proc/{}/cwd", call.thread))
+    {
+        program.files = commands::named_files(&directory, &arguments);
+    }
     if has_native_flag(call.thread, &arguments.join(&0)) {
         program.require_home_cpu();
     }
@@ -202,7 +213,7 @@ pub fn parent(process: u32) -> Option<u32> {
 
 /// Returns a process's parent pid and resource usage. Also works for zombies.
 pub fn state(process: u32) -> Option<(u32, Usage)> {
-    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).ok()?;
+    let stat = afield_home_sys::proc::read(&format!("{process}/stat")).ok()?;
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split_ascii_whitespace();
     let is_ready = fields.next() == Some("R");
     // Continue from field 4 of proc(5).

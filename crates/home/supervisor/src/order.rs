@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use afield_deputy::rerun::Policy;
 use afield_deputy::run::{self, Job, Stopped};
@@ -13,7 +13,8 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use serde::{Deserialize, Serialize};
 
-use crate::sys;
+use crate::second_copy::{self, CopyOrder};
+use crate::{Spread, sys};
 
 /// The subcommand with which afield is executed in place of another program, to start it on a node. It is
 /// followed by the encoded `Dispatch`, the program's path, and its arguments including `argv[0]`.
@@ -37,9 +38,25 @@ pub struct Dispatch {
     /// A token to pass as the fourth argument of `execve` if the program cannot start on its node. It tells
     /// the supervisor that the program is being executed at home instead.
     pub fallback_token: u64,
+    /// Set if the program is the second copy of a slow one.
+    pub(crate) copy: Option<CopyOrder>,
 }
 
 impl Dispatch {
+    /// Creates the instructions with which the calling supervisor sends programs to a node.
+    pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
+        Self {
+            place: place.clone(),
+            place_name: name.clone(),
+            verbose: spread.verbose,
+            retries: spread.retries,
+            runtime: spread.runtime.path().as_os_str().as_bytes().to_vec(),
+            supervisor: std::process::id(),
+            fallback_token,
+            copy: None,
+        }
+    }
+
     /// Encodes the parameters for starting the program on its node as one hexadecimal command-line argument.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_hex(&wire::encode(self)?))
@@ -99,6 +116,9 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         // An agent started here would inherit the supervisor's filter, as would all its jobs.
         agent_arguments: None,
     };
+    if let Some(copy) = order.copy {
+        return second_copy::run(job, copy);
+    }
     let stopped = run::attempt(&job);
     let text = |word: OsString| CString::new(word.into_vec()).unwrap_or_default();
     let arguments: Vec<CString> = job.command.iter().cloned().map(text).collect();
@@ -130,6 +150,7 @@ mod tests {
             retries: 2,
             runtime: b"/run/\xff".to_vec(),
             fallback_token: 0x0123_4567_89ab_cdef,
+            copy: None,
         };
         let text = order.encode().unwrap();
         let again = Dispatch::decode(text.as_bytes()).unwrap();

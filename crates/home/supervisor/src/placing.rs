@@ -2,19 +2,25 @@
 //! resource usage (profiles) for later jobs.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
 use afield_link::machine::Cpus;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
-use afield_sched::{Load, NodeId, Pins, PlacementReason, Planner, Profiles, Program, RunUsage, Site, Ticket};
+use afield_sched::{
+    FileHolders, Load, NodeId, Pins, PlacementReason, Planner, Profiles, Program, RunUsage, SecondCopy, Site,
+    Ticket,
+};
 
 use crate::report::Reason;
 
 /// Expected run time below which a program that stays at home is reported as too short for a node.
 const SHORT: Duration = Duration::from_millis(50);
+
+/// Name of the file, next to the profiles, that stores which nodes cache which files.
+const HOLDERS_FILE: &str = "inputs";
 
 /// The round-trip time to a node that program placement assumes until one is measured.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
@@ -64,13 +70,18 @@ impl Placer {
             ..load(cpus.whole(), Duration::ZERO)
         };
         let mut planner = Planner::new(home, profiles, pins, std::process::id().into());
-        let nodes = names
+        let nodes: Vec<Node> = names
             .map(|name| Node {
                 id: planner.node(name),
                 load: None,
                 retry_at: None,
             })
             .collect();
+        if nodes.len() > 1
+            && let Ok(stored) = std::fs::read(file.with_file_name(HOLDERS_FILE))
+        {
+            planner.holders = FileHolders::decode(&stored).unwrap_or_default();
+        }
         Self {
             planner,
             began: Instant::now(),
@@ -108,12 +119,12 @@ impl Placer {
 
     /// Chooses a machine for a program. Returns the program's id in the planner, the node's index (`None`
     /// for home) and the reason.
-    pub fn place(&mut self, program: Program) -> (Ticket, Option<usize>, Reason) {
-        let placement = self.planner.place(program, self.began.elapsed());
-        let node = match placement.site {
-            Site::Home => None,
-            Site::Node(id) => self.nodes.iter().position(|node| node.id == id),
+    pub fn place(&mut self, program: Program, parent: Option<Ticket>) -> (Ticket, Option<usize>, Reason) {
+        let placement = match parent {
+            Some(parent) => self.planner.place_child(program, parent, self.began.elapsed()),
+            None => self.planner.place(program, self.began.elapsed()),
         };
+        let node = placement.site.node_index();
         let reason = match placement.why {
             PlacementReason::Pinned if node.is_some() => Reason::PinnedNode,
             PlacementReason::Pinned => Reason::PinnedHome,
@@ -129,6 +140,22 @@ impl Placer {
             PlacementReason::Soonest { home, node } => Reason::Estimated { home, node },
         };
         (placement.ticket, node, reason)
+    }
+
+    /// Returns whether the location of a program's inputs can affect its placement.
+    pub fn considers_files(&self, program: &Program) -> bool {
+        let is_long = || self.planner.profiles().estimate(program).cpu >= SHORT;
+        self.nodes.len() > 1 && (program.is_compiler || is_long())
+    }
+
+    /// Records the CPU time of a program on a node with its descendants, or `None` if it must not run twice.
+    pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
+        self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
+    }
+
+    /// Proposes a second copy of a slow program, on a machine for which `is_usable` holds.
+    pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool) -> Option<SecondCopy> {
+        self.planner.second_copy(is_usable, self.began.elapsed())
     }
 
     /// Assigns a program that cannot run at home to a node, even a busy one. Returns the node's index.
@@ -226,11 +253,7 @@ impl Placer {
     /// Returns the program to migrate, if any, and the target node's index (`None` for home).
     pub fn relocate(&mut self) -> Option<(Ticket, Option<usize>)> {
         let relocation = self.planner.relocate(self.began.elapsed())?;
-        let node = match relocation.to {
-            Site::Home => None,
-            Site::Node(id) => Some(id.index()),
-        };
-        Some((relocation.ticket, node))
+        Some((relocation.ticket, relocation.to.node_index()))
     }
 
     /// Tells the planner how much time a migration cost, or `None` if it failed.
@@ -267,6 +290,13 @@ impl Placer {
                 if used.executes {
                     self.planner.executes(ticket);
                 }
+                let descendants = RunUsage {
+                    cpu: used.descendants_cpu,
+                    memory: used.descendants_memory_bytes,
+                    home: None,
+                };
+                self.planner
+                    .record_descendants(ticket, used.descendants, &descendants, used.can_rerun);
                 let run = RunUsage {
                     cpu: used.cpu,
                     memory: used.memory_bytes,
@@ -290,14 +320,25 @@ impl Placer {
         if let Some(folder) = self.file.parent() {
             std::fs::create_dir_all(folder)?;
         }
-        let beside = self.file.with_extension(std::process::id().to_string());
-        std::fs::write(&beside, profiles.encode())?;
-        std::fs::rename(&beside, &self.file)
+        if self.nodes.len() > 1 {
+            replace(
+                &self.file.with_file_name(HOLDERS_FILE),
+                &self.planner.holders.encode(),
+            )?;
+        }
+        replace(&self.file, &profiles.encode())
     }
 }
 
+/// Atomically replaces the contents of `file`.
+fn replace(file: &Path, contents: &[u8]) -> io::Result<()> {
+    let beside = file.with_extension(std::process::id().to_string());
+    std::fs::write(&beside, contents)?;
+    std::fs::rename(&beside, file)
+}
+
 /// Reads the programs' resource profiles from `file`. Returns `None` if it is missing or invalid.
-pub fn read(file: &std::path::Path) -> Option<Profiles> {
+pub fn read(file: &Path) -> Option<Profiles> {
     Profiles::decode(&std::fs::read(file).ok()?).ok()
 }
 

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use afield_sched::Ticket;
 use rustix::event::{Timespec, epoll};
 
-use crate::caller::Usage;
+use crate::caller::{self, Usage};
+use crate::second_copy::Invocation;
 
 /// Maximum number of tracked programs. Further programs run at home and are not profiled.
 const PROGRAMS_MAX: usize = 16 << 10;
@@ -25,6 +26,9 @@ const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of exit events collected at once.
 const EXIT_BATCH: usize = 64;
+
+/// Number of ancestors searched for the program that has started a process, which may have used subshells.
+const ANCESTORS_MAX: usize = 4;
 
 /// A running program that the supervisor tracks.
 #[derive(Debug)]
@@ -39,6 +43,8 @@ pub struct Running {
     pub used: Usage,
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
+    /// How to start a second copy, if the program is a compiler on a node and has not had one.
+    pub invocation: Option<Invocation>,
     started: Instant,
     next_sample: Instant,
     /// A pidfd that reports the process's exit.
@@ -95,6 +101,7 @@ impl Programs {
             before,
             used: Usage::default(),
             is_sampled: false,
+            invocation: None,
             started,
             next_sample: next_poll,
             pidfd: end,
@@ -106,6 +113,18 @@ impl Programs {
     /// Returns the program that `process` is running.
     pub fn get(&self, process: u32) -> Option<&Running> {
         self.running.get(&process)
+    }
+
+    /// Returns the planner's id of the program that has started `process`.
+    pub fn ancestor_of(&self, process: u32) -> Option<Ticket> {
+        let mut ancestor = process;
+        for _ in 0..ANCESTORS_MAX {
+            ancestor = caller::parent(ancestor)?;
+            if let Some(running) = self.get(ancestor) {
+                return Some(running.ticket);
+            }
+        }
+        None
     }
 
     /// Returns a mutable reference to the program that `process` is running.

@@ -2,9 +2,10 @@
 //!
 //! The deputy asks its supervisor with an `execve` that is bound to fail. That works while there is no agent,
 //! and presents the program to the planner like a new one. The supervisor writes the chosen node's
-//! [`Dispatch`] into the caller's memory.
+//! [`Dispatch`] into the caller's memory, or the path of the result of a [second copy](crate::second_copy).
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
+use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use afield_deputy::rerun;
@@ -44,7 +45,12 @@ pub(crate) fn run_again(
         let mut answer = vec![0; ANSWER_BYTES];
         let why = CString::new(why).unwrap_or_default();
         sys::ask_supervisor(program, arguments, token ^ question as u64, &why, &mut answer);
-        let order = Dispatch::decode(CStr::from_bytes_until_nul(&answer).ok()?.to_bytes())?;
+        let answer = CStr::from_bytes_until_nul(&answer).ok()?.to_bytes();
+        if answer.starts_with(b"/") {
+            // If the result cannot be applied, the program runs again at home and meets the error itself.
+            let _ = crate::second_copy::adopt(OsStr::from_bytes(answer).as_ref());
+        }
+        let order = Dispatch::decode(answer)?;
         Some((order.place, order.place_name))
     };
     let mut failure = why.clone();

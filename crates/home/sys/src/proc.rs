@@ -54,8 +54,12 @@ pub fn read(entry: &str) -> io::Result<String> {
 
 /// Reads `/proc/{entry}` as bytes.
 pub fn bytes(entry: &str) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    io::Read::read_to_end(&mut open(entry, OFlags::RDONLY)?, &mut bytes)?;
+    // These files report a size of 0. `take` avoids asking for it, and the capacity a series of tiny reads.
+    let mut bytes = Vec::with_capacity(2048);
+    io::Read::read_to_end(
+        &mut io::Read::take(open(entry, OFlags::RDONLY)?, u64::MAX),
+        &mut bytes,
+    )?;
     Ok(bytes)
 }
 

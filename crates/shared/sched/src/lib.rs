@@ -16,6 +16,7 @@
 
 mod homeward;
 mod load;
+mod locality;
 pub mod memory;
 mod planner;
 mod precopy;
@@ -28,10 +29,11 @@ mod starts;
 
 pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
 pub use load::Load;
-pub use planner::{NodeId, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket};
+pub use locality::{FileHolders, FileUse};
+pub use planner::{NodeId, Pins, Placement, PlacementReason, Planner, Relocation, SecondCopy, Site, Ticket};
 pub use precopy::PrecopyRounds;
 pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};
-pub use program::{CpuMatch, Program};
+pub use program::{CpuMatch, Program, is_compiler_name};
 pub use queues::{QueueKind, RunQueues};
 pub use random::Random;
 pub use sampling::Sampler;

@@ -6,6 +6,9 @@
 //! for a node is the CPU time at that machine's speed plus overhead: startup, round trips to home, and
 //! transfer time. A node is eligible while it has a free CPU and enough memory. Home is always eligible.
 //!
+//! Once home is full too, a node takes a few more compilers than it has CPUs, so that it has work while others
+//! wait for home. Among similar nodes, the one that caches a program's inputs is chosen.
+//!
 //! Both estimates are refined from observed runs, and home is preferred when they are close.
 
 use std::collections::HashMap;
@@ -13,11 +16,14 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::profiles::{Estimate, Profiles, RunUsage};
-use crate::{CpuMatch, Load, Program, Random};
+use crate::{CpuMatch, FileHolders, Load, Program, Random, locality};
 
 mod moves;
+mod stragglers;
+mod trees;
 
 pub use moves::Relocation;
+pub use stragglers::SecondCopy;
 
 /// A node's id, assigned by [`Planner::node`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -37,6 +43,16 @@ pub enum Site {
     Home,
     /// The program runs as a guest on this node.
     Node(NodeId),
+}
+
+impl Site {
+    /// Returns the node's index, or `None` for home.
+    pub fn node_index(self) -> Option<usize> {
+        match self {
+            Self::Home => None,
+            Self::Node(node) => Some(node.index()),
+        }
+    }
 }
 
 /// Identifies a program from the planner's choice of its machine until it ends.
@@ -140,12 +156,24 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
+/// Minimum number of additional compilers per CPU that a full node takes while home is full too. Compilers that
+/// wait longer for home raise it up to 1.
+const OVERCOMMIT_MIN: f64 = 0.25;
+
+/// Fraction of a program's compute time by which a node that caches all of its inputs is favoured, besides the
+/// transfer time. It outweighs small differences in load.
+const LOCALITY_BONUS: f64 = 0.1;
+
 /// Maximum number of tracked programs. Further programs are placed but not tracked.
 const TICKETS_MAX: usize = 1 << 16;
 
 /// The planner's state for one machine.
 #[derive(Debug, Clone, Default)]
 struct Machine {
+    /// The hash of the node's name in [`FileHolders`].
+    name_hash: u64,
+    /// The last time at which the machine was given more programs than it has CPUs.
+    overcommitted_at: Option<Duration>,
     cpu: CpuMatch,
     /// The latest load report and its arrival time.
     report: Option<(Load, Duration)>,
@@ -189,6 +217,11 @@ struct TrackedProgram {
     came_from: Option<Site>,
     /// The earliest time at which the program may migrate.
     cooldown_until: Duration,
+    family: trees::Family,
+    /// The resource usage of the descendants that ran with the program on its node.
+    remote_descendants: RunUsage,
+    /// If the program may get a second copy: its CPU time on the node with descendants, and its age at that time.
+    repeatable: Option<(Duration, Duration)>,
 }
 
 /// Decides whether each program runs at home or on a node, from the machines' load and the program's past
@@ -204,6 +237,9 @@ pub struct Planner {
     profiles: Profiles,
     random: Random,
     moves: moves::Moves,
+    drivers: trees::Drivers,
+    /// The nodes that cache the files which earlier programs have used.
+    pub holders: FileHolders,
     /// Factor by which a program's expected CPU time at home is inflated when choosing a machine. 1 unless
     /// the user prefers nodes.
     home_penalty: f64,
@@ -225,6 +261,8 @@ impl Planner {
             profiles,
             random: Random::new(seed),
             moves: moves::Moves::default(),
+            drivers: trees::Drivers::default(),
+            holders: FileHolders::default(),
             home_penalty: 1.0,
         }
     }
@@ -246,7 +284,10 @@ impl Planner {
             return node;
         }
         let node = NodeId(self.nodes.len() as u32);
-        self.nodes.push(Machine::default());
+        self.nodes.push(Machine {
+            name_hash: locality::hash(name.as_bytes()),
+            ..Machine::default()
+        });
         self.names.insert(name.to_owned(), node);
         node
     }
@@ -292,9 +333,12 @@ impl Planner {
     }
 
     /// Chooses a machine for a program that is about to be executed.
-    pub fn place(&mut self, program: Program, now: Duration) -> Placement {
+    pub fn place(&mut self, mut program: Program, now: Duration) -> Placement {
+        program.is_driver = self.is_driver(&program);
         let estimate = self.profiles.estimate(&program);
         let (site, why) = self.choose(&program, &estimate, now);
+        let node = site.node_index().map(|node| self.nodes[node].name_hash);
+        self.holders.record(&std::mem::take(&mut program.files), node);
         Placement {
             ticket: self.track(program, &estimate, site, now),
             site,
@@ -313,6 +357,7 @@ impl Planner {
         self.ticket_next += 1;
         if self.tickets.len() < TICKETS_MAX {
             let share = match site {
+                Site::Home if program.is_driver => 1000,
                 Site::Home if estimate.runs == 0 => UNKNOWN_SHARE,
                 Site::Home if estimate.cpu < LONG => 0,
                 _ => 1000,
@@ -321,6 +366,9 @@ impl Planner {
             machine.taken += share;
             machine.taken_max = machine.taken_max.max(machine.taken);
             machine.recent_memory += estimate.memory;
+            if machine.taken / 1000 > machine.cpus() {
+                machine.overcommitted_at = Some(now);
+            }
             let followed = TrackedProgram {
                 program,
                 site,
@@ -335,6 +383,9 @@ impl Planner {
                 carried: Duration::ZERO,
                 came_from: None,
                 cooldown_until: moves::first_cooldown_end(estimate.runs, now),
+                family: trees::Family::default(),
+                remote_descendants: RunUsage::default(),
+                repeatable: None,
             };
             self.tickets.insert(ticket, followed);
         }
@@ -420,14 +471,19 @@ impl Planner {
         let home_speed = self.home.speed();
         let machine = self.machine(followed.site);
         machine.release(followed.share, followed.memory);
-        let mut run = *run;
+        let mut run = match followed.program.is_driver {
+            true => run.with(&followed.remote_descendants),
+            false => *run,
+        };
         if followed.site == Site::Home {
             run.cpu += followed.carried;
         }
         if let (Site::Node(_), Some((load, _))) = (followed.site, machine.report) {
             let there = run.cpu.as_secs_f64();
             run.cpu = followed.carried + run.cpu.mul_f64((load.speed / home_speed).clamp(0.01, 100.0));
-            if let Some((waits, bytes)) = run.home.filter(|_| followed.moves == 0) {
+            // Time spent waiting for a CPU is no overhead of starting.
+            let had_own_cpu = machine.overcommitted_at < Some(followed.placed_at);
+            if let Some((waits, bytes)) = run.home.filter(|_| followed.moves == 0 && had_own_cpu) {
                 let whole = now.saturating_sub(followed.placed_at).as_secs_f64();
                 let start = whole
                     - there / load.cpu_fraction
@@ -438,7 +494,7 @@ impl Planner {
                 machine.start_seconds = Some(before + (start - before) * 0.2);
             }
         }
-        self.profiles.learn(&followed.program, &run);
+        self.learn_tree(followed, &run);
     }
 
     /// Stops tracking a program whose exit was not observed. Its load no longer counts against its machine,
@@ -447,6 +503,7 @@ impl Planner {
         if let Some(followed) = self.tickets.remove(&ticket.0) {
             self.machine(followed.site)
                 .release(followed.share, followed.memory);
+            self.leave_parent(&followed.family);
         }
     }
 
@@ -482,7 +539,7 @@ impl Planner {
             return (Site::Home, PlacementReason::Shares);
         }
         let is_sent = is_pinned(&self.pins.go);
-        if is_launcher(estimate.executes, estimate.cpu) && !is_sent {
+        if is_launcher(estimate.executes, estimate.cpu) && !is_sent && !program.is_driver {
             return (Site::Home, PlacementReason::Executes);
         }
         let home_speed = self.home.speed();
@@ -491,35 +548,50 @@ impl Planner {
         let home_memory = self.home.report.map_or(u64::MAX, |(load, _)| load.memory_free);
         // Sharing a CPU costs less than swapping.
         let must_leave = home_memory.saturating_sub(self.home.recent_memory) < estimate.memory;
-        let mut best: Option<(f64, u32)> = None;
+        let is_home_full = f64::from(self.home.cpus()) - f64::from(self.home.taken) / 1000.0 < FREE_CPU_MIN;
+        let may_overcommit = is_home_full && program.is_compiler && estimate.cpu >= LONG;
+        let (held_bytes, input_bytes) = (
+            self.holders.held_bytes(&program.files),
+            program.files.input_bytes(),
+        );
+        // The rank, expected seconds and index of the best node so far.
+        let mut best: Option<(f64, f64, u32)> = None;
         for (number, machine) in self.nodes.iter().enumerate() {
             let Some((load, _)) = &machine.report else {
                 continue;
             };
             let idle_cpus = machine.idle_cpus(now, usual);
             let memory = load.memory_free.saturating_sub(machine.recent_memory);
-            if load.closed
-                || machine.cpu < cpu
-                || idle_cpus < FREE_CPU_MIN && !must_leave
-                || memory < estimate.memory
-            {
+            if load.closed || machine.cpu < cpu || memory < estimate.memory {
                 continue;
             }
-            let start = machine.start_seconds.unwrap_or(START_COST.as_secs_f64());
-            let compute =
-                compute_seconds(estimate.cpu, home_speed, load) / idle_cpus.clamp(FREE_CPU_MIN, 1.0);
+            let overhead = machine.start_seconds.unwrap_or(START_COST.as_secs_f64())
+                + communication_seconds(estimate.waits, estimate.bytes, load);
+            let compute = compute_seconds(estimate.cpu, home_speed, load);
+            let seconds = if idle_cpus >= FREE_CPU_MIN || must_leave {
+                overhead + compute / idle_cpus.clamp(FREE_CPU_MIN, 1.0)
+            } else if may_overcommit
+                && let Some(slowdown) = machine.overcommitted_slowdown(idle_cpus, overhead / compute)
+            {
+                // The other programs compute while this one waits.
+                (overhead + compute).max(compute * slowdown)
+            } else {
+                continue;
+            };
             // Penalize busy machines, whose CPUs share caches and memory. Add jitter so that different homes
             // do not all choose the same node.
             let crowded = 0.05 * (1.0 - idle_cpus / f64::from(load.cpus.max(1)));
             let jitter = 0.01 * self.random.fraction();
-            let seconds = start
-                + communication_seconds(estimate.waits, estimate.bytes, load)
-                + compute * (1.0 + crowded + jitter);
-            if best.is_none_or(|(least, _)| seconds < least) {
-                best = Some((seconds, number as u32));
+            let seconds = seconds + compute * (crowded + jitter);
+            let held = held_bytes.get(&machine.name_hash).copied().unwrap_or(0.0);
+            let rank = seconds
+                - communication_seconds(0.0, held, load)
+                - compute * LOCALITY_BONUS * held / input_bytes.max(1.0);
+            if best.is_none_or(|(least, ..)| rank < least) {
+                best = Some((rank, seconds, number as u32));
             }
         }
-        let Some((node_seconds, node)) = best else {
+        let Some((_, node_seconds, node)) = best else {
             return (Site::Home, PlacementReason::NoCapacity);
         };
         let site = Site::Node(NodeId(node));
@@ -581,6 +653,15 @@ impl Machine {
         f64::from(load.cpus)
             - load.busy_after(now.saturating_sub(*at), usual)
             - f64::from(self.taken) / 1000.0
+    }
+
+    /// Returns the slowdown of an additional program on a node without a free CPU, or `None` if the node has enough
+    /// programs to cover their waiting. `waiting` is the ratio of the program's time waiting for home to its CPU time.
+    fn overcommitted_slowdown(&self, idle_cpus: f64, waiting: f64) -> Option<f64> {
+        let programs = f64::from(self.taken) / 1000.0;
+        let cpus = idle_cpus + programs;
+        let extra = (cpus * waiting.clamp(OVERCOMMIT_MIN, 1.0)).ceil();
+        (cpus >= FREE_CPU_MIN && idle_cpus + extra >= FREE_CPU_MIN).then(|| (programs + 1.0) / cpus)
     }
 
     fn is_closed(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Resource usage profiles learned from earlier runs of programs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,9 @@ const AVERAGE_WINDOW: u32 = 5;
 /// Assumed CPU time of an unknown program. Most programs are short.
 const UNKNOWN_CPU: Duration = Duration::from_millis(20);
 
+/// Assumed CPU time of a compiler without recorded runs, including its descendants.
+const UNKNOWN_COMPILER_CPU: Duration = Duration::from_millis(200);
+
 /// Assumed memory use of an unknown program.
 const UNKNOWN_MEMORY: u64 = 64 << 20;
 
@@ -50,6 +53,17 @@ pub struct RunUsage {
     pub memory: u64,
     /// For a run on a node: the number of round trips to home and the bytes exchanged.
     pub home: Option<(u64, u64)>,
+}
+
+impl RunUsage {
+    /// Adds the CPU time and memory of programs that ran one after another below this one.
+    pub(crate) fn with(&self, descendants: &Self) -> Self {
+        Self {
+            cpu: self.cpu.saturating_add(descendants.cpu),
+            memory: self.memory.max(descendants.memory),
+            home: self.home,
+        }
+    }
 }
 
 /// The expected resource usage of a program's next run.
@@ -93,7 +107,7 @@ pub struct ProgramSummary {
 impl ProgramSummary {
     /// Returns whether the program stays at home so that the programs it spawns can be distributed to nodes.
     pub fn is_launcher(&self) -> bool {
-        crate::planner::is_launcher(self.executes, self.cpu)
+        crate::planner::is_launcher(self.executes, self.cpu) && !crate::is_compiler_name(&self.name)
     }
 }
 
@@ -204,6 +218,9 @@ impl Profiles {
             })
             .collect();
         all.sort_by(|one, other| other.cpu.cmp(&one.cpu).then_with(|| one.name.cmp(&other.name)));
+        // A driver may have one profile with its descendants and one without.
+        let mut names = HashSet::new();
+        all.retain(|summary| names.insert(summary.name.clone()));
         all
     }
 
@@ -213,8 +230,13 @@ impl Profiles {
         let mut known = keys.iter().filter_map(|key| self.by_key.get(key));
         let at_home = known.clone().find(|profile| profile.runs > 0);
         let away = known.find(|profile| profile.remote_runs > 0);
+        let unknown_cpu = if program.is_driver {
+            UNKNOWN_COMPILER_CPU
+        } else {
+            UNKNOWN_CPU
+        };
         Estimate {
-            cpu: at_home.map_or(UNKNOWN_CPU, |profile| {
+            cpu: at_home.map_or(unknown_cpu, |profile| {
                 Duration::from_secs_f32(profile.cpu_seconds.min(1e9))
             }),
             memory: at_home
@@ -264,6 +286,11 @@ impl Profiles {
             let counter = self.by_key.entry(program.fact_key(HOME_RUNS)).or_default();
             (counter.runs, counter.used) = (counter.runs.saturating_add(1), self.changes + 1);
         }
+        self.learn_usage(program, run);
+    }
+
+    /// Updates a program's averages with a completed run, without counting it among the runs at home.
+    pub(crate) fn learn_usage(&mut self, program: &Program, run: &RunUsage) {
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);
             let weight = 1.0 / profile.runs.min(AVERAGE_WINDOW) as f32;

@@ -1,5 +1,7 @@
 //! Derives the keys that match a program invocation to comparable past runs.
 
+use crate::FileUse;
+
 /// Maximum number of command-line arguments considered when matching a program to its past runs.
 const ARGUMENTS_MAX: usize = 64;
 
@@ -29,6 +31,24 @@ pub struct Program {
     pattern: u64,
     /// How closely a node's CPU must match home's, judging by the program's arguments.
     pub(crate) cpu: CpuMatch,
+    /// Whether the program is a compiler that translates source files.
+    pub is_compiler: bool,
+    /// The files that the command line names.
+    pub files: FileUse,
+    /// Whether the program's profile includes the resource usage of its descendants.
+    pub(crate) is_driver: bool,
+}
+
+/// Returns whether `name` is that of a compiler driver, possibly with a target and a version, as in
+/// `x86_64-linux-gnu-gcc-12`.
+pub fn is_compiler_name(name: &str) -> bool {
+    let tool = name
+        .rsplit('-')
+        .find(|part| !part.starts_with(|letter: char| letter.is_ascii_digit()));
+    matches!(
+        tool,
+        Some("cc" | "c++" | "gcc" | "g++" | "gfortran" | "clang" | "clang++" | "rustc")
+    )
 }
 
 /// How a machine's CPU compares with home's, ordered from the worst match to the best. A program that
@@ -80,6 +100,9 @@ impl Program {
             keys: [subject.0, kind.0, by_name.0],
             pattern: by_name.number(options).word(&letters).0,
             cpu: CpuMatch::Other,
+            is_compiler: false,
+            files: FileUse::default(),
+            is_driver: false,
         }
     }
 
@@ -106,7 +129,15 @@ impl Program {
     }
 
     pub(crate) fn keys(&self) -> [u64; LEVELS] {
-        self.keys
+        match self.is_driver {
+            true => self.keys.map(|key| Key(key).word(b"driver").0),
+            false => self.keys,
+        }
+    }
+
+    /// Returns the key that invocations with the same name, option letters and operand suffixes share.
+    pub(crate) fn kind(&self) -> u64 {
+        self.keys[1]
     }
 }
 
@@ -128,14 +159,14 @@ fn bit(number: u64) -> u64 {
 
 /// An FNV-1a hash. Keys are stored on disk, so they must be stable across releases.
 #[derive(Clone, Copy)]
-struct Key(u64);
+pub(crate) struct Key(pub(crate) u64);
 
 impl Key {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(0xcbf2_9ce4_8422_2325)
     }
 
-    fn word(self, word: &[u8]) -> Self {
+    pub(crate) fn word(self, word: &[u8]) -> Self {
         // Hash a terminator too, so that "a", "bc" differs from "ab", "c".
         word.iter().chain([&0]).fold(self, |key, &byte| {
             Self((key.0 ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))

@@ -1,6 +1,6 @@
 //! Reports node status and programs' resource usage to the supervisor of a `--spread` job.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
 use afield_link::wire::{self, Usage};
 use afield_proto::channel::{ChannelError, Incoming, Outgoing};
-use afield_proto::messages::{Capacity, RemoteUsage, ToSupervisor};
+use afield_proto::messages::{Capacity, RemoteProgress, RemoteUsage, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Count;
 use afield_supervisor::parent;
@@ -23,7 +23,8 @@ use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::session::confinement::ShownDenials;
 use crate::stats::events;
-use crate::{Agent, now_ms};
+use crate::stats::explain::Job;
+use crate::{Agent, now_ms, recovery};
 
 /// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
 const ANCESTORS_MAX: usize = 256;
@@ -60,10 +61,13 @@ impl Supervisor {
     }
 
     /// Reports an exiting program's resource usage to the supervisor.
-    pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage) {
+    pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage, children: &Usage) {
+        let job = &deputy.job_record;
+        let (of_descendants, _) = job.exited_totals();
         let home = lock(&deputy.tally)
             .by_cause()
             .into_iter()
+            .chain(of_descendants)
             .fold(Count::default(), Count::and);
         let used = RemoteUsage {
             pid: deputy.pid,
@@ -71,7 +75,11 @@ impl Supervisor {
             memory_bytes: usage.resident_kib_max << 10,
             home_calls: home.trips,
             home_bytes: home.bytes,
-            executes: deputy.job_record.executes(),
+            executes: job.executes(),
+            descendants: job.exited_count(),
+            descendants_cpu: Duration::from_micros(children.user_us.saturating_add(children.system_us)),
+            descendants_memory_bytes: children.resident_kib_max << 10,
+            can_rerun: is_reversible(job),
         };
         // On error, the supervisor has exited or merely misses one sample.
         let _ = self.send(&ToSupervisor::Used(used));
@@ -87,8 +95,11 @@ impl Supervisor {
     /// job. The supervisor adds it to the child usage that the guest's ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
-        let pids = std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX);
+        // Processes above the supervisor are outside the job, and their usage is not corrected.
+        let top = afield_home_sys::process::peer_of(self.socket.as_fd()).map_or(0, |(pid, _)| pid);
+        let pids = std::iter::successors(Some(pid), |&pid| (pid != top).then(|| parent(pid)).flatten());
         let lineage = pids
+            .take(ANCESTORS_MAX)
             .map_while(|pid| Some((pid, proc::start_time(pid)?)))
             .collect();
         let _ = self.send(&ToSupervisor::Charge { lineage, usage });
@@ -115,18 +126,32 @@ impl Supervisor {
         events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
             let supervisor = deputy.job_record.supervisor.as_deref();
-            deputy.pid == deputy.job && supervisor.is_some_and(|other| std::ptr::eq(other, self))
+            supervisor.is_some_and(|other| std::ptr::eq(other, self))
         };
-        let deputies = session.all_deputies().into_iter().filter(is_its);
-        let its: HashSet<u32> = deputies.map(|deputy| deputy.pid).collect();
+        let its: Vec<_> = session.all_deputies().into_iter().filter(is_its).collect();
         if its.is_empty() {
             return;
         }
         // If the query fails, the next poll retries it.
         let uses = session.node.uses().unwrap_or_default().into_iter();
-        let times = uses
-            .filter(|guest| its.contains(&guest.pid))
-            .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)));
+        let uses: HashMap<_, _> = uses
+            .map(|guest| (guest.pid, Duration::from_nanos(guest.cpu_ns)))
+            .collect();
+        let mut by_job: HashMap<u32, Duration> = HashMap::new();
+        for deputy in &its {
+            *by_job.entry(deputy.job).or_default() += uses.get(&deputy.pid).copied().unwrap_or_default();
+        }
+        // A second copy would escape the confinement of a job that has a restricted node.
+        let may_copy = self.views.values().all(View::is_plain);
+        let times = its.iter().filter_map(|deputy| {
+            let job = &deputy.job_record;
+            let total = by_job.get(&deputy.pid)?.saturating_add(job.exited_totals().1);
+            Some(RemoteProgress {
+                pid: deputy.pid,
+                cpu: *uses.get(&deputy.pid)?,
+                repeatable_cpu: (may_copy && is_reversible(job)).then_some(total),
+            })
+        });
         let _ = self.send(&ToSupervisor::CpuTimes(times.collect()));
     }
 
@@ -145,7 +170,36 @@ impl Supervisor {
     }
 }
 
+/// Returns whether all of a job's effects so far can be undone.
+fn is_reversible(job: &Job) -> bool {
+    job.recovery
+        .journal()
+        .is_some_and(|journal| journal.is_reversible())
+}
+
 impl Agent {
+    /// Ends the program `pid` on its node, because the supervisor with the pid `requester` has the result of a
+    /// second copy. Does nothing if the program's effects cannot be undone, or if the user has frozen it.
+    pub(crate) fn supersede(&self, requester: u32, pid: u32) {
+        let Some(supervisor) = self.supervisor(requester) else {
+            return;
+        };
+        for session in self.sessions() {
+            if let Some(deputy) = session.deputy(pid).filter(|deputy| deputy.job == pid)
+                && let job = &deputy.job_record
+                && job
+                    .supervisor
+                    .as_ref()
+                    .is_some_and(|own| Arc::ptr_eq(own, &supervisor))
+                && self.jobs().freezer.job_of(pid).is_none()
+                && is_reversible(job)
+                && recovery::is_recoverable(&session, job)
+            {
+                recovery::evict_everywhere(&session, job, "its second copy has finished");
+            }
+        }
+    }
+
     /// Keeps sessions with `nodes` open for a `--spread` job. Reports the nodes' status to the job's
     /// supervisor process until that disconnects.
     pub(crate) fn spread(

@@ -587,7 +587,7 @@ impl Session {
         if deputy.pid == deputy.job
             && let Some(supervisor) = &deputy.job_record.supervisor
         {
-            supervisor.report_usage(&deputy, &usage);
+            supervisor.report_usage(&deputy, &usage, &children);
             supervisor.charge(pid, usage, &children);
         }
         spares::forget_owner(self, pid)?;

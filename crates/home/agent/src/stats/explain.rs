@@ -95,6 +95,11 @@ impl Job {
         let left = lock(&self.exited);
         (left.tally.by_cause(), left.cpu)
     }
+
+    /// Returns the number of the job's processes that have exited.
+    pub(crate) fn exited_count(&self) -> u32 {
+        lock(&self.exited).processes
+    }
 }
 
 /// A finished job and its end time.

@@ -82,6 +82,16 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
+/// Given all the messages of a complete run, writes those to standard error that the lost run has not delivered.
+pub fn finish_messages(messages: &[u8]) {
+    let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
+    for line in messages.split_inclusive(|&byte| byte == b'\n') {
+        let delivered = stream().and_then(|stream| stream.skip_delivered(line));
+        // Like a compiler, ignore a standard error that cannot be written.
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), &line[delivered.unwrap_or(0)..]);
+    }
+}
+
 /// Prints why the program `name` cannot run again after the loss described by `why`, and exits with 125.
 pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
     let pid = std::process::id();

@@ -12,6 +12,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::{Step, Supervisor, Traced};
 use crate::order::SUBCOMMAND;
 use crate::report::Reason;
+use crate::second_copy::Invocation;
 use crate::servers::Tool;
 use crate::sys::{self, Notification};
 use crate::{caller, redirect};
@@ -46,7 +47,9 @@ impl Supervisor {
     }
 
     fn handle_exec(&mut self, call: &Notification) {
-        let Some((path, program, file, command)) = caller::program(call) else {
+        let Some((path, program, file, command)) =
+            caller::program(call, |program| self.placing.considers_files(program))
+        else {
             return;
         };
         // Ignore afield itself: a migrating process executes it to become a deputy.
@@ -118,7 +121,8 @@ impl Supervisor {
                 self.print(&advice);
             }
         }
-        let (ticket, node, reason) = self.placing.place(program);
+        let is_compiler = program.is_compiler;
+        let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
         // A client on a node would start its server there.
         let stays = tool.is_some() || self.child_stays && Some(process) == self.child;
         if stays && node.is_some() {
@@ -139,7 +143,7 @@ impl Supervisor {
         // A process that already has another tracer stays at home.
         if self.context.matches(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok()) {
             let traced = Traced {
-                step: Step::Executing(path),
+                step: Step::Executing { path, is_compiler },
                 node,
                 since: Instant::now(),
             };
@@ -175,9 +179,9 @@ impl Supervisor {
                 self.traced.remove(&pid);
                 sys::detach(pid, 0)
             }
-            (libc::PTRACE_EVENT_EXEC, Step::Executing(given)) => {
-                let given = given.clone();
-                self.redirect(pid, &given)
+            (libc::PTRACE_EVENT_EXEC, Step::Executing { path, is_compiler }) => {
+                let (given, is_compiler) = (path.clone(), *is_compiler);
+                self.redirect(pid, &given, is_compiler)
             }
             (libc::PTRACE_EVENT_EXEC, Step::Detaching | Step::GrantingPtrace) => {
                 self.traced.remove(&pid);
@@ -214,7 +218,7 @@ impl Supervisor {
 
     /// Makes a process stopped at its exec event execute afield instead, which then starts the program on a
     /// node.
-    fn redirect(&mut self, pid: u32, given: &[u8]) -> io::Result<()> {
+    fn redirect(&mut self, pid: u32, given: &[u8], is_compiler: bool) -> io::Result<()> {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return Ok(());
         };
@@ -228,6 +232,9 @@ impl Supervisor {
             .flatten()
             .find(|path| is_file_of(path, pid))
             .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
+        if is_compiler && let (Some(path), Some(running)) = (&path, self.running.get_mut(pid)) {
+            running.invocation = Invocation::of(pid, path);
+        }
         if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(SUBCOMMAND))
             && !crate::ties::must_stay(pid)
             && let Ok(undo) = redirect::redirect(

@@ -29,6 +29,12 @@ impl Supervisor {
         pidfd: OwnedFd,
     ) {
         self.handle_agent_messages();
+        if let Some(result) = self.take_copy_result(call.thread)
+            && sys::write_memory(call.thread, call.arguments[5], result.as_encoded_bytes()).is_ok()
+        {
+            return;
+        }
+        self.discard_copy(call.thread);
         let lost = self.running.get(call.thread).and_then(|running| running.node);
         let why = caller::read_string(call.thread, call.arguments[4]).unwrap_or_default();
         if why.starts_with(AGENT_DIED.as_bytes()) {
@@ -58,7 +64,7 @@ impl Supervisor {
         if let Some(running) = self.running.take(call.thread) {
             self.placing.forget(running.ticket);
         }
-        let (ticket, mut node, _) = self.placing.place(program);
+        let (ticket, mut node, _) = self.placing.place(program, None);
         if question == Question::AnyNode && node.is_none() {
             node = self.placing.send_anywhere(ticket);
         }

@@ -12,7 +12,6 @@ use std::ffi::CString;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
 use afield_home_sys::process;
@@ -30,6 +29,7 @@ use crate::programs::{Programs, Running};
 use crate::redirect::Undo;
 use crate::report::{Reason, Reporter};
 use crate::returned::ReturnChannel;
+use crate::second_copy::Copies;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
 use crate::sys::{self, WaitEvent};
@@ -91,7 +91,7 @@ impl Listener {
 pub(crate) enum Step {
     /// The process is in its own `execve` call, which has not yet been redirected to afield. Holds the path
     /// passed to the call.
-    Executing(Vec<u8>),
+    Executing { path: Vec<u8>, is_compiler: bool },
     /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
     /// The process is executing afield through the injected `execve`.
@@ -149,6 +149,7 @@ pub struct Supervisor {
     used: HashMap<u32, RemoteUsage>,
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
+    pub(crate) copies: Copies,
     pub(crate) traced: HashMap<u32, Traced>,
     pub(crate) report: Reporter,
     /// Whether the user has been warned that the agent is unavailable.
@@ -175,18 +176,10 @@ impl Supervisor {
             Supervised::Guest(child, returning) => (Some(child), None, Some(returning)),
         };
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let order = |(place, name): &(afield_proto::place::Place, String)| {
-            let order = Dispatch {
-                place: place.clone(),
-                place_name: name.clone(),
-                verbose: spread.verbose,
-                retries: spread.retries,
-                runtime: spread.runtime.path().as_os_str().as_bytes().to_vec(),
-                supervisor: std::process::id(),
-                fallback_token: !pass,
-            };
+        let order = |node: &(afield_proto::place::Place, String)| {
+            let order = Dispatch::new(&spread, node, !pass);
             Ok(Node {
-                name: name.clone(),
+                name: node.1.clone(),
                 order: order.encode().map_err(io::Error::other)?,
                 warned: false,
             })
@@ -217,6 +210,7 @@ impl Supervisor {
             nodes,
             running: Programs::new()?,
             balance: Balance::default(),
+            copies: Copies::default(),
             traced: HashMap::new(),
             report: Reporter::new(&spread),
             warned_no_agent: false,
@@ -389,6 +383,11 @@ impl Supervisor {
             Err(errno) => return Err(errno.into()),
         }
         let heard: Vec<PollFlags> = polls.iter().map(PollFd::revents).collect();
+        // Exits come first, because they free the CPUs for the next programs.
+        let ended = match heard[0].is_empty() {
+            true => None,
+            false => self.take_events()?,
+        };
         // Iterate backwards, so that `swap_remove` moves only listeners that were already handled.
         for (index, calls) in heard.iter().skip(1).enumerate().rev() {
             if calls.contains(PollFlags::IN) {
@@ -397,10 +396,6 @@ impl Supervisor {
                 self.listeners.swap_remove(index).release();
             }
         }
-        let ended = match heard[0].is_empty() {
-            true => None,
-            false => self.take_events()?,
-        };
         self.run_timers();
         Ok(ended)
     }
@@ -461,6 +456,7 @@ impl Supervisor {
     /// Records the end of a program, by exit or `execve`. Returns the process's total CPU time if it ran at
     /// home, otherwise zero.
     fn finish(&mut self, process: u32) -> Duration {
+        self.discard_copy(process);
         let Some(running) = self.running.take(process) else {
             return Duration::ZERO;
         };
@@ -522,7 +518,7 @@ impl Supervisor {
         }
         for (&thread, traced) in &mut self.traced {
             if traced.since + EXECUTE_TIME_MAX <= now {
-                if matches!(traced.step, Step::Executing(_) | Step::GrantingPtrace) {
+                if matches!(traced.step, Step::Executing { .. } | Step::GrantingPtrace) {
                     traced.step = Step::Detaching;
                 }
                 traced.since = now;
@@ -605,6 +601,7 @@ impl Supervisor {
         }
         self.traced.remove(&pid);
         self.accounting.forget(pid);
+        self.copy_exited(pid, status);
         (Some(pid) == self.child).then_some(status)
     }
 

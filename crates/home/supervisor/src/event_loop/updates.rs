@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use afield_proto::messages::ToSupervisor;
+use afield_proto::messages::{RemoteProgress, ToSupervisor};
 
 use super::{AGENT, Supervisor};
 use crate::agent::Connection;
@@ -70,12 +70,19 @@ impl Supervisor {
                     }
                 }
                 Ok(Some(ToSupervisor::CpuTimes(all))) => {
-                    for (process, cpu) in all {
+                    for RemoteProgress {
+                        pid: process,
+                        cpu,
+                        repeatable_cpu,
+                    } in all
+                    {
                         self.report.progress(process, cpu);
                         if let Some(running) = self.running.get(process)
                             && running.node.is_some()
                         {
                             self.placing.record_progress(running.ticket, cpu, false);
+                            let repeatable = repeatable_cpu.filter(|_| running.invocation.is_some());
+                            self.placing.record_repeatable(running.ticket, repeatable);
                         }
                     }
                 }

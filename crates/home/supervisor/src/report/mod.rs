@@ -160,6 +160,18 @@ impl Reporter {
         }
     }
 
+    /// Records that a program's result comes from its second copy on a node, or at home if `node` is `None`.
+    pub fn superseded(&mut self, pid: u32, node: Option<usize>) {
+        if let Some(command) = self.ledger.lost(pid) {
+            self.placed(pid, command, node, Reason::SecondCopy);
+        }
+    }
+
+    /// Logs a scheduling event of a program that concerns a node, or home if `node` is `None`.
+    pub fn note(&mut self, pid: u32, node: Option<usize>, text: &str) {
+        self.log_placement(pid, node.map_or(0, |node| node + 1), text);
+    }
+
     /// Logs the decision to migrate a running program in order to balance the load.
     pub fn rebalances(&mut self, pid: u32, node: Option<usize>) {
         let name = &self.ledger.machines[node.map_or(0, |node| node + 1)].name;

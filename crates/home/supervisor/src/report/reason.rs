@@ -28,6 +28,7 @@ pub enum Reason {
     TiedToHome,
     Refused,
     Rerun,
+    SecondCopy,
     Inherited,
     Moved,
 }
@@ -49,6 +50,7 @@ impl fmt::Display for Reason {
             Self::TiedToHome => "cannot leave home",
             Self::Refused => "its node did not run it",
             Self::Rerun => "runs again because its node was lost",
+            Self::SecondCopy => "its second copy finished first",
             Self::Inherited => "its parent runs there",
             Self::Moved => "moved there",
             Self::Estimated { home, node } => {
@@ -83,6 +85,7 @@ impl Reason {
             Self::TiedToHome => "the programs were traced, sandboxed or tied to objects at home",
             Self::Refused => "the nodes did not run the programs sent to them (see `afield log`)",
             Self::Rerun => "a node was lost, and its programs ran again at home",
+            Self::SecondCopy => "the nodes were slow, and second copies at home finished first",
             Self::Inherited | Self::Moved => "the programs moved back home (see `afield log`)",
         }
     }

@@ -263,7 +263,7 @@ impl Machine {
         is_free
     }
 
-    fn is_free_for_long(&self, now: Duration) -> bool {
+    pub(super) fn is_free_for_long(&self, now: Duration) -> bool {
         self.free_since
             .is_some_and(|since| now.saturating_sub(since) >= FREE_TIME_MIN)
     }

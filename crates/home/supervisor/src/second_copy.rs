@@ -1,0 +1,299 @@
+//! Races a slow compiler against a second copy on an idle machine, and takes the first result.
+//!
+//! The copy is a separate job with the same arguments, environment and paths, so it produces the same bytes. A
+//! scratch layer holds back its files, and its messages go to a file. If the original ends first or the copy
+//! fails, both are deleted. If the copy succeeds first, the agent ends the original as if its node were lost. The
+//! original's deputy undoes its effects as for a [rerun](crate::rerun), and then applies those of the copy.
+
+use std::convert::Infallible;
+use std::ffi::{CString, OsStr, OsString};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use afield_deputy::run::{self, Job};
+use afield_home_sys::{proc, process};
+use afield_proto::messages::Request;
+use afield_proto::place::Place;
+use afield_sched::{SecondCopy, Site};
+use afield_scratch::Store;
+use afield_view::{Scratch, View};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::Connection;
+use crate::event_loop::Supervisor;
+use crate::order::{Dispatch, SUBCOMMAND};
+use crate::{caller, commands};
+
+/// Maximum number of second copies at a time. Each needs a session of its own.
+const COPIES_MAX: usize = 4;
+
+/// Environment variables that name the descriptors of a job server, which a copy does not inherit.
+const JOB_SERVER_VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
+
+/// How a compiler was executed.
+#[derive(Debug)]
+pub struct Invocation {
+    path: CString,
+    /// The arguments, each terminated by NUL.
+    arguments: Vec<u8>,
+    /// Whether standard error is a terminal, for which compilers format their messages differently.
+    has_terminal: bool,
+}
+
+impl Invocation {
+    /// Describes the process `pid`, which has just executed `path`.
+    pub fn of(pid: u32, path: &CString) -> Option<Self> {
+        let stderr = proc::link(&format!("{pid}/fd/2")).ok()?;
+        Some(Self {
+            path: path.clone(),
+            arguments: proc::bytes(&format!("{pid}/cmdline")).ok()?,
+            has_terminal: stderr.starts_with(b"/dev/") && stderr != b"/dev/null",
+        })
+    }
+}
+
+/// The settings of the process that runs a second copy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CopyOrder {
+    /// The directory of the copy's scratch layer.
+    store: PathBuf,
+    umask: u32,
+}
+
+/// A job's second copies.
+#[derive(Debug, Default)]
+pub struct Copies {
+    races: Vec<Race>,
+    /// The machines on which afield could not run a copy.
+    unusable: Vec<Site>,
+}
+
+/// A second copy. Dropping it kills the copy and deletes its output.
+#[derive(Debug)]
+struct Race {
+    plan: SecondCopy,
+    /// The pid of the original.
+    process: u32,
+    /// The copy's deputy, until it has been reaped.
+    child: Option<Child>,
+    /// The directory for the copy's `layer`, `stdout` and `stderr`.
+    directory: PathBuf,
+    has_terminal: bool,
+    /// Whether the copy has a result that the original's deputy has yet to take.
+    has_result: bool,
+}
+
+impl Drop for Race {
+    fn drop(&mut self) {
+        if let Some(child) = &self.child {
+            process::kill_and_reap(child.id());
+        }
+        // A later job removes what the agent was still writing.
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+impl Supervisor {
+    /// Starts a second copy of a straggler if the planner recommends one.
+    pub(crate) fn start_second_copy(&mut self) {
+        let is_usable = |site: Site| {
+            // A new session with a node that a command provides would allocate another machine.
+            let is_provided = matches!(site, Site::Node(node) if matches!(self.spread.nodes[node.index()].0, Place::Shell(_)));
+            !is_provided && !self.copies.unusable.contains(&site)
+        };
+        if self.copies.races.len() < COPIES_MAX
+            && let Some(plan) = self.placing.second_copy(is_usable)
+        {
+            match self.spawn_copy(plan) {
+                Some(race) => self.copies.races.push(race),
+                // The original simply continues.
+                None => self.placing.forget(plan.reservation),
+            }
+        }
+    }
+
+    fn spawn_copy(&mut self, plan: SecondCopy) -> Option<Race> {
+        let pid = self
+            .running
+            .process_of(plan.original)
+            .filter(|&pid| !caller::is_stopped(pid))?;
+        let invocation = self.running.get_mut(pid)?.invocation.take()?;
+        let arguments: Vec<_> = invocation
+            .arguments
+            .strip_suffix(b"\0")?
+            .split(|&byte| byte == 0)
+            .collect();
+        let working_directory = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+        let has_same_limits = [
+            libc::RLIMIT_AS,
+            libc::RLIMIT_CPU,
+            libc::RLIMIT_DATA,
+            libc::RLIMIT_FSIZE,
+        ]
+        .into_iter()
+        .all(|resource| process::limit_of(pid, resource) == process::limit(resource));
+        if !has_same_limits || !commands::can_run_twice(&working_directory, &arguments) {
+            return None;
+        }
+        let mut race = Race {
+            plan,
+            process: pid,
+            child: None,
+            directory: create_directory(&self.spread.profiles.with_file_name("copies"), pid).ok()?,
+            has_terminal: invocation.has_terminal,
+            has_result: false,
+        };
+        let status = proc::read(&format!("{pid}/status")).ok()?;
+        let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
+        let embedded = (Place::Embedded, "embedded".to_owned());
+        let node = plan.site.node_index();
+        let order = Dispatch {
+            copy: Some(CopyOrder {
+                store: race.directory.join("layer"),
+                umask: u32::from_str_radix(umask.trim(), 8).ok()?,
+            }),
+            ..Dispatch::new(
+                &self.spread,
+                node.map_or(&embedded, |node| &self.spread.nodes[node]),
+                0,
+            )
+        };
+        let environment = proc::bytes(&format!("{pid}/environ")).ok()?;
+        let variables = environment.split(|&byte| byte == 0).filter_map(|entry| {
+            let mut parts = entry.splitn(2, |&byte| byte == b'=').map(OsStr::from_bytes);
+            parts.next().zip(parts.next())
+        });
+        let child = Command::new("/proc/self/exe")
+            .arg(SUBCOMMAND)
+            .args([order.encode().ok()?.as_bytes(), invocation.path.as_bytes()].map(OsStr::from_bytes))
+            .args(arguments.into_iter().map(OsStr::from_bytes))
+            .env_clear()
+            .envs(variables.filter(|(name, _)| !JOB_SERVER_VARIABLES.iter().any(|other| name == other)))
+            .current_dir(working_directory)
+            // This pipe stays open and empty, so a copy that needs the original's input never finishes.
+            .stdin(Stdio::piped())
+            .stdout(File::create(race.directory.join("stdout")).ok()?)
+            .stderr(File::create(race.directory.join("stderr")).ok()?)
+            .spawn();
+        race.child = Some(child.ok()?);
+        self.report
+            .note(pid, node, "a second copy starts, because the first is slow");
+        Some(race)
+    }
+
+    /// Handles the exit of the supervisor's child `pid`, if it is a second copy.
+    pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
+        let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
+        let Some(race) = self.copies.races.iter_mut().find(is_it) else {
+            return;
+        };
+        race.child = None;
+        self.placing.forget(race.plan.reservation);
+        let is_empty = |name| {
+            race.directory
+                .join(name)
+                .metadata()
+                .is_ok_and(|file| file.len() == 0)
+        };
+        race.has_result = status == 0 && is_empty("stdout") && (!race.has_terminal || is_empty("stderr"));
+        if race.has_result {
+            // If this fails or comes too late, the original finishes by itself.
+            let _ = Connection::ask(&self.spread, &Request::Supersede { pid: race.process });
+            return;
+        }
+        if libc::WEXITSTATUS(status) == i32::from(process::EXIT_OWN_FAILURE) {
+            self.copies.unusable.push(race.plan.site);
+        }
+        let (original, node) = (race.process, race.plan.site.node_index());
+        self.report
+            .note(original, node, "the second copy has no usable result");
+        self.discard_copy(original);
+    }
+
+    /// Returns the directory with the result of the second copy of `process`, at most once.
+    pub(crate) fn take_copy_result(&mut self, process: u32) -> Option<OsString> {
+        let mut races = self.copies.races.iter_mut();
+        let race = races.find(|race| race.process == process && race.has_result)?;
+        race.has_result = false;
+        self.report.superseded(process, race.plan.site.node_index());
+        Some(race.directory.clone().into())
+    }
+
+    /// Kills the second copy of `process`, if there is one, and deletes its output.
+    pub(crate) fn discard_copy(&mut self, process: u32) {
+        for race in self.copies.races.extract_if(.., |race| race.process == process) {
+            self.placing.forget(race.plan.reservation);
+        }
+    }
+}
+
+/// Creates the directory for the second copy of process `pid`, and removes those of processes that are gone.
+fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
+    // Machines and pid namespaces may share the cache directory.
+    let boot = proc::read("sys/kernel/random/boot_id")?;
+    let prefix = format!(
+        "{}-{}-",
+        boot.trim(),
+        rustix::fs::stat("/proc/self/ns/pid")?.st_ino
+    );
+    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+    for entry in fs::read_dir(parent)?.flatten() {
+        let name = entry.file_name();
+        let owner = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(&prefix)?.parse().ok());
+        if owner.is_some_and(|owner| proc::start_time(owner).is_none()) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+    let directory = parent.canonicalize()?.join(format!("{prefix}{pid}"));
+    fs::create_dir(&directory).map(|()| directory)
+}
+
+/// Runs `job` as a second copy in the calling process, and exits with its status.
+pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
+    process::end_with_parent(libc::SIGKILL);
+    process::new_session();
+    process::default_signals();
+    process::set_umask(order.umask);
+    let scratch = Scratch {
+        roots: vec!["/".into()],
+        store: order.store,
+        writable: Vec::new(),
+    };
+    run::run(&Job {
+        view: View {
+            scratch: Some(scratch),
+            no_network: true,
+            ..View::default()
+        },
+        supervisor: None,
+        verbose: false,
+        stay: true,
+        rerun: None,
+        ..job
+    });
+    Err("the second copy was not started".to_owned())
+}
+
+/// Applies the files and prints the messages of the second copy in `directory`, then exits with status 0. Runs in
+/// the original's deputy.
+pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
+    let messages = fs::read(directory.join("stderr"))?;
+    let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;
+    // Two layers must not be applied to one directory at a time, because they use the same temporary name.
+    let all_copies = File::open(directory.join(".."))?;
+    all_copies.lock()?;
+    // The original's changes and their undoing count as conflicts.
+    store
+        .ok_or(io::ErrorKind::NotFound)?
+        .keep(&[], true)
+        .map_err(io::Error::other)?;
+    drop(all_copies);
+    afield_deputy::rerun::finish_messages(&messages);
+    process::exit(0)
+}

@@ -1,0 +1,112 @@
+//! Remembers which nodes have read or written a file, so that programs can run where their inputs are cached.
+//!
+//! The table is only a hint. It is built from the files that command lines name, and a node may have evicted one.
+
+use std::collections::HashMap;
+
+use crate::FormatError;
+use crate::program::Key;
+
+/// Magic prefix of the stored table.
+const FORMAT: &[u8] = b"afield inputs 1\n";
+
+/// Number of files in each of the table's two generations.
+const GENERATION_FILES: usize = 8192;
+
+/// Number of nodes remembered for one file.
+const HOLDERS_MAX: usize = 8;
+
+/// The files that a program is expected to read and write, identified by hashes of their absolute paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FileUse {
+    /// Each input with its size in bytes.
+    inputs: Vec<(u64, u64)>,
+    outputs: Vec<u64>,
+}
+
+impl FileUse {
+    pub fn add_input(&mut self, path: &[u8], bytes: u64) {
+        self.inputs.push((hash(path), bytes));
+    }
+
+    pub fn add_output(&mut self, path: &[u8]) {
+        self.outputs.push(hash(path));
+    }
+
+    pub(crate) fn input_bytes(&self) -> f64 {
+        self.inputs.iter().map(|&(_, bytes)| bytes as f64).sum()
+    }
+}
+
+/// Returns a hash of a path or a node's name that is stable across releases.
+pub(crate) fn hash(name: &[u8]) -> u64 {
+    Key::new().word(name).0
+}
+
+/// A bounded table of the nodes that probably cache each file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FileHolders {
+    /// Hashes of node names by file, oldest first. When this map is full, it replaces `older`.
+    recent: HashMap<u64, Vec<u64>>,
+    older: HashMap<u64, Vec<u64>>,
+}
+
+impl FileHolders {
+    /// Deserializes the result of [`encode`](Self::encode).
+    ///
+    /// # Errors
+    /// Fails if the data has another version or is corrupt.
+    pub fn decode(stored: &[u8]) -> Result<Self, FormatError> {
+        let body = stored.strip_prefix(FORMAT).ok_or(FormatError::Version)?;
+        let (recent, older) = postcard::from_bytes(body).map_err(|_| FormatError::Damaged)?;
+        Ok(Self { recent, older })
+    }
+
+    /// Serializes the table for later jobs.
+    pub fn encode(&self) -> Vec<u8> {
+        // Serializing numbers to memory cannot fail.
+        postcard::to_extend(&(&self.recent, &self.older), FORMAT.to_vec()).unwrap_or_default()
+    }
+
+    /// Returns how many bytes of a program's inputs each node holds, by the hash of its name.
+    pub(crate) fn held_bytes(&self, files: &FileUse) -> HashMap<u64, f64> {
+        let mut held = HashMap::new();
+        for (file, bytes) in &files.inputs {
+            for &node in self
+                .recent
+                .get(file)
+                .or(self.older.get(file))
+                .into_iter()
+                .flatten()
+            {
+                *held.entry(node).or_default() += *bytes as f64;
+            }
+        }
+        held
+    }
+
+    /// Records that a program runs on the node whose name has the hash `node`, or at home if that is `None`.
+    pub(crate) fn record(&mut self, files: &FileUse, node: Option<u64>) {
+        for file in &files.outputs {
+            self.take(*file);
+        }
+        let Some(node) = node else { return };
+        for &file in files.inputs.iter().map(|(file, _)| file).chain(&files.outputs) {
+            let mut holders = self.take(file);
+            holders.retain(|&holder| holder != node);
+            holders.push(node);
+            holders.drain(..holders.len().saturating_sub(HOLDERS_MAX));
+            if self.recent.len() >= GENERATION_FILES {
+                self.older = std::mem::take(&mut self.recent);
+            }
+            self.recent.insert(file, holders);
+        }
+    }
+
+    fn take(&mut self, file: u64) -> Vec<u64> {
+        self.recent
+            .remove(&file)
+            .or_else(|| self.older.remove(&file))
+            .unwrap_or_default()
+    }
+}

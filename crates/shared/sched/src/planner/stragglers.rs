@@ -1,0 +1,96 @@
+//! Decides when to start a second copy of a program that is making slow progress on its node.
+//!
+//! A copy starts from the beginning, so it must be expected to do all of the work before the original does the
+//! rest. It uses only a CPU that has been idle for a while, as at the end of a build.
+
+use std::time::Duration;
+
+use super::{NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
+
+/// Assumed overhead of a second copy in seconds, for opening its session and applying its files.
+const COPY_SECONDS: f64 = 0.5;
+
+/// Assumed number of round trips of a second copy, whose session has not looked up any files yet.
+const COPY_ROUND_TRIPS: f64 = 200.0;
+
+/// A copy is started if the original's remaining time is at least this many times the copy's whole time.
+const GAIN_FACTOR: f64 = 1.2;
+
+/// Minimum time over which a program's progress is measured.
+const AGE_MIN: Duration = Duration::from_secs(1);
+
+/// A proposal to start a second copy of a running program.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct SecondCopy {
+    pub original: Ticket,
+    /// The reservation of the copy's CPU, which [`Planner::forget`] releases.
+    pub reservation: Ticket,
+    /// The machine for the copy.
+    pub site: Site,
+}
+
+impl Planner {
+    /// Records the CPU time that a program and its descendants have used on their node, or `None` if the
+    /// program must not run twice.
+    pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>, now: Duration) {
+        if let Some(followed) = self.tickets.get_mut(&ticket.0) {
+            followed.repeatable = cpu.map(|cpu| (cpu, now.saturating_sub(followed.placed_at)));
+        }
+    }
+
+    /// Proposes a second copy of the program that is expected to finish last, on a machine for which
+    /// `is_usable` holds. Call this after [`relocate`](Self::relocate), since a migration repeats no work.
+    pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool, now: Duration) -> Option<SecondCopy> {
+        let forecasts = self.tickets.iter();
+        let (ticket, followed, (seconds_left, whole)) = forecasts
+            .filter_map(|(&ticket, followed)| Some((ticket, followed, self.forecast(followed, now)?)))
+            .max_by(|(first, _, one), (second, _, other)| {
+                one.0.total_cmp(&other.0).then(first.cmp(second))
+            })?;
+        let nodes = (0..).map(|number| Site::Node(NodeId(number))).zip(&self.nodes);
+        let machines = [(Site::Home, &self.home)].into_iter().chain(nodes);
+        let times = machines.filter_map(|(site, machine)| {
+            let (load, _) = machine.report.as_ref()?;
+            let is_possible = site != followed.site
+                && is_usable(site)
+                && machine.is_free_for_long(now)
+                && machine.cpu >= self.profiles.required_cpu(&followed.program)
+                && load.memory_free.saturating_sub(machine.recent_memory) >= followed.memory;
+            let overhead = COPY_SECONDS + COPY_ROUND_TRIPS * load.round_trip.as_secs_f64();
+            is_possible.then(|| (overhead + compute_seconds(whole, self.home.speed(), load), site))
+        });
+        let (seconds, site) = times.min_by(|one, other| one.0.total_cmp(&other.0))?;
+        if seconds_left < seconds * GAIN_FACTOR {
+            return None;
+        }
+        let (original, program) = (Ticket(ticket), followed.program.clone());
+        self.record_repeatable(original, None, now);
+        let estimate = self.profiles.estimate(&program);
+        let reservation = self.track(program, &estimate, site, now);
+        Some(SecondCopy {
+            original,
+            reservation,
+            site,
+        })
+    }
+
+    /// Returns the seconds that a program on a node still needs at its rate so far, and its expected total CPU
+    /// time at home's speed.
+    fn forecast(&self, followed: &TrackedProgram, now: Duration) -> Option<(f64, Duration)> {
+        let (Site::Node(node), Some((cpu, age)), 0) = (followed.site, followed.repeatable, followed.moves)
+        else {
+            return None;
+        };
+        let speed = (self.nodes[node.index()].speed() / self.home.speed()).clamp(0.01, 100.0);
+        let done = (cpu.as_secs_f64() * speed).max(0.001);
+        let expected = self.profiles.estimate(&followed.program).cpu.as_secs_f64();
+        // A program that has exceeded its estimate is expected to run as long again.
+        let whole = if done < expected {
+            expected.max(1.1 * done)
+        } else {
+            2.0 * done
+        };
+        let left = age.as_secs_f64() * whole / done - now.saturating_sub(followed.placed_at).as_secs_f64();
+        (age >= AGE_MIN).then_some((left, Duration::try_from_secs_f64(whole).ok()?))
+    }
+}

@@ -1,0 +1,155 @@
+//! The placement of compilers and other drivers: whole trees, overcommitted nodes, cached inputs and second copies.
+
+use std::time::Duration;
+
+use afield_sched::{
+    FileHolders, Load, Pins, Placement, PlacementReason, Planner, Profiles, Program, RunUsage, Site,
+    is_compiler_name,
+};
+
+const START: Duration = Duration::ZERO;
+
+const IDLE: Load = Load {
+    cpus: 1,
+    busy: 0.0,
+    memory_free: 8 << 30,
+    speed: 1.0,
+    cpu_fraction: 1.0,
+    round_trip: Duration::ZERO,
+    rate: None,
+    closed: false,
+};
+
+const SECOND: RunUsage = RunUsage {
+    cpu: Duration::from_secs(1),
+    memory: 0,
+    home: None,
+};
+
+/// Creates a planner for a home and `nodes` nodes with one CPU each.
+fn cluster(nodes: usize, pins: Pins, seed: u64) -> Planner {
+    let mut planner = Planner::new(IDLE, Profiles::default(), pins, seed);
+    for number in 0..nodes {
+        let node = planner.node(&number.to_string());
+        planner.record_load(Site::Node(node), IDLE, START);
+    }
+    planner
+}
+
+fn sending_cc() -> Pins {
+    Pins {
+        go: vec!["cc".into()],
+        ..Pins::default()
+    }
+}
+
+fn program(name: &str) -> Program {
+    let mut program = Program::new(name.as_bytes(), &[name]);
+    program.is_compiler = is_compiler_name(name);
+    program
+}
+
+/// Runs `parent` twice on an idle home. Its children compute for a second each, `width` at a time.
+fn train(planner: &mut Planner, parent: &str, children: &[&str], width: usize) {
+    for _ in 0..2 {
+        let ticket = planner.place(program(parent), START).ticket;
+        planner.executes(ticket);
+        for batch in children.chunks(width) {
+            let start = |name: &&str| planner.place_child(program(name), ticket, START);
+            for child in batch.iter().map(start).collect::<Vec<_>>() {
+                planner.ended(child.ticket, &SECOND, START);
+            }
+        }
+        planner.ended(ticket, &RunUsage::default(), START);
+    }
+}
+
+#[test]
+fn only_small_sequential_trees_leave_home_as_a_whole() {
+    for (parent, children, width, stay, leaves) in [
+        ("cc", &["cc1", "as"][..], 1, "", true),
+        ("cc", &["cc1", "as"], 1, "as", false),
+        ("render", &["parse", "draw"], 1, "", true),
+        ("render", &["parse", "draw"], 1, "draw", false),
+        ("render", &["parse", "draw"], 2, "", false),
+        ("render", &["draw"; 9], 1, "", false),
+        ("render", &["parse", "make"], 1, "", false),
+        ("make", &["parse", "draw"], 1, "", false),
+    ] {
+        let mut planner = cluster(
+            1,
+            Pins {
+                stay: vec![stay.into()],
+                ..Pins::default()
+            },
+            1,
+        );
+        train(&mut planner, parent, children, width);
+        planner.record_load(Site::Home, Load { busy: 1.0, ..IDLE }, START);
+        let Placement { site, why, .. } = planner.place(program(parent), START);
+        assert_eq!(
+            (site != Site::Home, why != PlacementReason::Executes),
+            (leaves, leaves),
+            "{parent} {children:?} {width} {stay}"
+        );
+    }
+}
+
+#[test]
+fn a_driver_and_its_steps_occupy_one_cpu() {
+    let mut planner = cluster(1, Pins::default(), 1);
+    train(&mut planner, "cc", &["cc1", "as"], 1);
+    let driver = planner.place(program("cc"), START);
+    let step = planner.place_child(program("cc1"), driver.ticket, START);
+    assert_eq!([driver.site, step.site], [Site::Home; 2]);
+    planner.ended(step.ticket, &SECOND, START);
+    assert_ne!(planner.place(program("cc"), START).site, Site::Home);
+}
+
+#[test]
+fn a_node_gets_a_spare_compiler_unless_others_use_it() {
+    for (busy, expected) in [(0.0, [None, Some(0), Some(0), None]), (0.9, [None; 4])] {
+        let mut planner = cluster(1, Pins::default(), 1);
+        let node = planner.node("0");
+        planner.record_load(Site::Node(node), Load { busy, ..IDLE }, START);
+        let placed = [(); 4].map(|()| planner.place(program("cc"), START));
+        assert_eq!(placed.map(|one| one.site.node_index()), expected);
+    }
+}
+
+#[test]
+fn programs_follow_their_inputs_while_that_node_is_free() {
+    for seed in 0..20 {
+        let (mut writer, mut reader) = (program("cc"), program("cc"));
+        writer.files.add_output(b"/a");
+        reader.files.add_input(b"/a", 1000);
+        let mut first = cluster(8, sending_cc(), seed);
+        let site = first.place(writer, START).site;
+        let mut second = cluster(8, sending_cc(), seed + 100);
+        second.holders = FileHolders::decode(&first.holders.encode()).unwrap();
+        assert_eq!(second.place(reader.clone(), START).site, site);
+        assert_ne!(second.place(reader, START).site, site);
+    }
+}
+
+#[test]
+fn a_second_copy_needs_a_slow_repeatable_program_and_an_idle_cpu() {
+    for (cpu_ms, busy, is_copied) in [
+        (Some(100), 0.0, true),
+        (Some(2900), 0.0, false),
+        (None, 0.0, false),
+        (Some(100), 2.0, false),
+    ] {
+        let (mut planner, now) = (cluster(1, sending_cc(), 1), Duration::from_secs(3));
+        planner.record_load(Site::Home, Load { busy, ..IDLE }, START);
+        let ticket = planner.place(program("cc"), START).ticket;
+        assert_eq!(planner.relocate(START), None);
+        planner.record_repeatable(ticket, cpu_ms.map(Duration::from_millis), now);
+        let copy = planner.second_copy(|_| true, now);
+        assert_eq!(
+            copy.map(|copy| (copy.original, copy.site)),
+            is_copied.then_some((ticket, Site::Home))
+        );
+        assert_eq!(planner.second_copy(|_| true, now), None);
+    }
+}
