@@ -22,9 +22,14 @@ enum Fault {
 }
 
 fn cluster(nodes: u16) -> Arena {
+    cluster_as(nodes, false)
+}
+
+/// Starts a home and its nodes, without root if `user` is set.
+fn cluster_as(nodes: u16, user: bool) -> Arena {
     let mut arena = Arena::new(Mode {
         place: Place::Tcp,
-        user: false,
+        user,
     });
     arena.set_grace("600");
     arena.start_node();

@@ -32,6 +32,9 @@ const RECORD_BYTES_MAX: u64 = 1 << 30;
 /// Maximum amount of data that [`Writer::defer`] keeps in memory.
 const DEFERRED_BYTES_MAX: usize = 256 << 20;
 
+/// Amount of data after which the disk starts writing, so that it works in parallel with the compressor.
+const WRITEBACK_BYTES: u64 = 16 << 20;
+
 /// The first 16 bytes of a BLAKE3 hash.
 type Checksum = [u8; 16];
 
@@ -197,9 +200,14 @@ impl Writer {
             length: (frame.len() as u32).into(),
             checksum: self.checksum,
         };
+        let start = self.length;
         for part in [header.as_bytes(), &frame] {
             self.file.write_all_at(part, self.length)?;
             self.length += part.len() as u64;
+        }
+        if start / WRITEBACK_BYTES < self.length / WRITEBACK_BYTES {
+            // This hint also drops the pages that are on disk already, instead of other programs' cached files.
+            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
         }
         Ok(())
     }

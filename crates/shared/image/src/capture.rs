@@ -261,7 +261,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     let executable = executable_of(leader.tid, &mut maps)?;
     let Maps { mut mappings, files } = maps;
     let pagemap = File::open(format!("/proc/{}/pagemap", leader.tid)).step("opening the page map")?;
-    for mapping in mappings.iter_mut().filter(|mapping| mapping.is_private()) {
+    for mapping in mappings.iter_mut().filter(|mapping| !mapping.guards.is_empty()) {
         mapping.guards = pages::guards(&pagemap, mapping.span).step("looking for guard pages")?;
     }
     let vdso = read_vdso(leader.tid, &mappings)?;

@@ -125,6 +125,16 @@ const DERIVED: [&str; 13] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "ht", "mm", "gu", "sd",
 ];
 
+/// Whether the kernel is known to flag the mappings that contain guard regions, so that others need no scan.
+static FLAGS_GUARDS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    release
+        .split('.')
+        .next()
+        .and_then(|major| major.parse::<u32>().ok())
+        >= Some(7)
+});
+
 impl Mapping {
     /// Returns whether the mapping is private, so that its written pages exist nowhere else.
     pub fn is_private(&self) -> bool {
@@ -288,7 +298,7 @@ fn protection_of(permissions: &str) -> u32 {
 /// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
-    /// Mappings in ascending order. Their `guards` are not filled in.
+    /// Mappings in ascending order. The `guards` of each are the whole mapping if it may contain any.
     pub mappings: Vec<Mapping>,
     /// The files that back the mappings.
     pub files: Vec<MappedFile>,
@@ -373,6 +383,9 @@ impl Maps {
         let has = |wanted: &str| names.split_ascii_whitespace().any(|name| name == wanted);
         let kept = NAMES.iter().filter(|(name, _)| has(name));
         mapping.flags = kept.fold(0, |flags, (_, flag)| flags | flag);
+        if mapping.is_private() && (has("gu") || !*FLAGS_GUARDS) {
+            mapping.guards = vec![mapping.span];
+        }
         let is_known = |name: &&str| DERIVED.contains(name) || NAMES.iter().any(|(known, _)| known == name);
         let unknown = names.split_ascii_whitespace().find(|name| !is_known(name));
         if let Some(name) = unknown.filter(|_| !mapping.is_kernel()) {

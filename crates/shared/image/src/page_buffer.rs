@@ -55,6 +55,16 @@ impl PageBuffer {
         Ok(())
     }
 
+    /// Stores a chunk of the final round if all of it lies in the sorted ranges `present`, so that no page is
+    /// written into the process twice. Returns any other chunk, such as one of shared memory.
+    pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
+        let is_present = |&span: &Span| crate::reuse::contains(present, span);
+        match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {
+            true => self.insert(chunk).map(|()| None),
+            false => Ok(Some(chunk)),
+        }
+    }
+
     /// Returns the buffered pages as chunks that do not overlap.
     pub fn into_chunks(self) -> VecDeque<Vec<u8>> {
         self.chunks

@@ -5,7 +5,7 @@ use std::time::Duration;
 use afield_e2e::{Backoff, Random, need, report_skip, rounds};
 use rustix::process::Signal;
 
-use super::{Fault, cluster, inject, read, script, session_with, signal};
+use super::{Fault, cluster_as, inject, read, script, session_with, signal};
 
 /// Generates a C or C++ project in which every file causes a warning.
 const MAKE_PROJECT: &str = r#"mkdir p; cd p
@@ -31,7 +31,9 @@ rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; ech
 /// Repeats `build` until enough faults have hit programs on nodes. Each round sends the programs in one
 /// element of `sent` there. `files` are the results, relative to the project.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
-    let mut arena = cluster(3);
+    // The Rust toolchain is in the home directory of the user who runs the tests.
+    let user = !build.contains("cargo") && rustix::process::geteuid().is_root();
+    let mut arena = cluster_as(3, user);
     let mut random = Random::seeded(test);
     arena.prepare(setup);
     let command = |prefix: &str| {

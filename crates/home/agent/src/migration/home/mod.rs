@@ -135,14 +135,23 @@ impl Target for Home<'_, '_> {
         pid: u32,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let Some((.., pieces)) = self.group.created.get_mut(&pid) else {
+        let Some((_, Snapshot { image, .. }, pieces)) = self.group.created.get_mut(&pid) else {
             return read(&mut |piece| {
                 let stored = self.group.precopy.insert(std::mem::take(piece));
                 stored.map_err(|error| format!("its memory: {error}"))
             });
         };
+        // A private mapping of a memfd must be filled after the memfd itself.
+        let present = image
+            .present
+            .as_deref()
+            .filter(|_| !image.files.iter().any(|file| file.memory));
         read(&mut |piece| {
-            pieces.push_back(std::mem::take(piece));
+            let rest = self
+                .group
+                .precopy
+                .merge(std::mem::take(piece), present.unwrap_or_default());
+            pieces.extend(rest.map_err(|error| format!("its memory: {error}"))?);
             Ok(())
         })
     }

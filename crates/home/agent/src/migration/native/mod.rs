@@ -280,7 +280,8 @@ impl Source for Natives<'_> {
     }
 
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String> {
-        let (mut pages, mut piece) = (self.pages.remove(&pid).ok_or("it is not stopped")?, Vec::new());
+        // The reader outlives the pause, because ending its write tracking visits every page.
+        let (pages, mut piece) = (self.pages.get_mut(&pid).ok_or("it is not stopped")?, Vec::new());
         while pages.next(CHUNK_BYTES_MAX, &mut piece).map_err(read_error)? {
             sink(&mut piece)?;
         }
