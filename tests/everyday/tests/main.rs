@@ -3,3 +3,4 @@
 mod node_costs;
 mod nodes;
 mod reports;
+mod unpacking;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use afield_coordination::events::Kind;
 use afield_export::chain::{Chain, Level};
-use afield_export::files::Outcome;
+use afield_export::files::{Misprediction, Outcome};
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_proto::messages::ToDeputy;
@@ -22,6 +22,7 @@ use afield_view::View;
 use crate::connect::reachability;
 use crate::process::deputies::DeputyEntry;
 use crate::session::event_loop::SHUTDOWN_TIMEOUT;
+use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
 use crate::stats::explain::Job;
 
@@ -176,6 +177,28 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
 pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     lost.journal
         .record(Kind::Link, job.pid, format!("starts again: {why}"));
+    end_everywhere(lost, job, why);
+}
+
+/// Tells the user if a file request that the node had already acknowledged has had another result. After a failure,
+/// the job ends as if its node had been lost just then, so that nothing which relied on success takes effect.
+pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+    let pid = requester_pid(request);
+    match session.files.check_prediction(request, reply) {
+        Some(Misprediction::Harmless(text)) => session.notice_once(pid, text)?,
+        Some(Misprediction::Fatal(why)) => {
+            if let Some(deputy) = session.deputy(pid) {
+                session.journal.record(Kind::Link, deputy.job, why.clone());
+                end_everywhere(session, &deputy.job_record, &why);
+            }
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Fences a job's guests on all nodes, and tells their deputies `why` they are lost.
+fn end_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     let agent = lost.agent.get().and_then(Weak::upgrade);
     let all = agent.map(|agent| agent.sessions()).unwrap_or_default();
     let others = all

@@ -110,6 +110,10 @@ impl Layer for ReadOnly {
         }
     }
 
+    fn is_tree_writable(&self, next: Next<'_>, directory: &File) -> Result<bool> {
+        Ok(self.guard.check_rename(&next.path(directory)?).is_ok() && next.is_tree_writable(directory)?)
+    }
+
     fn create(
         &self,
         next: Next<'_>,

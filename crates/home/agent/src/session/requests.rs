@@ -124,6 +124,7 @@ impl Session {
                     recovery::serve_file(self, &frame.payload, &mut reply)
                 })?;
                 self.serving.finish();
+                recovery::check_prediction(self, &frame.payload, &reply)?;
                 self.count_file(&frame, &reply);
                 record_locks::finish_file(
                     self,

@@ -6,6 +6,7 @@ use afield_abi::fuse::{
     WriteRequest, set_flag, write_flag,
 };
 use afield_export::files::FileService;
+use afield_link::deferred::DEFERRED;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
@@ -13,7 +14,7 @@ use zerocopy::FromBytes;
 /// Returns `None` if no guest waits for the reply.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
-    let opcode = Opcode::from_wire(header.opcode)?;
+    let opcode = Opcode::from_wire(header.opcode).filter(|_| header.padding != DEFERRED)?;
     let mut facts = RequestDetails::default();
     match opcode {
         Opcode::Lookup => {

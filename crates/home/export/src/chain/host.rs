@@ -75,6 +75,10 @@ impl Layer for Host {
         fs::accessat(CWD, &*proc_path(file), access, AtFlags::EACCESS)
     }
 
+    fn is_tree_writable(&self, _: Next<'_>, _: &File) -> Result<bool> {
+        Ok(true)
+    }
+
     fn read_link(&self, _: Next<'_>, file: &File) -> Result<CString> {
         fs::readlinkat(file, c"", Vec::new())
     }

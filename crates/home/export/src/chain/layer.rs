@@ -100,6 +100,11 @@ operations! {
         next.access(&*self.lower(next, file, Intent::Inspect)?, access)
     }
 
+    /// Returns whether the layers allow ordinary files of any name to be created at any depth below a directory.
+    fn is_tree_writable(&self, next, directory: &File) -> Result<bool> {
+        next.is_tree_writable(&*self.lower(next, directory, Intent::Inspect)?)
+    }
+
     /// Returns the target of a symbolic link.
     fn read_link(&self, next, file: &File) -> Result<CString> {
         next.read_link(&*self.lower(next, file, Intent::Read)?)

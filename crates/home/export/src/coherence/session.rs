@@ -293,6 +293,11 @@ impl Session {
         mark.search() == Search::All
     }
 
+    /// Returns whether the session's guests may have differing permissions on files.
+    pub fn has_mixed_credentials(&self) -> bool {
+        self.mixed_credentials.load(Ordering::SeqCst)
+    }
+
     /// Records that guests may have differing credentials from now on.
     pub fn set_mixed_credentials(&self) {
         if self.coherence.root && !self.mixed_credentials.swap(true, Ordering::SeqCst) {

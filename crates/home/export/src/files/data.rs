@@ -9,6 +9,7 @@ use afield_abi::fuse::{
     shared_read_flag, write_flag,
 };
 use afield_link::contents::{Hash, hash};
+use afield_link::deferred::{self, DEFERRED};
 use afield_link::fd_channel::DescriptorId;
 use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -199,19 +200,10 @@ impl FileService {
         }
         let from = self.open_file(record.handle_in, request.header.node)?;
         let to = self.open_file(record.handle_out, record.node_out)?;
-        if from.handle.contents().is_some() || to.handle.contents().is_some() {
-            // The node's kernel falls back to reading and writing.
-            return Err(Errno::OPNOTSUPP);
-        }
-        let length = record.length.min(COPY_BYTES_MAX) as usize;
-        let (mut offset_in, mut offset_out) = (record.offset_in, record.offset_out);
-        let count = rustix::fs::copy_file_range(
-            from.as_fd(),
-            Some(&mut offset_in),
-            to.as_fd(),
-            Some(&mut offset_out),
-            length,
-        )?;
+        let count = match request.header.padding {
+            DEFERRED => copy_fully(&from, &to, record)?,
+            _ => copy_in_kernel(&from, &to, record)?,
+        };
         if wide {
             reply.record(&CopyRange64Reply { bytes: count as u64 });
         } else {
@@ -352,6 +344,42 @@ fn write_at(file: &OpenFile, data: RawSlice<'_>, offset: u64, flags: u32) -> Res
         how |= ReadWriteFlags::DSYNC;
     }
     rustix::io::retry_on_intr(|| sys::write(file.as_fd(), data, offset, how))
+}
+
+/// Calls `copy_file_range`. After `EOPNOTSUPP` or `EXDEV`, the node's kernel falls back to reading and writing.
+fn copy_in_kernel(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Result<usize> {
+    if from.handle.contents().is_some() || to.handle.contents().is_some() {
+        return Err(Errno::OPNOTSUPP);
+    }
+    let (mut offset_in, mut offset_out) = (range.offset_in, range.offset_out);
+    let length = range.length.min(COPY_BYTES_MAX) as usize;
+    rustix::fs::copy_file_range(from, Some(&mut offset_in), to, Some(&mut offset_out), length)
+}
+
+/// Copies a range for a caller that can neither retry nor fall back. Stops early only at the end of the source.
+fn copy_fully(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Result<usize> {
+    if range.length > deferred::COPY_BYTES_MAX {
+        return Err(Errno::INVAL);
+    }
+    from.node.0.check_complete()?;
+    let mut done = copy_in_kernel(from, to, range).unwrap_or(0);
+    while done < range.length as usize {
+        let mut data = vec![0; range.length as usize - done];
+        let [offset_in, offset_out] =
+            [range.offset_in, range.offset_out].map(|start| start.saturating_add(done as u64));
+        let count = match from.translated(false)? {
+            Some(contents) => contents.read(&mut data, offset_in)?,
+            None => rustix::io::pread(from, &mut data[..], offset_in)?,
+        };
+        if count == 0 {
+            break;
+        }
+        done += match write_at(to, RawSlice::from(&data[..count]), offset_out, 0)? {
+            0 => return Err(Errno::IO),
+            written => written,
+        };
+    }
+    Ok(done)
 }
 
 fn read_translated(contents: &dyn Contents, size: usize, offset: u64) -> Result<Vec<u8>> {

@@ -428,6 +428,20 @@ impl InodeTable {
         node
     }
 
+    /// Adds an inode with one lookup under an ID that the node has chosen, unless that ID is in use. If the file
+    /// already has an ID, that stays valid, but later lookups return the new one.
+    pub fn assign(&self, id: u64, identity: Identity) -> Option<Arc<Inode>> {
+        let mut shard = self.identities(&identity);
+        let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
+        let Entry::Vacant(entry) = ids.entry(id) else {
+            return None;
+        };
+        let node = entry.insert(Arc::new(Inode::new(id, identity, None)));
+        node.lookups.store(1, Ordering::Relaxed);
+        shard.insert(identity, Arc::clone(node));
+        Some(Arc::clone(node))
+    }
+
     /// Increments the lookup count of a known inode.
     pub fn enter_again(&self, node: &Arc<Inode>) {
         let mut shard = self.identities(&node.identity);

@@ -19,6 +19,7 @@
 //! | `devices` | several home file systems under one mount |
 //! | `credentials` | impersonation of callers |
 //! | `write_behind` | writes acknowledged before they are executed |
+//! | `deferred` | creations acknowledged before they are executed |
 //! | `retained` | private temporary files whose data is on the node |
 //! | `validity` | what nodes may cache |
 //! | `contents` | hashes and inline data in open replies |
@@ -34,6 +35,7 @@ mod contents;
 pub(crate) mod credentials;
 mod data;
 mod decode;
+mod deferred;
 mod devices;
 mod directory;
 mod hash;
@@ -77,6 +79,7 @@ use atime::Mounts;
 pub use attributes::file_system_of;
 use credentials::Credentials;
 use decode::{Reply, Request};
+pub use deferred::Misprediction;
 use devices::Devices;
 pub use inodes::PathDescriptor;
 use inodes::{Identity, InodeTable};
@@ -195,6 +198,8 @@ pub struct FileService {
     placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
+    /// Whether a guest has removed a file where space is scarce, so that its next write may need the file's blocks.
+    frees_in_order: AtomicBool,
 }
 
 impl FileService {
@@ -256,6 +261,7 @@ impl FileService {
             prefetch: PrefetchState::new(PrefetchBudget::NONE, false),
             placeholder_count: AtomicU64::new(0),
             watched: AtomicU32::new(0),
+            frees_in_order: AtomicBool::new(false),
         })
     }
 
@@ -343,6 +349,7 @@ impl FileService {
             Ok(outcome @ (Outcome::Reply | Outcome::Flush { .. } | Outcome::Directory { .. })) => {
                 answer.finish(Ok(()));
                 if let Some(opcode) = opcode {
+                    self.assign_handle(&whole.header, &mut reply[start..]);
                     self.append_post_op(opcode, whole, reply, start);
                 }
                 outcome

@@ -229,6 +229,9 @@ impl FileService {
         let directory = self.descriptor(parent)?;
         self.layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Symlink(target))?;
+        self.assign_inode(&request.header, || {
+            self.layers().stat_entry(&directory.entry(name))
+        });
         self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
@@ -257,6 +260,9 @@ impl FileService {
         let mode = Mode::from_raw_mode(apply_umask(record.mode & 0o7777, record.umask));
         self.layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Directory(mode))?;
+        self.assign_inode(&request.header, || {
+            self.layers().stat_entry(&directory.entry(name))
+        });
         self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 
@@ -268,6 +274,14 @@ impl FileService {
             .survive_unlink(&Identity::of(&stat), &self.credentials)
     }
 
+    /// Records that a guest has removed an inode's name from `directory`.
+    fn unlinked(&self, node: &Inode, directory: &PathDescriptor) {
+        self.inodes.unlinked(node);
+        if !node.is_unwatchable() && !super::allows_write_behind(directory) {
+            self.frees_in_order.store(true, Ordering::Relaxed);
+        }
+    }
+
     pub(super) fn remove(&self, request: &mut Request<'_>, flags: AtFlags) -> Result<()> {
         let name = request.name()?;
         let directory = self.descriptor(request.header.node)?;
@@ -276,7 +290,7 @@ impl FileService {
             .remove(&directory.entry(name), flags)?;
         self.notify_peers(request.header.node, Some(name));
         if let Some(node) = kept {
-            self.inodes.unlinked(&node);
+            self.unlinked(&node, &directory);
         }
         Ok(())
     }
@@ -314,7 +328,7 @@ impl FileService {
         self.notify_peers(old_parent, Some(old));
         self.notify_peers(new_parent, Some(new));
         if let Some(node) = replaced {
-            self.inodes.unlinked(&node);
+            self.unlinked(&node, &new_directory);
         }
         // Inodes are reopened by name, so update their recorded locations.
         self.update_location(new_parent, &new_directory, new);

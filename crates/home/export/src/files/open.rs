@@ -12,6 +12,7 @@ use afield_abi::fuse::{
     ReleaseRequest, ReplyHeader, SetAttributesRequest, WriteRequest, open_reply_flag, release_flag, set_flag,
     write_flag,
 };
+use afield_link::deferred::DEFERRED;
 use rustix::fs::{Access, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
@@ -197,6 +198,14 @@ impl Handles {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         table.insert(handle, Slot::Open(open));
         handle
+    }
+
+    /// Moves an open file to the handle that the node has chosen for it.
+    pub fn renumber(&self, from: u64, to: u64) {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(slot) = table.remove(&from) {
+            table.insert(to, slot);
+        }
     }
 
     fn remove(&self, handle: u64) -> Option<Slot> {
@@ -462,6 +471,7 @@ impl FileService {
         for _ in 0..CREATE_ATTEMPTS_MAX {
             match layers.create(&directory.entry(name), flags, mode) {
                 Ok((file, handle)) => {
+                    self.assign_inode(&request.header, || layers.stat(&file));
                     self.notify_peers(parent, Some(name));
                     let locks = record.open_flags & CREATE_LOCKED != 0;
                     let lock = |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
@@ -471,6 +481,7 @@ impl FileService {
                 Err(Errno::EXIST) if !asked.contains(OFlags::EXCL) => {}
                 Err(errno) => return Err(errno),
             }
+            self.assign_inode(&request.header, || layers.stat_entry(&directory.entry(name)));
             let (node, stat, standing) = match self.find(layers, parent, &directory, name) {
                 Ok(found) => found,
                 // Removed concurrently; retry.
@@ -637,6 +648,14 @@ impl FileService {
             return false;
         };
         match Opcode::from_wire(request.header.opcode) {
+            _ if request.header.padding == DEFERRED => true,
+            // An unlinked file's blocks are freed when its last descriptor is closed.
+            Some(Opcode::Release | Opcode::Forget | Opcode::BatchForget)
+                if self.frees_in_order.load(Ordering::Relaxed)
+                    && !self.is_uncacheable(request.header.node) =>
+            {
+                true
+            }
             Some(Opcode::Write) => request.record::<WriteRequest>().is_ok_and(|record| {
                 record.write_flags & (write_flag::BEHIND | write_flag::RETAINED | write_flag::SPILL) != 0
             }),

@@ -7,8 +7,9 @@ use afield_abi::fuse::{
     AccessRequest, CreateRequest, EntryReply, FlushRequest, LinkRequest, Opcode, OpenReply, OpenRequest,
     Rename2Request, RenameRequest, ReplyHeader,
 };
+use afield_link::deferred::DEFERRED;
 use afield_link::post_op::{
-    EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes, WRITABLE,
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes, WRITABLE,
 };
 use rustix::fs::{OFlags, StatxFlags};
 use rustix::io::Errno;
@@ -38,7 +39,7 @@ impl FileService {
         let mut after = Vec::new();
         match opcode {
             Opcode::Create => {
-                after.extend(self.after_directory(node));
+                after.extend(self.after_creation(node));
                 if let (Ok((entry, rest)), Ok(create)) = (
                     EntryReply::read_from_prefix(body),
                     request.record::<CreateRequest>(),
@@ -52,13 +53,13 @@ impl FileService {
                 }
             }
             Opcode::MakeDirectory => {
-                after.extend(self.after_directory(node));
+                after.extend(self.after_creation(node));
                 if let Ok((entry, _)) = EntryReply::read_from_prefix(body) {
                     after.extend(self.after_new_directory(entry.node));
                 }
             }
             Opcode::MakeNode | Opcode::SymbolicLink => {
-                after.extend(self.after_directory(node));
+                after.extend(self.after_creation(node));
             }
             Opcode::Link => {
                 after.extend(self.after_directory(node));
@@ -89,6 +90,9 @@ impl FileService {
                 }
             }
             Opcode::SetExtended | Opcode::RemoveExtended => after.extend(self.post_op_attributes(node, 0)),
+            Opcode::SetAttributes if request.header.padding == DEFERRED => {
+                after.extend(self.post_op_attributes(node, 0))
+            }
             Opcode::Access => {
                 if let Ok(AccessRequest { mask, .. }) = request.record()
                     && mask & libc::W_OK as u32 != 0
@@ -157,6 +161,18 @@ impl FileService {
             && self.is_empty(node).unwrap_or(false)
         {
             after.flags |= EMPTY;
+            if self.allows_deferral(node) == Ok(true) {
+                after.flags |= DEFERRABLE;
+            }
+        }
+        Some(after)
+    }
+
+    /// Returns the post-operation attributes of a directory in which an entry was created.
+    fn after_creation(&self, node: u64) -> Option<PostOpAttributes> {
+        let mut after = self.after_directory(node)?;
+        if self.has_ample_space(node) {
+            after.flags |= DEFERRABLE;
         }
         Some(after)
     }

@@ -143,7 +143,9 @@ pub fn ofd_lock(file: BorrowedFd<'_>, command: i32, lock: &mut libc::flock) -> R
 struct Quota {
     block_hard_limit: u64,
     block_soft_limit: u64,
-    others: [u64; 6],
+    used_bytes: u64,
+    inode_limits: [u64; 2],
+    others: [u64; 3],
     valid: u32,
     padding: u32,
 }
@@ -181,7 +183,10 @@ pub fn has_quota(file: BorrowedFd<'_>) -> bool {
             )
         });
         match got {
-            Ok(_) if quota.block_hard_limit == 0 && quota.block_soft_limit == 0 => {}
+            Ok(_)
+                if quota.block_hard_limit == 0
+                    && quota.block_soft_limit == 0
+                    && quota.inode_limits == [0; 2] => {}
             // Quotas are unsupported or disabled here.
             Err(Errno::SRCH | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::OPNOTSUPP) => {}
             _ => return true,

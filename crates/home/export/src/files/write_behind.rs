@@ -55,13 +55,15 @@ const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.
 pub fn allows_write_behind(file: impl AsFd) -> bool {
-    let Ok(figures) = rustix::fs::fstatfs(&file) else {
-        return false;
-    };
+    rustix::fs::fstatfs(&file).is_ok_and(|figures| has_ample_blocks(&figures))
+        && !sys::has_quota(file.as_fd())
+}
+
+/// Returns true for a local file system with far more free space than all sessions can have in flight.
+pub(super) fn has_ample_blocks(figures: &rustix::fs::StatFs) -> bool {
     is_known(figures.f_type as u32)
         && figures.f_bsize >= BLOCK_BYTES_MIN
         && figures.f_bavail.saturating_mul(figures.f_bsize as u64) >= FREE_BYTES_MIN
-        && !sys::has_quota(file.as_fd())
 }
 
 /// Returns true for the `statfs` magic numbers of known local file systems: ext, XFS, btrfs, tmpfs, overlay,

@@ -77,6 +77,9 @@ pub(super) struct SequentialState {
     /// Current prefetch window, in files.
     window: usize,
     order: Order,
+    /// The pid of the guest that last opened a directory, and whether it has since opened a file and removed none.
+    /// Programs such as `find` and `rm` walk a tree without reading its files.
+    walker: (u32, bool),
     /// For each directory, the last file requested or prefetched, and the time.
     directories: HashMap<u64, (u64, Instant)>,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
@@ -151,6 +154,15 @@ impl SequentialState {
         self.directories.contains_key(&directory) && self.several.insert(directory)
     }
 
+    /// Tracks whether the guest that opens directories also reads their files.
+    fn note_request(&mut self, pid: u32, opcode: Option<Opcode>) {
+        match (opcode, self.walker.0 == pid) {
+            (Some(Opcode::OpenDirectory), false) | (Some(Opcode::Unlink), true) => self.walker = (pid, false),
+            (Some(Opcode::Open), true) => self.walker.1 = true,
+            _ => {}
+        }
+    }
+
     fn is_confident(&self) -> bool {
         self.window >= CONFIDENT_WINDOW
     }
@@ -200,7 +212,9 @@ impl FileService {
             return Ok(());
         }
         let node = request.header.node;
-        match Opcode::from_wire(request.header.opcode) {
+        let opcode = Opcode::from_wire(request.header.opcode);
+        lock(&self.prefetch.sequential).note_request(request.header.pid, opcode);
+        match opcode {
             Some(Opcode::Open) => {
                 let flags = request
                     .record::<OpenRequest>()
@@ -243,7 +257,11 @@ impl FileService {
                 self.prefetch_walk(node, &mut send)?;
                 let count = {
                     let reading = lock(&self.prefetch.sequential);
-                    if reading.is_confident() { reading.window } else { 0 }
+                    if reading.is_confident() && reading.walker.1 {
+                        reading.window
+                    } else {
+                        0
+                    }
                 };
                 self.send_following(program, node, (0, count), send)
             }

@@ -33,6 +33,8 @@ const CERTAIN: u32 = OWNER
     | set_flag::MODIFY_TIME
     | set_flag::MODIFY_TIME_NOW
     | set_flag::HANDLE
+    // The prediction is repeated after the request has been marked for home.
+    | set_flag::BEHIND
     // The kernel sets this flag on every change of owner.
     | set_flag::KILL_SUIDGID;
 
@@ -44,16 +46,15 @@ const SPECIAL_BITS: u32 = 0o7000;
 pub(super) type AcceptedOwners = std::collections::HashSet<(u32, u32)>;
 
 /// Predicts a file's attributes after `set`. Returns `None` unless the change is certain to succeed.
-fn attributes_after(
+pub(super) fn attributes_after(
     caller: &RequestHeader,
     before: &Attributes,
     set: &SetAttributesRequest,
     given: &AcceptedOwners,
 ) -> Option<Attributes> {
     let has = |flag| set.valid & flag != 0;
-    let is_file = before.mode & libc::S_IFMT == libc::S_IFREG;
     let is_callers = caller.uid == 0 || caller.uid == before.uid;
-    if set.valid & !CERTAIN != 0 || !is_file || !is_callers {
+    if set.valid & !CERTAIN != 0 || !is_callers {
         return None;
     }
     let mut attributes = *before;
@@ -210,11 +211,6 @@ mod tests {
             ..set(set_flag::MODE)
         };
         assert!(by(USER, &file(USER), &special, &none).is_none());
-        let directory = Attributes {
-            mode: libc::S_IFDIR | 0o700,
-            ..file(USER)
-        };
-        assert!(by(USER, &directory, &both, &none).is_none());
     }
 
     #[test]

@@ -25,6 +25,7 @@
 //! | `file_handles` | translation of session-local file handles into home's |
 //! | `replies` | handling of home's replies and invalidations |
 //! | `async_setattr` | attribute changes that are certain to succeed |
+//! | `creations` | write-behind for creations in new directories |
 //! | `notifier` | FUSE invalidation notifications |
 //! | [`revalidate`] | forced refresh of the kernel's attributes |
 //! | [`barrier`] | ordering of frame delivery after invalidations |
@@ -32,6 +33,7 @@
 mod async_setattr;
 mod attributes;
 pub mod barrier;
+mod creations;
 mod effects;
 mod file_handles;
 pub mod listing;
@@ -280,6 +282,7 @@ impl Coherence {
                 );
                 let touched = Modifications::by(request, &means, &state.kernel_cache);
                 back = state.touch(&touched);
+                state.creations.sent(request, &touched);
                 let opcode = match request.opcode {
                     // A directory lock; see `serve`.
                     Opcode::Ioctl if request.header.opcode != Opcode::Ioctl as u32 => Opcode::SetLockWait,
@@ -656,6 +659,7 @@ impl Coherence {
             state.attributes.forget(node);
             state.new_files.forget(node);
             state.births.forget(node);
+            state.creations.forget(node);
             (state.opens.invalidate(node), lookups)
         };
         self.close(shared, closings);

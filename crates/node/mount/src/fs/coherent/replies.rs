@@ -50,6 +50,7 @@ impl Coherence {
             for change in changes {
                 back.extend(state.prefetched.changed(&change));
                 shared.files.special.changed(&change);
+                state.creations.changed(&change);
                 match change {
                     invalidation::Change::Everything => shared.files.local_home.changed(None),
                     invalidation::Change::Attributes { inode: node }
@@ -130,6 +131,7 @@ impl Coherence {
     ) -> Delivery {
         let mut state = lock(&self.state);
         let Some(sent) = state.sent.remove(&unique) else {
+            state.confirm_deferred(unique, after, passing);
             return match unique & OWN_REQUEST {
                 0 => Delivery::Deliver(0),
                 _ => Delivery::Drop,
@@ -139,6 +141,7 @@ impl Coherence {
             .iter()
             .filter(|after| !passing && state.is_fresh(after.inode, sent.changes))
             .collect();
+        state.creations.replied(&sent, &fresh);
         let back = state.touch(&sent.touched);
         prefetched_replies::release_later(shared, back);
         if is_reading(sent.opcode) {
@@ -231,6 +234,12 @@ impl Coherence {
                     state
                         .kernel_cache
                         .add_connection(entry.node, connection_of(unique));
+                    if let Some(name) = &name {
+                        state
+                            .creations
+                            .proc_path
+                            .learn(sent.inner, directory, name, entry);
+                    }
                     if shared.files.mount_points.is_building() {
                         cache_briefly(entry);
                     }

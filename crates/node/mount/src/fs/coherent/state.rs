@@ -11,6 +11,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::async_setattr::AcceptedOwners;
 use super::attributes::AttributeCache;
+use super::creations::Creations;
 use super::effects::ReplyEffect;
 use super::kernel_cache::KernelCache;
 use super::listing::Listing;
@@ -80,6 +81,7 @@ pub(super) struct State {
     pub(super) attributes: AttributeCache,
     pub(super) new_files: NewFileCache,
     pub(super) births: BirthTimes,
+    pub(super) creations: Creations,
     pub(super) accepted_owners: AcceptedOwners,
     /// Logical clock that advances when a guest's change or read is sent to home, and again when home
     /// replies.

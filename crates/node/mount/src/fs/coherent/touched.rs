@@ -116,7 +116,17 @@ impl Modifications {
     /// Returns all inodes whose attributes are known to change.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         let directories = self.names.iter().map(|(directory, _)| directory);
-        directories.chain(&self.nodes).chain(&self.own).copied()
+        directories.copied().chain(self.targets())
+    }
+
+    /// Returns the modified names, each with its directory.
+    pub fn names(&self) -> &[(u64, Box<[u8]>)] {
+        &self.names
+    }
+
+    /// Returns the inodes that are modified in other ways than by a change to their directory entries.
+    pub fn targets(&self) -> impl Iterator<Item = u64> {
+        self.nodes.iter().chain(&self.own).copied()
     }
 
     /// Returns whether the only modification of `node` is a write at a known offset.

@@ -6,6 +6,7 @@ mod cgroup;
 mod early_locks;
 mod forgets;
 mod locked_files;
+mod new_directories;
 mod pending;
 pub mod retained;
 pub mod unflushed;
@@ -399,6 +400,9 @@ impl Home {
             && shared.guests.process(pid) == Some(false)
         {
             return initial_chdir(shared, pid, &mut request);
+        }
+        if let Some(reply) = caller.and_then(|caller| new_directories::answer(shared, &mut request, caller)) {
+            return Ok(Outcome::Reply(reply));
         }
         if let Some(attributes) = shared.files.coherent.predict_attributes(&request)
             && shared.files.write_behind.set(&mut request, Instant::now())

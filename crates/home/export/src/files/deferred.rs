@@ -1,0 +1,229 @@
+//! Home's side of requests that a node has already reported as successful ([`afield_link::deferred`]).
+//!
+//! They pass through the same handlers and layers as any other, so a node gains no rights by deferring a request.
+//! This module decides where failures are unlikely enough, gives new files the IDs that the node has chosen, and
+//! compares each result with the node's prediction.
+
+use std::ffi::{CStr, OsStr};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use afield_abi::fuse::{
+    CopyRangeRequest, CreateRequest, EntryReply, MakeDirectoryRequest, Opcode, OpenReply, ReplyHeader,
+    RequestHeader, WriteRequest, open_reply_flag, write_flag,
+};
+use afield_link::deferred::{ASSIGNED, DEFERRED, assigned_id};
+use afield_link::invalidation::Change;
+use afield_link::post_op::{self, DEFERRABLE, EMPTY};
+use rustix::fs::{OFlags, Statx};
+use rustix::io::Errno;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::decode::Request;
+use super::inodes::Identity;
+use super::{FileService, Result, write_behind};
+
+/// Minimum number of free inodes for deferred creations. A session has at most 1,024 in flight.
+const FREE_INODES_MIN: u64 = 1 << 15;
+
+/// A difference between a deferred request's result and what the guest was told, with a message for the user.
+#[derive(Debug)]
+pub enum Misprediction {
+    /// The files are as they would be if the guest had waited.
+    Harmless(String),
+    /// The request has failed, so the guest's job must not continue.
+    Fatal(String),
+}
+
+impl FileService {
+    /// Returns whether a directory's file system has far more free blocks and inodes than nodes can have in flight.
+    pub(super) fn has_ample_space(&self, directory: u64) -> bool {
+        self.is_prefetch_enabled()
+            && self
+                .descriptor(directory)
+                .and_then(|directory| rustix::fs::fstatfs(&*directory))
+                .is_ok_and(|space| {
+                    write_behind::has_ample_blocks(&space)
+                        && (space.f_files == 0 || space.f_ffree >= FREE_INODES_MIN)
+                })
+    }
+
+    /// Returns whether any guest can create any name in a new directory, with a predictable owner and mode.
+    pub(super) fn allows_deferral(&self, node: u64) -> Result<bool> {
+        let (layers, descriptor) = (self.layers(), self.descriptor(node)?);
+        let directory = &descriptor.file;
+        let stat = layers.stat(directory)?;
+        let default_acl = layers.get_xattr(directory, c"system.posix_acl_default", &mut []);
+        Ok((stat.stx_uid, stat.stx_gid) == self.credentials.own()
+            && stat.stx_mode & 0o7700 == 0o700
+            && matches!(default_acl, Err(Errno::NODATA | Errno::OPNOTSUPP))
+            && self.coherence().is_some_and(|session| !session.has_mixed_credentials())
+            // Only home can decide whether the data of a private temporary file stays on the node.
+            && !directory.is_private()
+            && layers.is_tree_writable(directory)?
+            && self.has_ample_space(node)
+            && write_behind::allows_write_behind(layers.open_directory(directory, OFlags::empty())?))
+    }
+
+    /// If a request is deferred, enters the file that it has created under the node's ID for it.
+    pub(super) fn assign_inode(&self, header: &RequestHeader, stat: impl FnOnce() -> Result<Statx>) {
+        if header.padding == DEFERRED
+            && let Ok(stat) = stat()
+        {
+            self.inodes.assign(assigned_id(header), Identity::of(&stat));
+        }
+    }
+
+    /// If a `CREATE` is deferred, gives the open file in its reply the node's handle for it.
+    pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
+        if header.padding == DEFERRED
+            && header.opcode == Opcode::Create as u32
+            && let Some(rest) = reply.get_mut(size_of::<ReplyHeader>() + size_of::<EntryReply>()..)
+            && let Ok((mut open, _)) = OpenReply::read_from_prefix(rest)
+        {
+            self.handles.renumber(open.handle, assigned_id(header));
+            open.handle = assigned_id(header);
+            rest[..size_of::<OpenReply>()].copy_from_slice(open.as_bytes());
+        }
+    }
+
+    /// Completes a request that was executed [in order](Self::is_in_order). If the node has predicted another
+    /// result, invalidates what it has cached. Call before the reply is sent and the next frame is read.
+    pub fn check_prediction(&self, request: &[u8], reply: &[u8]) -> Option<Misprediction> {
+        let mut request = Request::new(request).ok()?;
+        let header = request.header;
+        let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        let is_deferred = header.padding == DEFERRED;
+        let (action, node) = match Opcode::from_wire(header.opcode)? {
+            opcode @ (Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink) if is_deferred => {
+                return self.check_creation(opcode, request, reply);
+            }
+            Opcode::SetAttributes if is_deferred || header.node & ASSIGNED != 0 => {
+                ("set the attributes of", header.node)
+            }
+            Opcode::CopyRange | Opcode::CopyRange64 if is_deferred => {
+                let copy: CopyRangeRequest = request.record().ok()?;
+                if u32::read_from_prefix(body).is_ok_and(|(count, _)| u64::from(count) != copy.length) {
+                    self.invalidate(copy.node_out);
+                    let source = self.shown_path(header.node, None);
+                    return Some(Misprediction::Harmless(format!(
+                        "{source:?} shrank while it was being copied"
+                    )));
+                }
+                ("write", copy.node_out)
+            }
+            // The guest has probably closed the file, so no later call could report the error.
+            Opcode::Write
+                if request.record().is_ok_and(|write: WriteRequest| {
+                    write.handle & ASSIGNED != 0 && write.write_flags & write_flag::CACHE == 0
+                }) =>
+            {
+                ("write", header.node)
+            }
+            _ => return None,
+        };
+        (status.error != 0).then(|| self.fail(action, node, None, -status.error))
+    }
+
+    fn check_creation(
+        &self,
+        opcode: Opcode,
+        mut request: Request<'_>,
+        reply: &[u8],
+    ) -> Option<Misprediction> {
+        let (parent, node) = (request.header.node, assigned_id(&request.header));
+        match opcode {
+            Opcode::Create => _ = request.record::<CreateRequest>(),
+            Opcode::MakeDirectory => _ = request.record::<MakeDirectoryRequest>(),
+            _ => {}
+        }
+        let name = request.name().ok()?;
+        let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        // From here on, the reply's own lookup count keeps the inode.
+        self.forget_inode(node, 1);
+        match EntryReply::read_from_prefix(body) {
+            Ok((entry, rest)) if entry.node == node => {
+                let is_cacheable = match opcode {
+                    Opcode::Create => OpenReply::read_from_prefix(rest)
+                        .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0),
+                    Opcode::MakeDirectory => post_op::decode(rest).is_ok_and(|all| {
+                        all.iter()
+                            .any(|after| after.flags & (EMPTY | DEFERRABLE) == EMPTY | DEFERRABLE)
+                    }),
+                    _ => true,
+                };
+                if entry.entry_valid == 0 {
+                    self.invalidate(parent);
+                }
+                if !is_cacheable || entry.entry_valid == 0 || entry.attributes_valid == 0 {
+                    self.invalidate(node);
+                }
+                None
+            }
+            // Another process has removed or replaced the new entry at once.
+            Ok((entry, _)) => {
+                self.forget_inode(entry.node, 1);
+                Some(self.fail("create", parent, Some(name), libc::ESTALE))
+            }
+            Err(_) => {
+                self.invalidate(node);
+                if opcode == Opcode::MakeDirectory
+                    && status.error == -libc::EEXIST
+                    && self.adopt(&request.header, name).is_ok()
+                {
+                    let path = self.shown_path(parent, Some(name));
+                    return Some(Misprediction::Harmless(format!(
+                        "another process created the directory {path:?} at the same time; both are using it"
+                    )));
+                }
+                Some(self.fail("create", parent, Some(name), -status.error))
+            }
+        }
+    }
+
+    /// Lets a deferred `mkdir` use an existing directory, as unpacking programs do after `EEXIST`.
+    fn adopt(&self, header: &RequestHeader, name: &CStr) -> Result<()> {
+        let layers = self.layers_for(header.pid);
+        let file = layers.lookup(&self.descriptor(header.node)?.entry(name))?;
+        let identity = Identity::of(&layers.stat(&file)?);
+        if identity.kind != libc::S_IFDIR {
+            return Err(Errno::NOTDIR);
+        }
+        let node = self
+            .inodes
+            .assign(assigned_id(header), identity)
+            .ok_or(Errno::INVAL)?;
+        self.inodes.set_location(&node, Some((header.node, name)));
+        self.inodes.cache_descriptor(&node, file);
+        Ok(())
+    }
+
+    /// Invalidates the inode on which a deferred request has failed, and describes the failure.
+    fn fail(&self, action: &str, node: u64, name: Option<&CStr>, errno: i32) -> Misprediction {
+        self.invalidate(node);
+        Misprediction::Fatal(format!(
+            "cannot {action} {:?}: {}; the job was ended at this point, because its node had already reported success \
+             (with `files.ahead_answers_max = 0`, nodes wait for each creation)",
+            self.shown_path(node, name),
+            io::Error::from_raw_os_error(errno)
+        ))
+    }
+
+    /// Makes this session's node drop all that it caches of an inode.
+    fn invalidate(&self, inode: u64) {
+        if let Some(session) = self.coherence() {
+            session.notify_other(&*self.inodes, Change::Contents { inode });
+        }
+    }
+
+    /// Returns the path of an inode or of its entry `name`, as far as it is known.
+    fn shown_path(&self, node: u64, name: Option<&CStr>) -> PathBuf {
+        let path = self
+            .descriptor(node)
+            .and_then(|descriptor| self.layers().path(&descriptor.file));
+        let mut path = path.unwrap_or_default();
+        path.extend(name.map(|name| OsStr::from_bytes(name.to_bytes())));
+        path
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides from a process's behaviour which of its creations may be deferred. Does no I/O.
+//!
+//! `mkdir`, `symlink` and `O_EXCL` also serve as locks between processes, and then only home can pick the winner.
+//! They are deferred only for *unpackers*: a few well-known programs, and any process that sets the modification
+//! time of most files that it creates.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use super::tree::NEW_DURATION;
+
+/// Number of synchronous creations with which each process starts. They reveal competitors, and keep programs that
+/// would gain little from being exposed to late errors.
+const SYNCHRONOUS_CREATIONS: u32 = 8;
+/// The `Creator::score` from which a process counts as an unpacker.
+const UNPACKER_SCORE: u32 = 8;
+/// Maximum number of tracked processes. The table is cleared on overflow.
+const CREATORS_MAX: usize = 1024;
+
+/// A process's pid and the inode ID of its executable.
+pub type CreatorId = (u32, u64);
+
+/// Which of a process's requests may be deferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Deferrable {
+    Nothing,
+    /// Write-only opens that succeed whether or not the file exists.
+    Overwrites,
+    /// Also exclusive creations, attribute changes and copies.
+    Unpacking,
+    /// Also read-write opens. A mapping made through one would show a placeholder as its inode number.
+    Everything,
+}
+
+#[derive(Debug)]
+struct Creator {
+    /// The program is known to unpack or copy trees.
+    is_known: bool,
+    creations: u32,
+    /// Rises by two for each modification time set, and falls by one for each creation.
+    score: u32,
+    last_creation: Instant,
+}
+
+/// The processes that have recently created entries in new directories.
+#[derive(Debug, Default)]
+pub(super) struct Creators(HashMap<CreatorId, Creator>);
+
+impl Creators {
+    /// Counts a creation. `command` returns the process's command name.
+    pub(super) fn created(&mut self, id: CreatorId, command: impl FnOnce() -> String, now: Instant) {
+        if self.0.len() >= CREATORS_MAX {
+            self.0.clear();
+        }
+        let creator = self.0.entry(id).or_insert_with(|| Creator {
+            is_known: matches!(
+                command().trim_end(),
+                "bsdtar" | "cp" | "cpio" | "git" | "tar" | "unzip"
+            ),
+            creations: 0,
+            score: 0,
+            last_creation: now,
+        });
+        if now > creator.last_creation + NEW_DURATION {
+            (creator.creations, creator.score) = (0, 0);
+        }
+        creator.creations = creator.creations.saturating_add(1);
+        creator.score = creator.score.saturating_sub(1);
+        creator.last_creation = now;
+    }
+
+    /// Records that a process has given a file an explicit modification time.
+    pub(super) fn set_time(&mut self, id: CreatorId) {
+        if let Some(creator) = self.0.get_mut(&id) {
+            creator.score = (creator.score + 2).min(UNPACKER_SCORE + 4);
+        }
+    }
+
+    pub(super) fn deferrable(&self, id: CreatorId) -> Deferrable {
+        match self
+            .0
+            .get(&id)
+            .filter(|creator| creator.creations > SYNCHRONOUS_CREATIONS)
+        {
+            None => Deferrable::Nothing,
+            Some(creator) if creator.is_known => Deferrable::Everything,
+            Some(creator) if creator.score >= UNPACKER_SCORE => Deferrable::Unpacking,
+            Some(_) => Deferrable::Overwrites,
+        }
+    }
+}
+
+/// Returns whether a file name suggests a lock, which even unpackers such as `git` take.
+pub(super) fn is_lock_name(name: &[u8]) -> bool {
+    let name = name.to_ascii_lowercase();
+    ["lock", ".lck", ".pid"]
+        .iter()
+        .any(|suffix| name.ends_with(suffix.as_bytes()))
+}

@@ -1,0 +1,213 @@
+//! Write-behind for creations: answers `CREATE`, `MKDIR` and `SYMLINK` in a new directory without waiting for home,
+//! and likewise the attribute changes and small copies that follow ([`afield_link::deferred`]).
+//!
+//! The node knows every name in a directory that a guest has created, until home reports that another process has
+//! changed it. Home has checked that permissions, layers, quotas and free space allow any creation there. If a
+//! deferred request fails nevertheless, home ends the job before any of its later requests take effect.
+//!
+//! Only home's kernel can choose inode numbers and times. The node's kernel gets placeholders that it may not
+//! cache, so a `stat` waits for the real values. It may not cache a new file's name either, so that whoever opens
+//! the file by name, and perhaps maps it, first corrects the inode number that `/proc` shows.
+
+mod creators;
+mod proc_path;
+mod requests;
+mod tree;
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use afield_abi::fuse::{Attributes, EntryReply, Opcode, SetAttributesRequest, set_flag};
+use afield_link::deferred::ASSIGNED;
+use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_link::post_op::{DEFERRABLE, EMPTY, PostOpAttributes};
+use afield_link::sharing::ALIAS_PREFIX;
+
+use self::creators::Creators;
+use self::tree::NewTree;
+use super::Coherence;
+use super::effects::note_entry;
+use super::state::{InFlightRequest, State};
+use super::touched::Modifications;
+use crate::fs::connections::connection_of;
+use crate::fs::{Request, lock};
+
+/// The longest file name that every file system accepts.
+const NAME_BYTES_MAX: usize = 143;
+
+/// A deferred request to which home has not replied.
+#[derive(Debug)]
+struct Unconfirmed {
+    /// The directory that the request changes, if any.
+    directory: Option<u64>,
+    /// The ID of the inode that it creates, if any.
+    created: Option<u64>,
+    /// The logical time at which it was sent.
+    changes: u64,
+}
+
+/// The state of a session's deferred creations.
+#[derive(Debug, Default)]
+pub(super) struct Creations {
+    tree: NewTree,
+    creators: Creators,
+    pub(super) proc_path: proc_path::ProcPath,
+    /// Deferred requests in flight, by request ID.
+    unconfirmed: HashMap<u64, Unconfirmed>,
+}
+
+impl Creations {
+    /// Records a request that is sent to home without being deferred.
+    pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
+        if touched.is_all() {
+            self.tree = NewTree::default();
+        }
+        for (directory, name) in touched.names() {
+            self.tree.set_name(*directory, name, None);
+        }
+        let is_harmless = match request.opcode {
+            Opcode::SetAttributes => request.record().is_ok_and(|set| keeps_access(&set)),
+            opcode => matches!(
+                opcode,
+                Opcode::Write | Opcode::Allocate | Opcode::CopyRange | Opcode::CopyRange64
+            ),
+        };
+        if !is_harmless {
+            touched.targets().for_each(|node| self.tree.remove(node));
+        }
+    }
+
+    /// Starts or renews the leases that home grants in its reply to a synchronous creation. `fresh` holds the
+    /// post-operation attributes that no other request has raced with.
+    pub(super) fn replied(&mut self, sent: &InFlightRequest, fresh: &[&PostOpAttributes]) {
+        if !matches!(
+            sent.opcode,
+            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
+        ) {
+            return;
+        }
+        let now = Instant::now();
+        for after in fresh {
+            if after.flags & (EMPTY | DEFERRABLE) == EMPTY | DEFERRABLE {
+                let attributes = Attributes {
+                    flags: 0,
+                    ..after.attributes
+                };
+                self.tree.insert(after.inode, sent.node, attributes, now);
+            }
+            self.tree.renew(after.inode, after.flags & DEFERRABLE != 0, now);
+        }
+    }
+
+    /// Stops deferring requests on an inode that another process has changed.
+    pub(super) fn changed(&mut self, change: &Change<'_>) {
+        self.tree.changed(change);
+    }
+
+    /// Drops the record of an inode that the kernel has forgotten.
+    pub(super) fn forget(&mut self, node: u64) {
+        self.tree.remove(node);
+    }
+}
+
+/// Returns whether a directory's owner can still create entries, with the usual attributes, after this change.
+fn keeps_access(set: &SetAttributesRequest) -> bool {
+    set.valid & set_flag::MODE == 0 || set.mode & 0o7700 == 0o700
+}
+
+/// Returns whether a name is certain to be valid and to have no special meaning at home.
+fn is_ordinary(name: &[u8]) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && !matches!(name, b"." | b"..")
+        && !name.starts_with(ALIAS_PREFIX.as_bytes())
+}
+
+impl State {
+    /// Replaces placeholders with the attributes in home's reply, if it is for a deferred request. Home reports
+    /// failures and surprises by invalidations. `passing` means that the reply has overtaken one.
+    pub(super) fn confirm_deferred(&mut self, unique: u64, all: &[PostOpAttributes], passing: bool) {
+        let Some(request) = self.creations.unconfirmed.remove(&unique) else {
+            return;
+        };
+        let now = Instant::now();
+        if let Some(directory) = request.directory
+            && self.is_fresh(directory, request.changes)
+        {
+            self.prefetched.forgotten(directory);
+        }
+        for after in all {
+            let (node, inode) = (after.inode, after.attributes.inode);
+            if request.created == Some(node) {
+                if let Some(new) = self.creations.tree.recent(node, now) {
+                    new.attributes.inode = inode;
+                }
+                if let Some(predicted) = self.attributes.for_page_cache(node, now) {
+                    self.attributes.set(node, &Attributes { inode, ..predicted }, now);
+                    self.births.learn_after(after);
+                }
+            } else if request.created.is_some() {
+                self.creations
+                    .tree
+                    .renew(node, after.flags & DEFERRABLE != 0, now);
+            }
+            if !passing && self.is_fresh(node, request.changes) {
+                self.cache_post_op(after, request.changes);
+            }
+        }
+    }
+}
+
+impl Coherence {
+    /// Answers a lookup in a directory that a guest has created, if possible. `accepts_placeholders` tells whether
+    /// the caller's system call can neither reveal the file's inode number nor open the file.
+    pub fn look_up_new(
+        &self,
+        request: &Request<'_>,
+        accepts_placeholders: impl FnOnce() -> bool,
+    ) -> Option<EntryReply> {
+        let (directory, name, now) = (request.header.node, request.name().ok()?, Instant::now());
+        if !is_ordinary(name) || !self.has_service_credentials(&request.header) {
+            return None;
+        }
+        let connection = connection_of(request.header.unique);
+        let remembered = lock(&self.state)
+            .creations
+            .proc_path
+            .get(request.header.pid, directory, name);
+        if let Some(entry) = remembered {
+            return (accepts_placeholders()
+                && lock(&self.state).kernel_cache.count_own(entry.node, connection))
+            .then_some(entry);
+        }
+        let mut entry = EntryReply {
+            entry_valid: FOREVER_SECONDS,
+            ..EntryReply::default()
+        };
+        let mut state = lock(&self.state);
+        if state
+            .creations
+            .tree
+            .recent(directory, now)
+            .is_some_and(|new| !new.names.contains_key(name))
+        {
+            note_entry(&mut state.kernel_cache, directory, Some(name), &mut entry, false);
+            return Some(entry);
+        }
+        let find = |state: &State| {
+            let node = state.creations.tree.child(directory, name)?;
+            Some((node, state.attributes.for_page_cache(node, now)?))
+        };
+        if find(&state)?.1.inode & ASSIGNED != 0 {
+            // Inspecting the caller may take a while.
+            drop(state);
+            if !accepts_placeholders() {
+                return None;
+            }
+            entry.entry_valid = 0;
+            state = lock(&self.state);
+        }
+        (entry.node, entry.attributes) = find(&state)?;
+        let is_recorded = state.kernel_cache.cached_entry(directory, name) == Some(entry.node);
+        (is_recorded && state.kernel_cache.count_own(entry.node, connection)).then_some(entry)
+    }
+}

@@ -1,0 +1,48 @@
+//! Remembers the lookups that lead to a guest's own `/proc/PID`, which the kernel may not cache. Does no I/O.
+//!
+//! The C library implements `lchmod` as `chmod` of `/proc/self/fd/N`, and `tar` calls it for every directory. Such
+//! a call only passes through these entries, so earlier replies are good enough.
+
+use afield_abi::fuse::{EntryReply, ROOT_INODE};
+
+/// The latest replies to lookups of `/proc`, and of `/proc/PID` by that process.
+#[derive(Debug, Default)]
+pub(in crate::fs::coherent) struct ProcPath {
+    root: Option<EntryReply>,
+    process: Option<(u32, EntryReply)>,
+}
+
+impl ProcPath {
+    /// Records home's reply to a lookup by `pid`.
+    pub(in crate::fs::coherent) fn learn(
+        &mut self,
+        pid: u32,
+        directory: u64,
+        name: &[u8],
+        entry: &EntryReply,
+    ) {
+        let uncacheable = EntryReply {
+            node: entry.node,
+            attributes: entry.attributes,
+            ..EntryReply::default()
+        };
+        if directory == ROOT_INODE && name == b"proc" {
+            self.root = Some(uncacheable);
+        } else if self.is_own(pid, directory, name) {
+            self.process = Some((pid, uncacheable));
+        }
+    }
+
+    /// Returns the remembered reply to a lookup by `pid`.
+    pub(super) fn get(&self, pid: u32, directory: u64, name: &[u8]) -> Option<EntryReply> {
+        let (_, process) = self.process.filter(|(owner, _)| *owner == pid)?;
+        match (directory, name) {
+            (ROOT_INODE, b"proc") => self.root,
+            _ => self.is_own(pid, directory, name).then_some(process),
+        }
+    }
+
+    fn is_own(&self, pid: u32, directory: u64, name: &[u8]) -> bool {
+        self.root.is_some_and(|root| root.node == directory) && name == pid.to_string().as_bytes()
+    }
+}

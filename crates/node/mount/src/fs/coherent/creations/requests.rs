@@ -1,0 +1,312 @@
+//! Predicts home's replies to the requests that can be deferred, and updates the caches as those replies would.
+
+use std::time::Instant;
+
+use afield_abi::fuse::{
+    Attributes, AttributesReply, CopyRange64Reply, CopyRangeRequest, CreateRequest, EntryReply,
+    MakeDirectoryRequest, Opcode, OpenReply, RequestHeader, SetAttributesRequest, WriteReply,
+    open_reply_flag, set_flag,
+};
+use afield_link::deferred::{COPY_BYTES_MAX, DEFERRED, assigned_id};
+use afield_link::invalidation::FOREVER_SECONDS;
+use zerocopy::IntoBytes;
+
+use super::creators::{CreatorId, Deferrable, is_lock_name};
+use super::{NAME_BYTES_MAX, Unconfirmed, is_ordinary, keeps_access};
+use crate::fs::coherent::Coherence;
+use crate::fs::coherent::async_setattr::attributes_after;
+use crate::fs::coherent::effects::{note_entry, reply_effect};
+use crate::fs::coherent::file_handles::translate;
+use crate::fs::coherent::kernel_cache::Contents;
+use crate::fs::coherent::opens::HandleToClose;
+use crate::fs::coherent::prefetch::HomeResource;
+use crate::fs::coherent::query_cache::InodeQuery;
+use crate::fs::coherent::state::{CAPABILITIES, State};
+use crate::fs::coherent::touched::Modifications;
+use crate::fs::connections::connection_of;
+use crate::fs::{Request, lock, prefetch};
+use crate::session::Shared;
+
+/// Maximum number of deferred requests in flight. Further requests wait for home.
+const UNCONFIRMED_MAX: usize = 1024;
+
+/// The parameters of a `CREATE`, `MKDIR` or `SYMLINK` request.
+struct Creation<'a> {
+    name: &'a [u8],
+    /// The file type and permissions, after applying the umask.
+    mode: u32,
+    size: u64,
+    /// The least that the caller must be allowed to defer.
+    needs: Deferrable,
+}
+
+impl<'a> Creation<'a> {
+    /// Parses a request. Returns `None` if its success depends on more than home has checked in advance.
+    fn of(request: &'a Request<'_>) -> Option<Self> {
+        let text = |offset: usize| request.body().get(offset..)?.split(|byte| *byte == 0).next();
+        let (mut size, mut needs) = (0, Deferrable::Unpacking);
+        let (name, mode) = match request.opcode {
+            Opcode::Create => {
+                let create: CreateRequest = request.record().ok()?;
+                let flags = create.flags as i32;
+                if flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_SYNC) != 0 {
+                    return None;
+                }
+                match (flags & libc::O_ACCMODE, flags & (libc::O_EXCL | libc::O_TRUNC)) {
+                    (libc::O_WRONLY, libc::O_TRUNC) => needs = Deferrable::Overwrites,
+                    (libc::O_WRONLY, 1..) => {}
+                    (libc::O_RDWR, libc::O_TRUNC) => needs = Deferrable::Everything,
+                    _ => return None,
+                }
+                (
+                    text(size_of::<CreateRequest>())?,
+                    libc::S_IFREG | create.mode & !create.umask,
+                )
+            }
+            Opcode::MakeDirectory => {
+                let make: MakeDirectoryRequest = request.record().ok()?;
+                let mode = Some(make.mode & !make.umask).filter(|mode| mode & 0o700 == 0o700)?;
+                (text(size_of::<MakeDirectoryRequest>())?, libc::S_IFDIR | mode)
+            }
+            _ => {
+                let name = text(0)?;
+                size = text(name.len() + 1)
+                    .filter(|target| target.len() <= NAME_BYTES_MAX)?
+                    .len() as u64;
+                (name, libc::S_IFLNK | 0o777)
+            }
+        };
+        (is_ordinary(name) && !is_lock_name(name) && mode & 0o7000 == 0).then_some(Self {
+            name,
+            mode,
+            size,
+            needs,
+        })
+    }
+}
+
+/// An attempt to defer one request, during which the caches are locked. Its methods return the body of the reply
+/// for the kernel, or `None` if the request must wait for home.
+struct Deferral<'a> {
+    state: &'a mut State,
+    /// The header with which the request goes to home.
+    header: RequestHeader,
+    now: Instant,
+    /// What the invalidated cache entries held at home, to be released after unlocking.
+    resources: Vec<HomeResource>,
+    handles: Vec<HandleToClose>,
+}
+
+impl Deferral<'_> {
+    fn create(&mut self, request: &Request<'_>, allowed: Deferrable) -> Option<Vec<u8>> {
+        let Creation {
+            name,
+            mode,
+            size,
+            needs,
+        } = Creation::of(request)?;
+        let (directory, node) = (self.header.node, assigned_id(&self.header));
+        let parent = self.state.creations.tree.recent(directory, self.now)?;
+        let lease_until = parent.lease_until;
+        // The kernel would cache the directory's old attributes if they arrived after the creation.
+        let is_being_read = self.state.sent.values().any(|sent| match sent.opcode {
+            Opcode::GetAttributes | Opcode::Statx => sent.node == directory,
+            Opcode::Lookup | Opcode::ReadDirectoryPlus => sent.node == parent.parent,
+            _ => false,
+        });
+        if allowed < needs || self.now >= lease_until || parent.names.contains_key(name) || is_being_read {
+            return None;
+        }
+        let is_directory = request.opcode == Opcode::MakeDirectory;
+        let attributes = Attributes {
+            inode: node,
+            mode,
+            size,
+            links: if is_directory { 2 } else { 1 },
+            uid: self.header.uid,
+            gid: self.header.gid,
+            ..parent.attributes
+        };
+        self.commit(request, Some(directory), Some(node));
+        let state = &mut *self.state;
+        state.creations.tree.set_name(directory, name, Some(node));
+        state
+            .creations
+            .tree
+            .insert(node, directory, attributes, lease_until);
+        let mut entry = EntryReply {
+            node,
+            entry_valid: FOREVER_SECONDS,
+            attributes,
+            ..EntryReply::default()
+        };
+        note_entry(&mut state.kernel_cache, directory, Some(name), &mut entry, false);
+        state
+            .kernel_cache
+            .add_connection(node, connection_of(request.header.unique));
+        if !is_directory {
+            entry.entry_valid = 0;
+            state.attributes.set(node, &attributes, self.now);
+            let (query, generation) = (InodeQuery::Extended(CAPABILITIES.into()), state.answers.now());
+            state.answers.learn(node, query, libc::ENODATA, generation);
+        }
+        let mut body = entry.as_bytes().to_vec();
+        if request.opcode == Opcode::Create {
+            state.kernel_cache.opened(node, Contents::Pages);
+            state.new_files.begin(node);
+            let open_flags = open_reply_flag::KEEP_CACHE | open_reply_flag::BEHIND;
+            body.extend_from_slice(
+                OpenReply {
+                    handle: node,
+                    open_flags,
+                    backing: 0,
+                }
+                .as_bytes(),
+            );
+        }
+        Some(body)
+    }
+
+    fn set_attributes(&mut self, request: &Request<'_>) -> Option<Vec<u8>> {
+        let (node, set) = (self.header.node, request.record::<SetAttributesRequest>().ok()?);
+        let new = self.state.creations.tree.recent(node, self.now)?;
+        let kind = new.attributes.mode & libc::S_IFMT;
+        let before = match kind {
+            _ if set.valid & set_flag::HANDLE != 0 => return None,
+            libc::S_IFDIR => keeps_access(&set).then_some(new.attributes)?,
+            libc::S_IFLNK if set.valid & set_flag::MODE != 0 => return None,
+            _ => self.state.attributes.for_page_cache(node, self.now)?,
+        };
+        let attributes = attributes_after(&self.header, &before, &set, &self.state.accepted_owners)?;
+        new.attributes = attributes;
+        self.commit(request, (kind == libc::S_IFDIR).then_some(node), None);
+        self.handles = self.state.opens.invalidate(node);
+        self.state.answers.invalidate_for(Opcode::SetAttributes, node);
+        if kind != libc::S_IFDIR {
+            self.state.attributes.set(node, &attributes, self.now);
+        }
+        Some(
+            AttributesReply {
+                attributes,
+                ..AttributesReply::default()
+            }
+            .as_bytes()
+            .to_vec(),
+        )
+    }
+
+    fn copy(&mut self, request: &mut Request<'_>) -> Option<Vec<u8>> {
+        let copy: CopyRangeRequest = request.record().ok()?;
+        let has_lease = self.now
+            < self
+                .state
+                .creations
+                .tree
+                .recent(copy.node_out, self.now)?
+                .lease_until;
+        // Attributes are cached only for files that no other process has open for writing.
+        let source = self.state.attributes.for_page_cache(self.header.node, self.now)?;
+        let mut target = self.state.attributes.for_page_cache(copy.node_out, self.now)?;
+        let is_whole_file = (copy.offset_in, copy.offset_out, copy.length) == (0, 0, source.size);
+        if !has_lease || !is_whole_file || copy.length > COPY_BYTES_MAX || copy.handle_out != copy.node_out {
+            return None;
+        }
+        translate(self.state, request).ok()?;
+        self.commit(request, None, None);
+        target.size = target.size.max(copy.length);
+        self.state.attributes.set(copy.node_out, &target, self.now);
+        Some(match request.opcode {
+            Opcode::CopyRange64 => CopyRange64Reply { bytes: copy.length }.as_bytes().to_vec(),
+            _ => WriteReply {
+                size: copy.length as u32,
+                padding: 0,
+            }
+            .as_bytes()
+            .to_vec(),
+        })
+    }
+
+    /// Invalidates what the request modifies, and records the request as in flight.
+    fn commit(&mut self, request: &Request<'_>, directory: Option<u64>, created: Option<u64>) {
+        let state = &mut *self.state;
+        let touched = Modifications::by(request, &reply_effect(request), &state.kernel_cache);
+        self.resources = state.touch(&touched);
+        if let Some(directory) = directory {
+            // Prefetched replies that are on their way do not reflect this request.
+            self.resources.extend(state.prefetched.mark_modified(directory));
+        }
+        let unconfirmed = Unconfirmed {
+            directory,
+            created,
+            changes: state.changes,
+        };
+        state
+            .creations
+            .unconfirmed
+            .insert(self.header.unique, unconfirmed);
+    }
+}
+
+impl Coherence {
+    /// Defers a creation, attribute change or copy if it is safe to. Then rewrites the request's bytes for home, and
+    /// returns the body of the reply for the kernel. `command` returns the caller's command name.
+    pub fn defer(
+        &self,
+        shared: &Shared,
+        request: &mut Request<'_>,
+        caller: CreatorId,
+        command: impl FnOnce() -> String,
+    ) -> Option<Vec<u8>> {
+        if !self.has_service_credentials(&request.header) {
+            return None;
+        }
+        let (node, now) = (request.header.node, Instant::now());
+        let is_open = shared.files.write_behind.knows(node, node);
+        let mut state = lock(&self.state);
+        let creations = &mut state.creations;
+        if request.opcode.changes_names() {
+            creations.tree.recent(node, now)?;
+            creations.creators.created(caller, command, now);
+        } else if request.opcode == Opcode::SetAttributes {
+            let SetAttributesRequest { valid, .. } = request.record().ok()?;
+            if valid & (set_flag::MODIFY_TIME | set_flag::MODIFY_TIME_NOW) == set_flag::MODIFY_TIME {
+                creations.creators.set_time(caller);
+            }
+        }
+        if creations.unconfirmed.len() >= UNCONFIRMED_MAX {
+            return None;
+        }
+        let allowed = creations.creators.deferrable(caller);
+        let header = RequestHeader {
+            unique: self.new_request_id(),
+            pid: caller.0,
+            padding: DEFERRED,
+            ..request.header
+        };
+        let mut deferral = Deferral {
+            state: &mut state,
+            header,
+            now,
+            resources: Vec::new(),
+            handles: Vec::new(),
+        };
+        let body = match request.opcode {
+            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink => {
+                deferral.create(request, allowed)
+            }
+            _ if allowed < Deferrable::Unpacking => None,
+            // Changes to an open file are sent like its writes, which need no reply.
+            Opcode::SetAttributes if !is_open => deferral.set_attributes(request),
+            Opcode::CopyRange | Opcode::CopyRange64 => deferral.copy(request),
+            _ => None,
+        }?;
+        let Deferral {
+            resources, handles, ..
+        } = deferral;
+        drop(state);
+        self.close(shared, handles);
+        prefetch::release(shared, resources);
+        request.bytes[..size_of::<RequestHeader>()].copy_from_slice(header.as_bytes());
+        Some(body)
+    }
+}

@@ -1,0 +1,107 @@
+//! The record of files and directories that guests have created and no other process has changed. Does no I/O.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::Attributes;
+use afield_link::invalidation::Change;
+
+/// How long home's report of ample free space permits deferred creations.
+const LEASE_DURATION: Duration = Duration::from_secs(2);
+/// How long after its lease has expired an inode still counts as new.
+pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
+/// Maximum number of inodes and names recorded. The record is cleared on overflow.
+const RECORDS_MAX: usize = 1 << 17;
+/// Maximum number of names in a recorded directory; below every supported file system's limit on subdirectories.
+const NAMES_MAX: usize = 30_000;
+
+/// A file, directory or symbolic link that a guest has created.
+#[derive(Debug)]
+pub(super) struct NewInode {
+    /// The inode ID of the directory in which it was created.
+    pub(super) parent: u64,
+    /// Predicted attributes, which the kernel needs in replies but must not cache.
+    pub(super) attributes: Attributes,
+    /// The time until which creations in this directory may be deferred.
+    pub(super) lease_until: Instant,
+    /// Every name that may exist in this directory, with its inode ID if that is known.
+    pub(super) names: HashMap<Box<[u8]>, Option<u64>>,
+}
+
+/// The inodes that guests have created, by inode ID.
+#[derive(Debug, Default)]
+pub(super) struct NewTree {
+    inodes: HashMap<u64, NewInode>,
+    /// Total number of names in all recorded directories.
+    names: usize,
+}
+
+impl NewTree {
+    /// Returns the record of an inode, unless guests stopped creating entries in or beside it a while ago.
+    pub(super) fn recent(&mut self, node: u64, now: Instant) -> Option<&mut NewInode> {
+        self.inodes
+            .get_mut(&node)
+            .filter(|inode| now < inode.lease_until + NEW_DURATION)
+    }
+
+    /// Returns the inode that a deferred request has created under this name, if it is still there.
+    pub(super) fn child(&self, directory: u64, name: &[u8]) -> Option<u64> {
+        *self.inodes.get(&directory)?.names.get(name)?
+    }
+
+    /// Records a new inode. A directory must be empty.
+    pub(super) fn insert(&mut self, node: u64, parent: u64, attributes: Attributes, lease_until: Instant) {
+        self.remove(node);
+        self.limit();
+        let names = HashMap::new();
+        self.inodes.insert(
+            node,
+            NewInode {
+                parent,
+                attributes,
+                lease_until,
+                names,
+            },
+        );
+    }
+
+    /// Records that a guest is creating, replacing or removing a name.
+    pub(super) fn set_name(&mut self, directory: u64, name: &[u8], node: Option<u64>) {
+        self.limit();
+        if let Some(inode) = self.inodes.get_mut(&directory) {
+            self.names += usize::from(inode.names.insert(name.into(), node).is_none());
+            if inode.names.len() > NAMES_MAX {
+                self.remove(directory);
+            }
+        }
+    }
+
+    /// Applies home's report on the free space in a directory. A shortage ends all leases.
+    pub(super) fn renew(&mut self, directory: u64, is_ample: bool, now: Instant) {
+        match self.recent(directory, now) {
+            Some(inode) if is_ample => inode.lease_until = now + LEASE_DURATION,
+            Some(_) => *self = Self::default(),
+            None => {}
+        }
+    }
+
+    pub(super) fn remove(&mut self, node: u64) {
+        self.names -= self.inodes.remove(&node).map_or(0, |inode| inode.names.len());
+    }
+
+    /// Drops the records of the inodes that another process has changed.
+    pub(super) fn changed(&mut self, change: &Change<'_>) {
+        match *change {
+            Change::Everything => *self = Self::default(),
+            Change::Name { directory: inode, .. }
+            | Change::Attributes { inode }
+            | Change::Contents { inode } => self.remove(inode),
+        }
+    }
+
+    fn limit(&mut self) {
+        if self.inodes.len() + self.names >= RECORDS_MAX {
+            *self = Self::default();
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Creating and removing trees of files on a remote node, where creations in new directories do not wait for home.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Case, Job, Mode, Place, far_cases, need, user_cases};
+use serde_json::Value;
+
+/// Number of regular files that `TREE` creates.
+const FILES: u64 = 120;
+
+/// Creates the tree `src`, whose contents do not compress, and an archive of it.
+const TREE: &str = r#"mkdir -p src/a/b src/c
+    perl -e 'srand 1; for $d (qw(a a/b c)) { for (1..40) {
+        open F, ">src/$d/f$_"; print F pack "N*", map { rand 2**32 } 1..100 * $_ } }'
+    ln -s f1 src/c/link; chmod 400 src/c/f2; chmod 751 src/c/f3 src/a/b
+    find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
+
+/// Python that behaves like an unpacker in the new directory `d`, so that its further creations are deferred.
+const UNPACKER: &str = r#"
+import mmap, os, sys
+def create(name, mode=0o644):
+    return os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+def unpack(name, mode=0o644):
+    file = create(name, mode); os.write(file, name.encode()); os.close(file); os.utime(name, (1, 2))
+def attempt(call, *arguments):
+    try: call(*arguments); print("ok")
+    except OSError as error: print(error)
+os.mkdir("d")
+for number in range(16): unpack(f"d/{number}")
+"#;
+
+fn unpacker(program: &str, script: &str) -> Case {
+    let setup = format!("cat > unpack.py <<'END'{UNPACKER}{program}\nEND");
+    Case::home_bash(script).setup(&setup).tools(&["python3"])
+}
+
+user_cases! {
+    /// Whatever a guest sees of a new file, at once or later, is what home has.
+    attributes_are_true: unpacker(r#"
+def show(name, s): print(name, s.st_ino, s.st_nlink, s.st_size, s.st_blocks, f"{s.st_mode:x}", s.st_mtime_ns, s.st_ctime_ns)
+show("d/open", os.fstat(create("d/open")))
+unpack("d/closed"); os.chmod("d/closed", 0o600); show("d/closed", os.stat("d/closed"))
+os.symlink("0", "d/link"); os.utime("d/link", (3, 4), follow_symlinks=False); show("d/link", os.lstat("d/link"))
+os.mkdir("d/e"); os.stat("d/e"); unpack("d/e/f"); show("d/e", os.stat("d/e"))
+unpack("d/listed"); assert all(e.inode() == os.lstat(e).st_ino for e in os.scandir("d"))
+unpack("d/again"); info = open(f"/proc/self/fdinfo/{os.open('d/again', os.O_RDONLY)}").read()
+assert f"ino:\t{os.stat('d/again').st_ino}\n" in info
+show("d", os.stat("d"))"#,
+        "$AF python3 unpack.py > seen; echo $?; stat -c '%n %i %h %s %b %f %.9Y %.9Z' $(cut -d' ' -f1 seen) | tr -d . | diff - seen; rm seen");
+    errors_are_immediate: unpacker(r#"
+attempt(unpack, "d/15"); attempt(os.mkdir, "d/14"); attempt(unpack, "d/" + "x" * 256); attempt(unpack, "d/13/f")
+for index, change in enumerate([
+    lambda d: os.chmod(d, 0o500), lambda d: os.chmod(d, 0o2755), lambda d: os.rename(d, d + "moved"), os.rmdir,
+    lambda d: os.mkfifo(d + "/f"), lambda d: os.link("d/1", d + "/f"), lambda d: os.rename("d/2", d + "/f"),
+    lambda d: os.symlink("none", d + "/f"), lambda d: (unpack(d + "/f"), os.unlink(d + "/f")),
+]):
+    for number in range(4): unpack(f"d/{index}.{number}")
+    directory = f"d/e{index}"; os.mkdir(directory); change(directory); attempt(unpack, directory + "/f")
+unpack("d/secret", 0); attempt(open, "d/secret"); os.chmod("d/secret", 0o600); print(open("d/secret").read())"#,
+        "$AF python3 unpack.py");
+}
+
+far_cases! {
+    tools: Case::guest("mkdir t; tar xf src.tar -C t; cp -r t/src r; cp -a r a; diff -r src a; find t/src -printf '%p %m %T@\\n' | sort; \
+        rm -rf r; mkdir r; for i in $(seq 20); do echo $i > r/$i; cat r/$i; done").setup(TREE).tools(&["perl"]);
+    changes_at_home_are_seen: unpacker(
+        "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15')",
+        "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; : > d/theirs; rm d/15; echo > go; cat; }");
+    /// The file system has ample blocks, but few inodes.
+    full_disk: unpacker(
+        "for number in range(16, 40): attempt(unpack, f'd/{number}')",
+        "[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=4g,nr_inodes=30 none t && cd t && $AF python3 ../unpack.py'").tools(&["unshare"]);
+    moved_with_new_files_open: unpacker(r#"
+os.mkdir("d/e"); directory = os.open("d/e", os.O_PATH); file = create("d/e/open"); os.write(file, b"before")
+both = open("d/mapped", "w+b", 0); both.write(b"1234"); memory = mmap.mmap(both.fileno(), 4)
+print(os.getpid(), flush=True); input()
+os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); print(os.fstat(file) == os.stat("d/e/open"))"#,
+        "mkfifo go; $AF python3 unpack.py <> go | { read pid; [ -z \"$AF\" ] || $BIN/afield move $pid home > /dev/null 2>&1; echo $?; echo > go; cat; }");
+}
+
+fn arena(user: bool) -> Option<Arena> {
+    let mode = Mode::of_case(Place::Tcp, user);
+    let has_tools = ["git", "perl", "unzip"]
+        .iter()
+        .all(|tool| need("unpacking", tool));
+    (mode.is_wanted("unpacking") && has_tools).then(|| {
+        let mut arena = Arena::new(mode);
+        arena.start_node();
+        arena.prepare(TREE);
+        arena
+    })
+}
+
+fn job(arena: &Arena, options: &str, script: &str) -> Job {
+    let mut job = arena.afield_script(script);
+    job.arguments
+        .splice(2..2, options.split_whitespace().chain(["--stay"]).map(Into::into));
+    job
+}
+
+fn json(arena: &Arena, arguments: &[&str]) -> Value {
+    serde_json::from_slice(&arena.run(&arena.afield(arguments)).stdout).expect("JSON")
+}
+
+/// Runs a script, and checks how often it waits for home for the given causes.
+fn expect_trips(arena: &Arena, job: &Job, causes: &[&str], trips_max: u64) {
+    let running = arena.start(job);
+    let pid = running.pid().to_string();
+    running.wait().expect_exit(0);
+    let all = &json(arena, &["explain", "--json", &pid])["all"]["causes"];
+    let trips: u64 = causes
+        .iter()
+        .map(|cause| all[cause]["trips"].as_u64().expect("a count"))
+        .sum();
+    assert!(trips <= trips_max, "{:?}: {all:#}", job.arguments);
+}
+
+#[test]
+fn only_a_stat_waits_for_home() {
+    let Some(mut arena) = arena(false) else { return };
+    arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree)");
+    for (command, stats) in [
+        ("tar xf src.tar -C out", 0),
+        ("cp -r src out", FILES),
+        ("unzip -q src.zip -d out", FILES),
+        ("git checkout-index -a --prefix=out/", FILES),
+    ] {
+        arena.prepare("rm -rf out; mkdir out");
+        expect_trips(
+            &arena,
+            &job(&arena, "", command),
+            &["change", "revalidation"],
+            stats + FILES / 2,
+        );
+        arena.prepare("diff -r src out/src");
+    }
+    arena.expect_clean();
+}
+
+#[test]
+fn layers_allow_deferral_except_above_protected_paths() {
+    let Some(mut arena) = arena(true) else { return };
+    arena.prepare("echo secret > password");
+    for options in [
+        "--scratch",
+        "--encrypt out --password-file password",
+        "--read-only src --retry 1",
+    ] {
+        arena.prepare("rm -rf out; mkdir out");
+        let script = "tar xf src.tar -C out && cp -r out/src out/copy && diff -r src out/copy";
+        expect_trips(&arena, &job(&arena, options, script), &["change"], FILES * 2 / 3);
+    }
+    arena.prepare("rm -rf out; mkdir out");
+    let denied = arena.run(&job(&arena, "--read-only out/src/c/f9", "tar xf src.tar -C out"));
+    denied.expect_exit(2);
+    assert!(
+        denied.message().contains("c/f9: Cannot open: Read-only"),
+        "{}",
+        denied.message()
+    );
+    arena.expect_clean();
+}
+
+/// A process at home takes the first name that `tar` has not created there yet. The node has usually acknowledged
+/// that creation already; otherwise `tar` gets the error itself.
+#[test]
+fn a_lost_race_ends_the_job_before_its_next_effect() {
+    let Some(mut arena) = arena(true) else { return };
+    arena.start_delay(Duration::from_millis(10));
+    arena.prepare("mkdir d; (cd d; seq -w 200 | xargs touch); tar --sort=name -cf d.tar d");
+    let rival = r#"exec perl -MFcntl -e '$| = 1; print "ready\n"; select undef, undef, undef, 0.001 until -e "d/020";
+        for ("021".."200") { if (sysopen F, "d/$_", O_WRONLY | O_CREAT | O_EXCL) { print F "mine"; print "d/$_"; last } }'"#;
+    let mut at_home = Job::new(Duration::from_secs(60));
+    at_home.arguments.extend(["sh", "-c", rival].map(Into::into));
+    let was_late = (0..10).any(|_| {
+        arena.prepare("rm -rf d after");
+        let mut rival = arena.start(&at_home);
+        rival.until_output("ready\n");
+        let outcome = arena.run(&job(&arena, "", "tar xkf d.tar && : > after && echo done"));
+        let (taken, message) = (rival.wait().output().replace("ready\n", ""), outcome.message());
+        if taken.is_empty() {
+            outcome.expect_exit(0);
+            return false;
+        }
+        let is_late = message.contains("cannot create");
+        outcome.expect_exit(if is_late { 125 } else { 2 });
+        assert!(
+            message.contains(&taken) && message.contains("File exists"),
+            "{message}"
+        );
+        assert_eq!(outcome.output(), "");
+        arena.prepare(&format!("test ! -e after && grep -q mine {taken} && ls d > list"));
+        // The node has dropped the files that it had acknowledged in vain.
+        let check = format!(
+            "grep -q mine {taken} && ls d | cmp - list && {{ grep -q 200 list || test ! -e d/200; }}"
+        );
+        arena.run(&job(&arena, "", &check)).expect_exit(0);
+        is_late
+    });
+    assert!(was_late, "no creation was deferred");
+    arena.expect_clean();
+}
+
+#[test]
+fn removing_a_tree_does_not_send_its_contents() {
+    let Some(mut arena) = arena(true) else { return };
+    arena.prepare(
+        "for d in $(seq 8); do mkdir -p old/$d; head -c 160k /dev/urandom | split -b 8k - old/$d/; done; \
+         while [ $(($(date +%s) - $(stat -c %Z old/8))) -le 2 ]; do sleep 0.1; done",
+    );
+    let sent_after = |script| {
+        arena.run(&job(&arena, "", script)).expect_exit(0);
+        json(&arena, &["ps", "--links", "--json"])[0]["bytes_out"]
+            .as_u64()
+            .expect("a count")
+    };
+    // Reading one tree makes home expect that the next one is read too.
+    let before = sent_after("cat /bin/rm > /dev/null; rm -f none; ! grep -r nosuchword src");
+    let sent = sent_after("rm -rf old") - before;
+    assert!(sent < 160 * 1024, "{sent} bytes for 160 files");
+    arena.prepare("test ! -e old");
+    arena.expect_clean();
+}
