@@ -2,7 +2,8 @@
 //!
 //! The link's rate is measured end to end, because the socket's own statistics end at the first relay, such as
 //! ssh. Now and then a large frame is followed by a [`Kind::Probe`], which the peer echoes. Scheduling delays
-//! only make the link look slower, so the best recent sample counts.
+//! only make the link look slower, so the best recent sample counts. The timed frame is never compressed: a
+//! small frame mostly measures those delays, so compression would otherwise keep itself switched on.
 //!
 //! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
 //! eavesdropper has chosen, and the compressed length would then reveal them.
@@ -28,8 +29,13 @@ const BACKOFF_MAX: usize = 256;
 const PROBED_BYTES_MIN: usize = 16 << 10;
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-const SAMPLES_MIN: usize = 2;
 const SAMPLES_MAX: usize = 64;
+
+/// Until there are this many samples, [`PROBE_INTERVAL`] does not apply.
+const SAMPLES_EARLY: usize = 16;
+
+/// Timed frames make up at most one part in this many of the eligible bytes, and of the link's time.
+const PROBED_PART: usize = 16;
 
 /// A measurement of the link's rate that has been started.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +56,8 @@ pub(super) struct Policy {
     probe_id: u64,
     /// Recent lower bounds of the link's rate, in bytes per second.
     samples: VecDeque<f64>,
+    /// Number of eligible bytes since the latest probe, before compression.
+    unprobed_bytes: usize,
     /// Number of bytes to send uncompressed before the next attempt.
     skip_bytes: usize,
     backoff: usize,
@@ -61,15 +69,32 @@ pub(super) fn is_eligible(kind: Kind, length: usize) -> bool {
 }
 
 impl Policy {
-    pub(super) fn should_compress(&mut self, length: usize) -> bool {
+    pub(super) fn should_compress(&mut self, now: Time, length: usize) -> bool {
         self.skip_bytes = self.skip_bytes.saturating_sub(length);
-        self.skip_bytes == 0 && self.samples.len() >= SAMPLES_MIN
+        self.unprobed_bytes = self.unprobed_bytes.saturating_add(length);
+        self.skip_bytes == 0 && !self.samples.is_empty() && !self.is_probe_due(now, length)
+    }
+
+    /// Returns the estimated rate of the link in bytes per second.
+    fn rate(&self) -> f64 {
+        self.samples.iter().copied().fold(0.0, f64::max)
+    }
+
+    fn is_probe_due(&self, now: Time, frame_bytes: usize) -> bool {
+        let is_old = |probe: Probe| {
+            let (age, bytes) = (now.saturating_sub(probe.sent), PROBED_PART * probe.frame_bytes);
+            self.unprobed_bytes >= bytes
+                && age.as_secs_f64() * self.rate() >= bytes as f64
+                && (age >= PROBE_INTERVAL || self.samples.len() < SAMPLES_EARLY)
+        };
+        frame_bytes >= PROBED_BYTES_MIN
+            && self.pending.is_none_or(|probe| now >= probe.sent + PROBE_TIMEOUT)
+            && self.previous.is_none_or(is_old)
     }
 
     /// Records that compressing `length` bytes to `compressed` bytes took `cost` of CPU time.
     pub(super) fn record(&mut self, length: usize, compressed: usize, cost: Duration) {
-        let rate = self.samples.iter().copied().fold(0.0, f64::max);
-        let pays = length.saturating_sub(compressed) as f64 > rate * cost.as_secs_f64() * COST_FACTOR;
+        let pays = length.saturating_sub(compressed) as f64 > self.rate() * cost.as_secs_f64() * COST_FACTOR;
         self.backoff = if pays {
             0
         } else {
@@ -80,13 +105,10 @@ impl Policy {
 
     /// Starts timing the frame that was just queued, if a measurement is due. Returns the id of the probe to send.
     pub(super) fn start_probe(&mut self, now: Time, frame_bytes: usize, traffic: &Traffic) -> Option<u64> {
-        let is_recent = |probe: Probe| self.samples.len() >= SAMPLES_MIN && now < probe.sent + PROBE_INTERVAL;
-        if frame_bytes < PROBED_BYTES_MIN
-            || self.pending.is_some_and(|probe| now < probe.sent + PROBE_TIMEOUT)
-            || self.previous.is_some_and(is_recent)
-        {
+        if !self.is_probe_due(now, frame_bytes) {
             return None;
         }
+        self.unprobed_bytes = 0;
         self.pending = Some(Probe {
             sent: now,
             frame_bytes,
@@ -144,16 +166,21 @@ mod tests {
     use super::*;
 
     /// Sends 2,000 frames over a simulated link with a compressor of 400 MB/s, and counts the attempts to compress.
+    /// The receiver is slow to answer during the first ten frames.
     fn attempts(rate: f64, round_trip: Duration, ratio: usize) -> usize {
         const LENGTH: usize = 256 << 10;
         let (mut policy, mut now, mut traffic) = (Policy::default(), Time::ZERO, Traffic::default());
-        let send = |_: &u32| {
-            let compresses = policy.should_compress(LENGTH);
+        let send = |number: &u32| {
+            let compresses = policy.should_compress(now, LENGTH);
             let bytes = if compresses { LENGTH / ratio } else { LENGTH };
             if compresses {
                 policy.record(LENGTH, bytes, Duration::from_secs_f64(LENGTH as f64 / 400e6));
+            } else {
+                policy.start_probe(now, bytes, &traffic);
             }
-            policy.start_probe(now, bytes, &traffic);
+            if *number < 10 {
+                now += Duration::from_millis(5);
+            }
             traffic.bytes_out += bytes as u64;
             now += round_trip + Duration::from_secs_f64(bytes as f64 / rate);
             policy.finish_probe(now, policy.probe_id + 1, round_trip);
@@ -165,9 +192,10 @@ mod tests {
     #[test]
     fn only_compressible_data_on_slow_links_is_compressed() {
         let (near, far) = (Duration::from_micros(200), Duration::from_millis(20));
-        assert_eq!(attempts(12e6, far, 3), 2000 - SAMPLES_MIN);
-        assert_eq!(attempts(117e6, near, 3), 2000 - SAMPLES_MIN);
-        assert!(attempts(1200e6, near, 7) < 20);
+        assert!(attempts(12e6, far, 3) > 1850);
+        assert!(attempts(117e6, near, 3) > 1850);
+        assert!(attempts(1200e6, near, 7) < 200);
+        assert!(attempts(1200e6, near, 50) < 200);
         assert!(attempts(12e6, far, 1) < 20);
     }
 

@@ -383,7 +383,7 @@ impl Carrier {
             inner.core.send(Class::Fence, Kind::Invalidate, 0, &[&payload])?;
         }
         let traffic = inner.core.traffic();
-        if (kind == Kind::Compressed || compression::is_eligible(kind, length))
+        if compression::is_eligible(kind, length)
             && let Some(id) = inner.compression.start_probe(self.shared.now(), length, &traffic)
         {
             inner.core.send(class, Kind::Probe, id, &[])?;
@@ -398,7 +398,12 @@ impl Carrier {
     /// Compresses a frame if that is likely to save time. No lock is held meanwhile.
     fn compress(&self, kind: Kind, id: u64, parts: &[&[u8]]) -> Option<Vec<u8>> {
         let length = parts.iter().map(|part| part.len()).sum();
-        if !compression::is_eligible(kind, length) || !self.shared.lock().compression.should_compress(length)
+        if !compression::is_eligible(kind, length)
+            || !self
+                .shared
+                .lock()
+                .compression
+                .should_compress(self.shared.now(), length)
         {
             return None;
         }
