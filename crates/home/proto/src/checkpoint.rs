@@ -55,7 +55,7 @@ pub struct RestoreRequest {
     pub force: bool,
     /// The current path of each of the checkpoint's files.
     pub paths: Vec<OsString>,
-    /// One entry for each of the checkpoint's processes.
+    /// One entry for each of the checkpoint's processes. If empty, the agent only connects to the node.
     pub deputies: Vec<NewDeputy>,
 }
 

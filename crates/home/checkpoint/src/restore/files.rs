@@ -12,7 +12,7 @@ use super::notify;
 use crate::container::temporary_name;
 use crate::error::{Context, Error, item};
 use crate::record::{digest, tail_digest};
-use crate::state::{Kind, SavedFile, State, as_path, shown, writes};
+use crate::state::{Kind, SavedFile, State, Target, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
 
 /// Other processes that still write to a checkpoint's files. They are invisible from a new pid namespace.
@@ -190,7 +190,11 @@ impl<'a> Files<'a> {
             .filter(is_replaced)
             .map(|saved| &saved.path)
             .collect();
-        if let (Some(path), None) = (replaced.first(), effects) {
+        let overwritten = written_in_place(&checkpoint.state)
+            .filter_map(|index| self.saved.get(index))
+            .map(|saved| &saved.path)
+            .find(|path| replaced.contains(path));
+        if let (Some(path), None) = (overwritten, effects) {
             return Err(Error::Refused(format!(
                 "{} no longer has the contents that it had at the checkpoint; put it back, or restore with --keep-files",
                 shown(path)
@@ -240,6 +244,25 @@ impl Drop for Files<'_> {
             }
         }
     }
+}
+
+/// Returns the indices of the files that are open for writing without `O_APPEND`.
+fn written_in_place(state: &State) -> impl Iterator<Item = usize> {
+    let descriptors = state.processes.iter().flat_map(|process| &process.descriptors);
+    descriptors.filter_map(|(_, target)| {
+        let (file, flags) = match *target {
+            Target::File { file, flags, .. } => (file, flags),
+            Target::Description(index) => {
+                let description = state.descriptions.get(index)?;
+                let Kind::File { file, .. } = description.kind else {
+                    return None;
+                };
+                (file, description.flags)
+            }
+            _ => return None,
+        };
+        (writes(flags) && flags & libc::O_APPEND as u32 == 0).then_some(file)
+    })
 }
 
 /// Opens an existing file without blocking, with the access mode and status flags in `flags`.

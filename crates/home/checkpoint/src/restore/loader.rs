@@ -27,6 +27,8 @@ pub(super) struct Loader<'a> {
     /// One entry for each of the checkpoint's processes, as in `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
+    /// Whether appended files have yet to be cut back, which must not happen if the node is unreachable.
+    pub rewinds_files: bool,
 }
 
 /// Adapts a migration's refusal to `afield restore`.
@@ -176,6 +178,15 @@ impl Loader<'_> {
                 paths: files.paths.iter().map(Into::into).collect(),
                 deputies: deputies.clone(),
             };
+            if self.rewinds_files {
+                let connect = RestoreRequest {
+                    deputies: Vec::new(),
+                    ..request.clone()
+                };
+                checkpoint::restore(&self.options.runtime, connect, &[])
+                    .map_err(|error| reword(&error.to_string()))?;
+                files.rewind(self.checkpoint, None)?;
+            }
             result = checkpoint::restore(&self.options.runtime, request, self.channels)
                 .map_err(|error| reword(&error.to_string()));
             if result.is_ok() {

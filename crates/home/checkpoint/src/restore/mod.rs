@@ -93,10 +93,13 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
     let mut resumption = options.resumption.take();
     let files = Files::locate(checkpoint, options.keep_files, writers)?;
     let tables = descriptors::open_all(state, &files, options.nodes.is_empty(), resumption.as_mut())?;
-    files.rewind(
-        checkpoint,
-        resumption.as_ref().map(|resumption| &resumption.effects),
-    )?;
+    let rewinds_files = resumption.is_none() && !options.nodes.is_empty();
+    if !rewinds_files {
+        files.rewind(
+            checkpoint,
+            resumption.as_ref().map(|resumption| &resumption.effects),
+        )?;
+    }
     resumption.inspect(|resumption| resumption.announce(state));
     let (skeletons, channels) = Skeletons::new(
         state,
@@ -120,6 +123,7 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
         credentials,
         ids,
         channels: &channels,
+        rewinds_files,
     };
     let loaded = loader.load(files);
     match (loaded, layout) {

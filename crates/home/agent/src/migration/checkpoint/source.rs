@@ -44,6 +44,17 @@ pub(super) fn restore(
     {
         return Err(format!("node {name} is restricted; restore it at home or on another node").into());
     }
+    let session = agent.session(
+        place,
+        0,
+        name,
+        &request.environment,
+        Client::of_move(client.as_fd()),
+    );
+    let target = session.map_err(|error| error.to_string())?;
+    if request.deputies.is_empty() {
+        return Ok(());
+    }
     let checkpoint = Checkpoint::open(request.file.as_ref())?;
     let state = &checkpoint.state;
     let members = state.processes.iter().zip(&request.deputies).zip(channels);
@@ -54,14 +65,6 @@ pub(super) fn restore(
         .iter()
         .find(|(_, (process, ..))| process.pid == state.root && state.taken_us == request.taken_us);
     let pid = *root.ok_or("the file has been replaced meanwhile")?.0;
-    let session = agent.session(
-        place,
-        0,
-        name,
-        &request.environment,
-        Client::of_move(client.as_fd()),
-    );
-    let target = session.map_err(|error| error.to_string())?;
     let mut source = Stored {
         checkpoint: &checkpoint,
         request,

@@ -71,6 +71,9 @@ fn capture(process: &Process) -> Result<Image, Refusal> {
 
 impl Native {
     pub fn new(agent: &Agent, pid: u32) -> Result<Self, Refusal> {
+        if let Some(job) = agent.jobs().freezer.job_of(pid) {
+            return Err(format!("it is frozen at home (see `afield thaw {job}`)").into());
+        }
         refuse_foreign(pid, agent.supervisor_above(pid).is_some())?;
         Ok(Self {
             pid,
