@@ -6,6 +6,7 @@ use afield_abi::fuse::{
     ATTRIBUTES_ATIME_STABLE, Attributes, AttributesReply, EntryReply, Opcode, OpenReply, ReplyHeader,
     RequestHeader, StatxReply, WriteRequest, write_flag,
 };
+use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::{self, FOREVER_SECONDS, FreshAttributes};
 use afield_link::post_op::{ENTRIES_WATCHED, PostOpAttributes, WRITABLE};
 use afield_link::stream::LinkError;
@@ -142,6 +143,9 @@ impl Coherence {
             .filter(|after| !passing && state.is_fresh(after.inode, sent.changes))
             .collect();
         state.creations.replied(&sent, &fresh);
+        if sent.opcode == Opcode::Release && sent.node & ASSIGNED != 0 {
+            state.resume_prefetch(sent.node, sent.changes);
+        }
         let back = state.touch(&sent.touched);
         prefetched_replies::release_later(shared, back);
         if is_reading(sent.opcode) {

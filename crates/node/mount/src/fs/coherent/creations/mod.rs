@@ -38,8 +38,8 @@ const NAME_BYTES_MAX: usize = 143;
 /// A deferred request to which home has not replied.
 #[derive(Debug)]
 struct Unconfirmed {
-    /// The directory that the request changes, if any.
-    directory: Option<u64>,
+    /// The ID of the existing inode that the request changes.
+    changed: u64,
     /// The ID of the inode that it creates, if any.
     created: Option<u64>,
     /// The logical time at which it was sent.
@@ -123,6 +123,14 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
+    /// Accepts prefetched replies about an inode again, unless it was changed after logical time `changes`. Home must
+    /// have answered a request that was sent at that time, and thus have executed all earlier deferred ones.
+    pub(super) fn resume_prefetch(&mut self, node: u64, changes: u64) {
+        if self.is_fresh(node, changes) {
+            self.prefetched.forgotten(node);
+        }
+    }
+
     /// Replaces placeholders with the attributes in home's reply, if it is for a deferred request. Home reports
     /// failures and surprises by invalidations. `passing` means that the reply has overtaken one.
     pub(super) fn confirm_deferred(&mut self, unique: u64, all: &[PostOpAttributes], passing: bool) {
@@ -130,11 +138,7 @@ impl State {
             return;
         };
         let now = Instant::now();
-        if let Some(directory) = request.directory
-            && self.is_fresh(directory, request.changes)
-        {
-            self.prefetched.forgotten(directory);
-        }
+        self.resume_prefetch(request.changed, request.changes);
         for after in all {
             let (node, inode) = (after.inode, after.attributes.inode);
             if request.created == Some(node) {

@@ -127,7 +127,7 @@ impl Deferral<'_> {
             gid: self.header.gid,
             ..parent.attributes
         };
-        self.commit(request, Some(directory), Some(node));
+        self.commit(request, directory, Some(node));
         let state = &mut *self.state;
         state.creations.tree.set_name(directory, name, Some(node));
         state
@@ -179,7 +179,7 @@ impl Deferral<'_> {
         };
         let attributes = attributes_after(&self.header, &before, &set, &self.state.accepted_owners)?;
         new.attributes = attributes;
-        self.commit(request, (kind == libc::S_IFDIR).then_some(node), None);
+        self.commit(request, node, None);
         self.handles = self.state.opens.invalidate(node);
         self.state.answers.invalidate_for(Opcode::SetAttributes, node);
         if kind != libc::S_IFDIR {
@@ -212,7 +212,7 @@ impl Deferral<'_> {
             return None;
         }
         translate(self.state, request).ok()?;
-        self.commit(request, None, None);
+        self.commit(request, copy.node_out, None);
         target.size = target.size.max(copy.length);
         self.state.attributes.set(copy.node_out, &target, self.now);
         Some(match request.opcode {
@@ -227,16 +227,14 @@ impl Deferral<'_> {
     }
 
     /// Invalidates what the request modifies, and records the request as in flight.
-    fn commit(&mut self, request: &Request<'_>, directory: Option<u64>, created: Option<u64>) {
+    fn commit(&mut self, request: &Request<'_>, changed: u64, created: Option<u64>) {
         let state = &mut *self.state;
         let touched = Modifications::by(request, &reply_effect(request), &state.kernel_cache);
         self.resources = state.touch(&touched);
-        if let Some(directory) = directory {
-            // Prefetched replies that are on their way do not reflect this request.
-            self.resources.extend(state.prefetched.mark_modified(directory));
-        }
+        // Prefetched replies that are on their way do not reflect this request.
+        self.resources.extend(state.prefetched.mark_modified(changed));
         let unconfirmed = Unconfirmed {
-            directory,
+            changed,
             created,
             changes: state.changes,
         };
