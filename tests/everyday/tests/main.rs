@@ -1,5 +1,6 @@
 //! End-to-end tests of managing nodes and observing jobs.
 
+mod compilers;
 mod node_costs;
 mod nodes;
 mod reports;

@@ -1,12 +1,13 @@
 //! Chooses a machine for each program, using the `afield-sched` planner, and saves the programs' measured
 //! resource usage (profiles) for later jobs.
 
+mod home_load;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
-use afield_link::machine::Cpus;
 use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
 use afield_sched::{
@@ -15,6 +16,7 @@ use afield_sched::{
 };
 
 use crate::report::Reason;
+use home_load::{HomeLoad, spare_memory};
 
 /// Expected run time below which a program that stays at home is reported as too short for a node.
 const SHORT: Duration = Duration::from_millis(50);
@@ -48,8 +50,7 @@ pub struct Placer {
     began: Instant,
     nodes: Vec<Node>,
     home: Load,
-    /// Moving average of the number of home's CPUs that processes outside this job demand.
-    external_load: f64,
+    home_load: HomeLoad,
     /// When to sample home's load next.
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
@@ -62,7 +63,8 @@ pub struct Placer {
 impl Placer {
     /// Creates a planner for the named nodes. A node is used once its state has been reported.
     pub fn new<'a>(names: impl Iterator<Item = &'a str>, file: PathBuf, pins: Pins) -> Self {
-        let cpus = Cpus::now();
+        let home_load = HomeLoad::measure();
+        let cpus = home_load.cpus;
         let profiles = read(&file).unwrap_or_default();
         let changes = profiles.changes();
         let home = Load {
@@ -87,7 +89,7 @@ impl Placer {
             began: Instant::now(),
             nodes,
             home,
-            external_load: 0.0,
+            home_load,
             home_next: Instant::now(),
             file,
             changes,
@@ -103,7 +105,7 @@ impl Placer {
         if let Some(state) = &state {
             self.planner.set_cpu(node.id, state.cpu);
         }
-        let taken = self.planner.take_peak_usage(node.id);
+        let taken = self.planner.take_peak_usage(Site::Node(node.id));
         node.load = state.map(|state| node_load(&state, taken));
         if node.load.is_none() {
             node.retry_at = None;
@@ -212,19 +214,11 @@ impl Placer {
             return;
         }
         self.home_next = now + HOME_SAMPLE_INTERVAL;
-        // In "0.20 0.18 0.12 1/80 11206", the fourth number counts runnable threads.
-        let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        let wanting = text
-            .split([' ', '/'])
-            .nth(3)
-            .and_then(|count| count.parse::<f64>().ok());
-        // Subtract one for the supervisor itself.
-        let others = (wanting.unwrap_or(0.0) - 1.0 - own() as f64).max(0.0);
-        let others = Cpus::now().taken_by(others);
-        self.external_load += (others - self.external_load) * 0.5;
+        self.home_load
+            .update(own(), self.planner.take_peak_usage(Site::Home));
         let home = Load {
-            busy: self.external_load,
-            memory_free: spare_memory(),
+            busy: self.home_load.external,
+            memory_free: self.home_load.spare_memory,
             ..self.home
         };
         self.planner.record_load(Site::Home, home, self.began.elapsed());
@@ -374,10 +368,4 @@ fn load(cpus: u32, round_trip: Duration) -> Load {
         rate: None,
         closed: false,
     }
-}
-
-/// Returns the memory that home can give to new programs without coming under pressure.
-fn spare_memory() -> u64 {
-    let (total, free) = afield_link::machine::memory();
-    free.saturating_sub(reserve_bytes(total))
 }

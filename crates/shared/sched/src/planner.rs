@@ -319,12 +319,12 @@ impl Planner {
         machine.recent_memory = 0;
     }
 
-    /// Returns the peak number of CPUs that this planner's programs occupied on `node` since the last call.
+    /// Returns the peak number of CPUs that this planner's programs occupied on `site` since the last call.
     /// If this home uses more CPUs there, the rest belong to its other jobs.
-    pub fn take_peak_usage(&mut self, node: NodeId) -> f64 {
-        let machine = self.machine(Site::Node(node));
+    pub fn take_peak_usage(&mut self, site: Site) -> f64 {
+        let machine = self.machine(site);
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
-        f64::from(most) / 1000.0
+        f64::from(most.max(machine.taken)) / 1000.0
     }
 
     /// Marks a node as unreachable or as having lost its programs. It is not used until it reports again.
@@ -539,7 +539,9 @@ impl Planner {
             return (Site::Home, PlacementReason::Shares);
         }
         let is_sent = is_pinned(&self.pins.go);
-        if is_launcher(estimate.executes, estimate.cpu) && !is_sent && !program.is_driver {
+        let is_launcher = trees::is_build_tool(program.name())
+            || is_launcher(estimate.executes, estimate.cpu) && !program.is_driver;
+        if is_launcher && !is_sent {
             return (Site::Home, PlacementReason::Executes);
         }
         let home_speed = self.home.speed();

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_coordination::events;
+use afield_export::files::Occupancy;
 use afield_home_sys::ptrace_scope::Scope;
 use afield_home_sys::thread::lock;
 use afield_proto::place::Place;
@@ -80,6 +81,10 @@ impl Agent {
     /// Spawns a thread that migrates a job home if the job mostly waits for round trips. The thread exits
     /// once none of the job's processes remains on the node.
     pub(crate) fn follow(self: &Arc<Self>, session: &Arc<Session>, sent: MonitoredJob) {
+        // A compiler does not fork repeatedly, so a thread for each would be wasted.
+        if session.is_compiler(sent.job.pid) {
+            return;
+        }
         let may_come = match Scope::current() {
             Scope::All => true,
             Scope::Descendants => sent.return_supervisor.is_some() || self.supervisor_of(&sent.job).is_some(),

@@ -171,6 +171,8 @@ pub struct Inode {
     pub spill_error: AtomicI32,
     /// Whether data is missing from the file, because the node's last attempt to send it failed.
     pub is_incomplete: AtomicBool,
+    /// Whether the file passes assembly text between the children of a compiler driver.
+    pub is_intermediate: AtomicBool,
 }
 
 impl Inode {
@@ -189,6 +191,7 @@ impl Inode {
             unwatchable: AtomicBool::new(false),
             spill_error: AtomicI32::new(0),
             is_incomplete: AtomicBool::new(false),
+            is_intermediate: AtomicBool::new(false),
         }
     }
 
@@ -232,7 +235,8 @@ impl Inode {
 
     /// Returns true if an open inode is a private temporary file, whose data may be on the node.
     pub fn is_private(&self) -> bool {
-        self.resident().is_some_and(|resident| resident.file.is_private())
+        self.is_intermediate.load(Ordering::Relaxed)
+            || self.resident().is_some_and(|resident| resident.file.is_private())
     }
 
     /// Fails with `EIO` if home could not store all of the file's data.

@@ -33,10 +33,13 @@ impl Peers {
     }
 }
 
-/// Tells the file service whether a session is in use.
+/// Tells the file service about the guests of its session.
 pub trait Occupancy: Send + Sync {
     /// Returns true if any guest runs on the session's node.
     fn has_guests(&self) -> bool;
+
+    /// Returns true if guest `pid` is a compiler driver that a spread job has sent to the node.
+    fn is_compiler(&self, pid: u32) -> bool;
 }
 
 impl FileService {

@@ -1,6 +1,7 @@
 //! Home's side of private temporary files whose data stays on the node. Such a file is one hole of the right
 //! size until the node spills its data.
 
+use std::ffi::CStr;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
@@ -24,6 +25,16 @@ fn modified_at(tv_sec: i64, tv_nsec: i64) -> Timestamps {
 }
 
 impl FileService {
+    /// Returns whether a new file is the one in which gcc passes assembly text from the compiler to the assembler.
+    /// Only the driver's children learn its random name, and they run on the same node.
+    pub(super) fn is_intermediate(&self, pid: u32, name: &CStr, flags: OFlags) -> bool {
+        let session = || self.inodes.owner.get()?.upgrade();
+        matches!(name.to_bytes(), [b'c', b'c', _, _, _, _, _, _, b'.', b's'])
+            && flags.contains(OFlags::EXCL)
+            && !self.inodes.chain.redirects()
+            && session().is_some_and(|session| session.is_compiler(pid))
+    }
+
     /// Updates a file's size and modification time for a write whose data the node has kept.
     pub(super) fn write_retained(
         &self,
@@ -72,9 +83,12 @@ impl FileService {
             };
         }
         if let Ok(node) = node
-            && let Err(errno) = self
-                .descriptor(node.id)
-                .and_then(|stored| fill(&stored.file, data, record.offset))
+            && let Err(errno) = self.descriptor(node.id).and_then(|stored| {
+                match stored.file.is_private() || node.is_private() {
+                    true => fill(&stored.file, data, record.offset),
+                    false => Err(Errno::BADF),
+                }
+            })
         {
             node.spill_error.store(errno.raw_os_error(), Ordering::Relaxed);
         }
@@ -85,7 +99,7 @@ impl FileService {
 /// Writes into a private file without changing its size, mode or modification time.
 fn fill(file: &File, data: &[u8], offset: u64) -> Result<()> {
     let before = stat_descriptor(file)?;
-    if !file.is_private() || u32::from(before.stx_mode) & libc::S_IFMT != libc::S_IFREG {
+    if u32::from(before.stx_mode) & libc::S_IFMT != libc::S_IFREG {
         return Err(Errno::BADF);
     }
     let (path, mode) = (proc_path(file), Mode::from_raw_mode(before.stx_mode.into()));

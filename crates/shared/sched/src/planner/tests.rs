@@ -79,7 +79,11 @@ fn unknown_programs_stay_until_home_is_full_of_them() {
 fn a_build_tool_stays_where_its_programs_are_placed() {
     let (mut planner, node) = planner(Pins::default());
     planner.record_load(Site::Home, load(2, 60.0), Duration::ZERO);
-    let place = |planner: &mut Planner| planner.place(program("make all"), Duration::ZERO);
+    assert_eq!(
+        planner.place(program("make all"), Duration::ZERO).site,
+        Site::Home
+    );
+    let place = |planner: &mut Planner| planner.place(program("builder all"), Duration::ZERO);
     let first = place(&mut planner);
     assert_eq!(first.site, Site::Node(node));
     planner.stayed(first.ticket);

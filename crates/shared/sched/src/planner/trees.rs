@@ -23,9 +23,11 @@ const ENTRIES_MAX: usize = 4096;
 /// Programs that compilers execute. If `stay` or `go` lists one, the user wants them placed individually.
 const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld";
 
+/// Programs that stay at home even without a history, because their whole build would follow them.
+const BUILD_TOOLS: &str = "make gmake bmake ninja samu cmake ctest meson scons cargo go xargs parallel";
+
 /// Programs for which one run says nothing about the next, even with similar arguments.
-const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox make gmake bmake ninja samu cmake ctest meson \
-    scons cargo go npm node perl python ruby xargs find parallel";
+const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl python ruby find";
 
 /// The programs that have behaved like drivers in this job, and those that have not.
 #[derive(Debug, Default)]
@@ -173,7 +175,11 @@ impl Planner {
     }
 }
 
+pub(super) fn is_build_tool(name: &str) -> bool {
+    BUILD_TOOLS.split(' ').any(|known| known == name)
+}
+
 fn is_general_launcher(name: &str) -> bool {
     let name = name.trim_end_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
-    GENERAL_LAUNCHERS.split_whitespace().any(|known| known == name)
+    is_build_tool(name) || GENERAL_LAUNCHERS.split(' ').any(|known| known == name)
 }

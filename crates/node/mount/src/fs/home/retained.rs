@@ -4,6 +4,9 @@
 //! unnamed file in the node's temporary directory. Reads are answered from there, and writes go to home without
 //! their data, in the usual order.
 //!
+//! gcc's assembly text is such a file in spread jobs. It is written in many small pieces, so home learns only of
+//! the last one before any other request.
+//!
 //! Before anything else can read the file, its data is spilled: copied to home, after which it is an ordinary
 //! file. That happens before a guest leaves the node, before a deputy opens the file, and when the node's disk
 //! is nearly full. Writes go to both copies until home has confirmed the spill, so a failure loses nothing.
@@ -42,6 +45,8 @@ const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 struct Retained {
     data: File,
+    /// Whether the file is assembly text, whose modification time at home may be updated late.
+    is_assembly: bool,
     /// Whether writes carry their data to home, because a spill has begun. Held while data is sent, so that
     /// older data never follows newer. The thread that delivers replies does not take it.
     is_mirrored: Mutex<bool>,
@@ -52,7 +57,9 @@ struct Retained {
 /// The action to take when home has executed a request.
 #[derive(Debug)]
 enum Awaited {
-    Create,
+    Create {
+        is_assembly: bool,
+    },
     Truncate(Arc<Retained>, u64),
     Allocate(Arc<Retained>, AllocateRequest),
     /// Free the data of this inode if it has no names left.
@@ -72,7 +79,11 @@ struct State {
 
 /// The private temporary files whose data is on this node.
 #[derive(Debug, Default)]
-pub struct RetainedFiles(Mutex<State>);
+pub struct RetainedFiles {
+    state: Mutex<State>,
+    /// The writes that home has yet to learn of, at most one for each open file. Held while they are sent.
+    deferred: Mutex<Vec<(RequestHeader, WriteRequest)>>,
+}
 
 /// A guard that makes new temporary files keep their data at home while a guest leaves the node.
 #[derive(Debug)]
@@ -80,13 +91,13 @@ pub struct Departure<'a>(&'a RetainedFiles);
 
 impl Drop for Departure<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0).departures -= 1;
+        lock(&self.0.state).departures -= 1;
     }
 }
 
 impl RetainedFiles {
     fn get(&self, node: u64) -> Option<Arc<Retained>> {
-        lock(&self.0).files.get(&node).cloned()
+        lock(&self.state).files.get(&node).cloned()
     }
 
     pub(super) fn has(&self, node: u64) -> bool {
@@ -129,6 +140,7 @@ impl RetainedFiles {
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
+            self.send_deferred(shared)?;
             shared
                 .writer
                 .write_frame(Kind::File, header.unique | FILE_ID, &[bytes])
@@ -148,6 +160,14 @@ impl RetainedFiles {
             Ok(offset) => {
                 record.offset = offset;
                 record.write_flags |= write_flag::RETAINED;
+                let is_unawaited = record.write_flags
+                    & (write_flag::BEHIND | write_flag::WANTS_REPLY | write_flag::CACHE)
+                    == write_flag::BEHIND;
+                if file.is_assembly && is_unawaited {
+                    self.defer(header, record);
+                    return Ok(());
+                }
+                self.send_deferred(shared)?;
                 send(shared, header, record.as_bytes(), &[])
             }
             Err(_) => {
@@ -159,12 +179,34 @@ impl RetainedFiles {
         }
     }
 
+    /// Holds back the report of a write. Home needs only the one that ends at the highest offset.
+    fn defer(&self, header: RequestHeader, record: WriteRequest) {
+        let end = |record: &WriteRequest| record.offset.saturating_add(record.size.into());
+        let mut deferred = lock(&self.deferred);
+        match deferred
+            .iter_mut()
+            .find(|(_, other)| other.handle == record.handle)
+        {
+            Some((_, other)) if end(other) > end(&record) => {}
+            Some(earlier) => *earlier = (header, record),
+            None => deferred.push((header, record)),
+        }
+    }
+
+    fn send_deferred(&self, shared: &Shared) -> Result<(), LinkError> {
+        lock(&self.deferred)
+            .drain(..)
+            .try_for_each(|(header, record)| send(shared, header, record.as_bytes(), &[]))
+    }
+
     /// Notes a request whose success creates a retained file or changes one.
     fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let file = state.files.get(&header.node).cloned();
         let awaited = match Opcode::from_wire(header.opcode)? {
-            Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
+            Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create {
+                is_assembly: body.ends_with(b".s\0"),
+            },
             Opcode::Open if OpenRequest::read_from_prefix(body).ok()?.0.flags & libc::O_TRUNC as u32 != 0 => {
                 Awaited::Truncate(file?, 0)
             }
@@ -181,15 +223,16 @@ impl RetainedFiles {
 
     /// Applies home's reply to the retained files. Returns true if the request was not the kernel's.
     pub fn replied(&self, shared: &Shared, unique: u64, error: i32, body: &[u8]) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let Some(awaited) = state.awaited.remove(&unique) else {
             return false;
         };
-        if let (Awaited::Create, Ok((entry, rest))) = (&awaited, EntryReply::read_from_prefix(body))
+        if let (Awaited::Create { is_assembly }, Ok((entry, rest))) =
+            (&awaited, EntryReply::read_from_prefix(body))
             && OpenReply::read_from_prefix(rest)
                 .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::RETAIN != 0)
             && shared.leases.is_none()
-            && let Some(file) = Retained::new(state.files.len())
+            && let Some(file) = Retained::new(state.files.len(), *is_assembly)
         {
             state.files.insert(entry.node, Arc::new(file));
         }
@@ -223,7 +266,7 @@ impl RetainedFiles {
     /// Takes over the lookups of a retained file that the kernel forgets, and asks home whether the file
     /// still exists. Returns false for other files.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let Some(file) = state.files.get(&forget.node) else {
             return false;
         };
@@ -240,7 +283,7 @@ impl RetainedFiles {
 
     /// Frees a file's data, and sends home the lookup counts that were withheld.
     fn release(&self, shared: &Shared, node: u64) {
-        let Some(file) = lock(&self.0).files.remove(&node) else {
+        let Some(file) = lock(&self.state).files.remove(&node) else {
             return;
         };
         shared.with_memory(Box::new(move |shared| {
@@ -265,6 +308,7 @@ impl RetainedFiles {
         };
         let copy = || {
             *lock(&file.is_mirrored) = true;
+            self.send_deferred(shared).map_err(|_| Errno::IO)?;
             let (mut offset, end) = (0, rustix::fs::fstat(&file.data)?.st_size as u64);
             while offset < end {
                 let _order = lock(&file.is_mirrored);
@@ -279,7 +323,7 @@ impl RetainedFiles {
                 write(offset, &data)?;
                 offset += data.len() as u64;
             }
-            lock(&self.0)
+            lock(&self.state)
                 .awaited
                 .insert(header.unique, Awaited::Spill(node, done.clone()));
             write(0, &[])
@@ -292,11 +336,11 @@ impl RetainedFiles {
 
     /// Moves all retained data to home, so that a guest finds it from another node.
     pub fn begin_departure(&self, shared: &Shared) -> io::Result<Departure<'_>> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.departures += 1;
         state
             .awaited
-            .retain(|_, awaited| !matches!(awaited, Awaited::Create));
+            .retain(|_, awaited| !matches!(awaited, Awaited::Create { .. }));
         let nodes: Vec<u64> = state.files.keys().copied().collect();
         drop(state);
         let departure = Departure(self);
@@ -317,7 +361,7 @@ impl RetainedFiles {
 
 impl Retained {
     /// Creates the storage for one more file, unless `count` files already use half of the descriptors.
-    fn new(count: usize) -> Option<Self> {
+    fn new(count: usize, is_assembly: bool) -> Option<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
             Resource::Nofile,
@@ -335,6 +379,7 @@ impl Retained {
             data: rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR | Mode::WUSR)
                 .ok()?
                 .into(),
+            is_assembly,
             is_mirrored: Mutex::new(false),
             lookups: AtomicU64::new(0),
         })

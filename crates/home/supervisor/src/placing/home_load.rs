@@ -1,0 +1,72 @@
+//! Estimates the CPUs and memory that processes outside a job take from it at home.
+
+use std::time::{Duration, Instant};
+
+use afield_home_sys::proc;
+use afield_link::machine::{CpuTimes, Cpus};
+use afield_sched::memory::reserve_bytes;
+
+/// Interval between reads of the control groups' limits, which take about a hundred system calls.
+const LIMITS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The latest measurements of the home machine.
+#[derive(Debug)]
+pub struct HomeLoad {
+    pub cpus: Cpus,
+    /// Moving average of the number of CPUs that processes outside the job demand.
+    pub external: f64,
+    /// The bytes that home can give to new programs without coming under pressure.
+    pub spare_memory: u64,
+    limits_read: Instant,
+    /// The busy time of the job's CPUs at the last sample, if its affinity mask excludes some of the machine's.
+    own_cpus: Option<CpuTimes>,
+}
+
+impl HomeLoad {
+    pub fn measure() -> Self {
+        let stat = proc::read("stat").unwrap_or_default();
+        let online = stat.matches("\ncpu").count();
+        let is_bound =
+            rustix::thread::sched_getaffinity(None).is_ok_and(|set| (set.count() as usize) < online);
+        Self {
+            cpus: Cpus::now(),
+            external: 0.0,
+            spare_memory: spare_memory(),
+            limits_read: Instant::now(),
+            own_cpus: is_bound.then(CpuTimes::now).flatten(),
+        }
+    }
+
+    /// Takes another sample. The job has `runnable` threads now, and has used up to `peak` CPUs since the last.
+    pub fn update(&mut self, runnable: usize, peak: f64) {
+        if self.limits_read.elapsed() >= LIMITS_INTERVAL {
+            (self.cpus, self.spare_memory, self.limits_read) = (Cpus::now(), spare_memory(), Instant::now());
+        }
+        // In "0.20 0.18 0.12 1/80 11206", the fourth number counts runnable threads.
+        let text = proc::read("loadavg").unwrap_or_default();
+        let all = text
+            .split([' ', '/'])
+            .nth(3)
+            .and_then(|count| count.parse::<f64>().ok());
+        // Subtract one for the supervisor itself.
+        let mut others = all.unwrap_or(0.0) - 1.0 - runnable as f64;
+        // That count includes threads on CPUs that the job does not use.
+        if let Some(before) = self.own_cpus
+            && let Some(now) = CpuTimes::now()
+        {
+            let busy = now
+                .busy
+                .saturating_sub(before.busy)
+                .div_duration_f64(now.at - before.at);
+            others = others.min(busy - peak);
+            self.own_cpus = Some(now);
+        }
+        self.external += (self.cpus.taken_by(others.max(0.0)) - self.external) * 0.5;
+    }
+}
+
+/// Returns home's free memory in bytes, less its reserve.
+pub fn spare_memory() -> u64 {
+    let (total, free) = afield_link::machine::memory();
+    free.saturating_sub(reserve_bytes(total))
+}

@@ -1,0 +1,83 @@
+//! Compilers in spread jobs: whole drivers, their intermediate files, and second copies of stragglers.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place, need};
+
+/// Compiles natively, then under `--spread` until the driver has run on the node, and compares all output. The
+/// driver runs its steps through the script `step`, which calls `on_node` or `in_copy` where that applies.
+const SCRIPT: &str = r#"
+cat > step <<'END'
+#!/bin/bash
+. ./hooks
+if [ "$AFIELD_CONFINED" ]; then in_copy "$@"; elif [ $(stat -c %d .) != $DEVICE ]; then on_node "$@"; fi
+exec "$@"
+END
+chmod +x step; mkdir out tmp
+echo '#warning once' > a.c
+for i in $(seq 100); do echo "int f$i(int x) { return x * $i; }"; done >> a.c
+export DEVICE=$(stat -c %d .) TMPDIR=$PWD/tmp AFIELD_GO=gcc AFIELD_STAY=grep,step,stat
+compile='umask 27; gcc -wrapper ./step -g -MD -c a.c -o out/a.o 2> out/messages'
+results() { md5sum out/*; stat -c %a out/*; ls -A out tmp; }
+await() { until "$@"; do sleep 0.05; done; }
+logged() { afield log | grep -E "$1" > /dev/null; }
+export -f logged
+bash -c "$compile"; results > native; : > out/a.o; rm out/a.d
+afield run --spread bash -ec "until $compile; logged 'start +[0-9]+ on node[0-9]*: gcc'; do :; done" &
+. ./hooks; at_home; wait $!
+results | diff native -
+"#;
+
+/// Runs [`SCRIPT`] with the shell functions in `hooks`, and returns the event log.
+fn compile(hooks: &str) -> String {
+    let mut arena = Arena::new(Mode {
+        place: Place::Tcp,
+        user: true,
+    });
+    arena.start_node();
+    // Other tests may keep home too busy for a second copy.
+    arena.start_more_nodes(1);
+    std::fs::write(arena.work().join("hooks"), hooks).unwrap();
+    let script = format!("PATH={}:$PATH\n{SCRIPT}\nafield log", arena.bin().display());
+    let mut job = Job::new(Duration::from_secs(120));
+    job.arguments.extend(["bash", "-ec", &script].map(Into::into));
+    let outcome = arena.run(&job);
+    outcome.expect_exit(0);
+    arena.expect_clean();
+    outcome.output()
+}
+
+/// Hooks that stop the driver on its node before the assembler until the file `go` exists.
+const PAUSED: &str = "on_node() { [ $1 != as ] || { : > paused; until [ -e go ]; do sleep 0.5; done; }; }";
+
+#[test]
+fn assembly_text_stays_on_the_node_until_a_process_leaves() {
+    if need("compilers", "gcc") {
+        compile(&format!(
+            r#"{PAUSED}; in_copy() {{ exit 1; }}
+            at_home() {{
+                await test -e paused; test -s tmp/cc*.s; test -z "$(tr -d '\0' < tmp/cc*.s)"
+                afield move $(afield ps | awk '/ gcc -wrapper/ {{ print $1; exit }}') home
+                grep -q f100 tmp/cc*.s; : > go
+            }}"#
+        ));
+    }
+}
+
+#[test]
+fn a_second_copy_replaces_a_straggler() {
+    if need("compilers", "gcc") {
+        let log = compile(&format!("{PAUSED}; in_copy() {{ :; }}; at_home() {{ :; }}"));
+        assert!(log.contains("its second copy finished first"), "{log}");
+    }
+}
+
+#[test]
+fn a_second_copy_that_loses_leaves_nothing() {
+    if need("compilers", "gcc") {
+        let log = compile(&format!(
+            "{PAUSED}; in_copy() {{ : > out/stray; sleep 999; }}; at_home() {{ await logged 'sleep 999'; : > go; }}"
+        ));
+        assert!(!log.contains("finished first"), "{log}");
+    }
+}
