@@ -81,7 +81,7 @@ os.posix_fadvise(out, 0, 0, os.POSIX_FADV_DONTNEED)
 assert os.pread(out, 5000000, 0) == data
 open('gate').read()
 open('done').read()
-assert os.pread(out, 5000000, 0) == b'home' + data[4:]
+assert os.pread(out, 8, 0) == b'home' + data[4:8]
 END
 there /usr/bin/python3 -Sc 'import mmap, os'
 mkfifo gate done

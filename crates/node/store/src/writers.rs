@@ -13,6 +13,8 @@ struct File {
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
     closed_at: Option<Instant>,
+    /// The largest size that the file is known to have had.
+    size_max: u64,
 }
 
 /// The files that a session's guests have opened for writing or truncated, by inode.
@@ -32,6 +34,18 @@ impl Writers {
         let file = self.0.entry(inode).or_default();
         file.unbound = file.unbound.saturating_sub(1);
         file.handles.push(handle);
+    }
+
+    /// Records that a file that is being changed has reached `size` bytes.
+    pub fn note_size(&mut self, inode: u64, size: u64) {
+        if let Some(file) = self.0.get_mut(&inode) {
+            file.size_max = file.size_max.max(size);
+        }
+    }
+
+    /// Returns the largest size passed to [`note_size`](Self::note_size) for a file.
+    pub fn size_max(&self, inode: u64) -> u64 {
+        self.0.get(&inode).map_or(0, |file| file.size_max)
     }
 
     /// Returns whether `handle` is open for writing.

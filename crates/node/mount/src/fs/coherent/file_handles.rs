@@ -32,6 +32,12 @@ impl Coherence {
         );
     }
 
+    /// Makes the next `OPEN` of a file go to home.
+    pub fn drop_cached_handles(&self, shared: &Shared, node: u64) {
+        let closings = lock(&self.state).opens.invalidate(node);
+        self.close(shared, closings);
+    }
+
     /// Translates a session-local file handle into home's.
     pub fn home_handle(&self, handle: u64) -> Option<u64> {
         lock(&self.state).opens.home(handle)

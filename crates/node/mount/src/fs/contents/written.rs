@@ -19,11 +19,15 @@ use afield_link::contents::hash;
 use afield_store::assembler::Assembler;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::{ContentCache, end};
+use super::ContentCache;
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, lock};
+use crate::session::Shared;
 
 /// Maximum number of reads in flight whose predicted results are kept.
 const PREDICTIONS_MAX: usize = 64;
+
+/// Size above which a changed file is worth the round trip of a new `OPEN`, whose reply has its hashes.
+const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// The content cache's copies of data that guests are writing.
 #[derive(Debug, Default)]
@@ -37,7 +41,7 @@ pub(super) struct WrittenData {
 
 impl ContentCache {
     /// Records the effect of a FUSE request that opens, changes or closes a writable file.
-    pub fn note(&self, request: &Request<'_>) {
+    pub fn note(&self, shared: &Shared, request: &Request<'_>) {
         let node = request.header.node;
         let assembler = || lock(&self.written.assembler);
         match request.opcode {
@@ -76,6 +80,8 @@ impl ContentCache {
             }
             Opcode::Write => {
                 if let Ok((write, data)) = WriteRequest::read_from_prefix(request.body()) {
+                    let end = write.offset.saturating_add(write.size.into());
+                    lock(&self.table).writers.note_size(node, end);
                     let evicted = assembler().write(node, write.offset, data);
                     self.add_written(evicted);
                 }
@@ -87,6 +93,10 @@ impl ContentCache {
                 {
                     let chunks = assembler().finish(node);
                     self.add_written(chunks);
+                    let size = lock(&self.table).writers.size_max(node);
+                    if size > REOPEN_BYTES_MIN {
+                        shared.files.coherent.drop_cached_handles(shared, node);
+                    }
                 }
             }
             _ => {}
@@ -97,7 +107,10 @@ impl ContentCache {
     fn begin_change(&self, node: u64) {
         let mut table = lock(&self.table);
         table.writers.begin(node);
-        end(table.files.remove(&node));
+        if let Some(known) = table.files.remove(&node) {
+            known.invalidate();
+            table.writers.note_size(node, known.size());
+        }
     }
 
     /// Records home's reply to a request that created a file (`is_new`) or opened it for writing.

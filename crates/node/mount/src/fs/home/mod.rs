@@ -145,7 +145,7 @@ impl Home {
             if request.opcode == Opcode::Write && self.retained.has(request.header.node) {
                 contents.discard_written(request.header.node);
             }
-            contents.note(request);
+            contents.note(shared, request);
         }
         match request.opcode {
             Opcode::Ioctl if request.header.opcode == Opcode::Ioctl as u32 => {}
