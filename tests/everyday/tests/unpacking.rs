@@ -87,6 +87,7 @@ fn arena(user: bool) -> Option<Arena> {
         let mut arena = Arena::new(mode);
         arena.start_node();
         arena.prepare(TREE);
+        arena.prepare("mkfifo go");
         arena
     })
 }
@@ -103,16 +104,21 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
 }
 
 /// Runs a script, and checks how often it waits for home for the given causes.
-fn expect_trips(arena: &Arena, job: &Job, causes: &[&str], trips_max: u64) {
-    let running = arena.start(job);
-    let pid = running.pid().to_string();
+fn expect_trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str], trips_max: u64) {
+    let mut running = arena.start(&job(
+        arena,
+        options,
+        &format!("{script} && echo done && read x < go"),
+    ));
+    running.until_output("done\n");
+    let all = &json(arena, &["explain", "--json", &running.pid().to_string()])["all"]["causes"];
+    arena.prepare("echo > go");
     running.wait().expect_exit(0);
-    let all = &json(arena, &["explain", "--json", &pid])["all"]["causes"];
     let trips: u64 = causes
         .iter()
         .map(|cause| all[cause]["trips"].as_u64().expect("a count"))
         .sum();
-    assert!(trips <= trips_max, "{:?}: {all:#}", job.arguments);
+    assert!(trips <= trips_max, "{options} {script}: {all:#}");
 }
 
 #[test]
@@ -128,7 +134,7 @@ fn only_a_stat_waits_for_home() {
         arena.prepare("rm -rf out; mkdir out");
         expect_trips(
             &arena,
-            &job(&arena, "", command),
+            ("", command),
             &["change", "revalidation"],
             stats + FILES / 2,
         );
@@ -148,10 +154,13 @@ fn layers_allow_deferral_except_above_protected_paths() {
     ] {
         arena.prepare("rm -rf out; mkdir out");
         let script = "tar xf src.tar -C out && cp -r out/src out/copy && diff -r src out/copy";
-        expect_trips(&arena, &job(&arena, options, script), &["change"], FILES * 2 / 3);
+        expect_trips(&arena, (options, script), &["change"], FILES * 2 / 3);
     }
-    arena.prepare("rm -rf out; mkdir out");
-    let denied = arena.run(&job(&arena, "--read-only out/src/c/f9", "tar xf src.tar -C out"));
+    let script = "echo ready; read x < go; tar xf src.tar -C out";
+    let mut denied = arena.start(&job(&arena, "--read-only out/src/c/f9", script));
+    denied.until_output("ready\n");
+    arena.prepare("rm -rf out/src; echo > go");
+    let denied = denied.wait();
     denied.expect_exit(2);
     assert!(
         denied.message().contains("c/f9: Cannot open: Read-only"),
