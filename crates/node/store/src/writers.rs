@@ -13,6 +13,8 @@ struct File {
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
     closed_at: Option<Instant>,
+    /// Home has executed all changes, so prefetched replies that arrive from now on reflect them.
+    is_confirmed: bool,
     /// The largest size that the file is known to have had.
     size_max: u64,
 }
@@ -27,6 +29,7 @@ impl Writers {
     pub fn begin(&mut self, inode: u64) {
         let file = self.0.entry(inode).or_default();
         file.unbound = file.unbound.saturating_add(1);
+        file.is_confirmed = false;
     }
 
     /// Records that a request passed to [`begin`](Self::begin) has opened the file as `handle`.
@@ -69,12 +72,20 @@ impl Writers {
         file.handles.is_empty()
     }
 
+    /// Records that home has answered a request that was sent after the last change to a file.
+    pub fn confirm(&mut self, inode: u64) {
+        if let Some(file) = self.0.get_mut(&inode) {
+            file.is_confirmed = file.unbound == 0 && file.handles.is_empty();
+        }
+    }
+
     /// Returns whether home's reply to a request reflects all of the session's writes to a file.
     /// `requested_at` is `None` for a prefetched reply, whose age is unknown.
     pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
-        self.0
-            .get(&inode)
-            .is_none_or(|file| file.unbound == 0 && file.handles.is_empty() && file.closed_at < requested_at)
+        self.0.get(&inode).is_none_or(|file| {
+            let is_later = requested_at.map_or(file.is_confirmed, |at| file.closed_at < Some(at));
+            file.unbound == 0 && file.handles.is_empty() && is_later
+        })
     }
 
     /// Drops the record of an inode that the kernel has forgotten.

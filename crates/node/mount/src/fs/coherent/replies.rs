@@ -132,7 +132,7 @@ impl Coherence {
     ) -> Delivery {
         let mut state = lock(&self.state);
         let Some(sent) = state.sent.remove(&unique) else {
-            state.confirm_deferred(unique, after, passing);
+            state.confirm_deferred(&shared.files, unique, after, passing);
             return match unique & OWN_REQUEST {
                 0 => Delivery::Deliver(0),
                 _ => Delivery::Drop,
@@ -144,7 +144,7 @@ impl Coherence {
             .collect();
         state.creations.replied(&sent, &fresh);
         if sent.opcode == Opcode::Release && sent.node & ASSIGNED != 0 {
-            state.resume_prefetch(sent.node, sent.changes);
+            state.resume_prefetch(&shared.files, sent.node, sent.changes);
         }
         let back = state.touch(&sent.touched);
         prefetched_replies::release_later(shared, back);

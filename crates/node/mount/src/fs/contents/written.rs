@@ -40,6 +40,11 @@ pub(super) struct WrittenData {
 }
 
 impl ContentCache {
+    /// Records that home has executed all of the session's changes to a file.
+    pub fn confirm_written(&self, node: u64) {
+        lock(&self.table).writers.confirm(node);
+    }
+
     /// Records the effect of a FUSE request that opens, changes or closes a writable file.
     pub fn note(&self, shared: &Shared, request: &Request<'_>) {
         let node = request.header.node;

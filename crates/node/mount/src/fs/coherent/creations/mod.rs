@@ -30,7 +30,7 @@ use super::effects::note_entry;
 use super::state::{InFlightRequest, State};
 use super::touched::Modifications;
 use crate::fs::connections::connection_of;
-use crate::fs::{Request, lock};
+use crate::fs::{Files, Request, lock};
 
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
@@ -125,20 +125,29 @@ fn is_ordinary(name: &[u8]) -> bool {
 impl State {
     /// Accepts prefetched replies about an inode again, unless it was changed after logical time `changes`. Home must
     /// have answered a request that was sent at that time, and thus have executed all earlier deferred ones.
-    pub(super) fn resume_prefetch(&mut self, node: u64, changes: u64) {
+    pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
+            if let Some(contents) = &files.contents {
+                contents.confirm_written(node);
+            }
         }
     }
 
     /// Replaces placeholders with the attributes in home's reply, if it is for a deferred request. Home reports
     /// failures and surprises by invalidations. `passing` means that the reply has overtaken one.
-    pub(super) fn confirm_deferred(&mut self, unique: u64, all: &[PostOpAttributes], passing: bool) {
+    pub(super) fn confirm_deferred(
+        &mut self,
+        files: &Files,
+        unique: u64,
+        all: &[PostOpAttributes],
+        passing: bool,
+    ) {
         let Some(request) = self.creations.unconfirmed.remove(&unique) else {
             return;
         };
         let now = Instant::now();
-        self.resume_prefetch(request.changed, request.changes);
+        self.resume_prefetch(files, request.changed, request.changes);
         for after in all {
             let (node, inode) = (after.inode, after.attributes.inode);
             if request.created == Some(node) {
