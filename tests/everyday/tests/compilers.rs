@@ -5,26 +5,32 @@ use std::time::Duration;
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
 /// Compiles natively, then under `--spread` until the driver has run on the node, and compares all output. The
-/// driver runs its steps through the script `step`, which calls `on_node` or `in_copy` where that applies.
+/// driver runs its steps through the script `step`, which calls `in_copy` in a second copy. Otherwise it pauses
+/// before the assembler until `go` exists. `at_home` gets the pid of the driver on the node.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash
 . ./hooks
-if [ "$AFIELD_CONFINED" ]; then in_copy "$@"; elif [ $(stat -c %d .) != $DEVICE ]; then on_node "$@"; fi
+if [ "$AFIELD_CONFINED" ]; then in_copy
+elif [ $1 = as ]; then : > paused.$PPID; until [ -e go -o -e go.$PPID ]; do sleep 0.3; done; fi
 exec "$@"
 END
 chmod +x step; mkdir out tmp
 echo '#warning once' > a.c
 for i in $(seq 100); do echo "int f$i(int x) { return x * $i; }"; done >> a.c
-export DEVICE=$(stat -c %d .) TMPDIR=$PWD/tmp AFIELD_GO=gcc AFIELD_STAY=grep,step,stat
+export TMPDIR=$PWD/tmp AFIELD_GO=gcc AFIELD_STAY=grep,step,sleep
 compile='umask 27; gcc -wrapper ./step -g -MD -c a.c -o out/a.o 2> out/messages'
 results() { md5sum out/*; stat -c %a out/*; ls -A out tmp; }
 await() { until "$@"; do sleep 0.05; done; }
 logged() { afield log | grep -E "$1" > /dev/null; }
+pids() { afield log | awk "/$1: gcc -wrapper/ { print \$4 }"; }
 export -f logged
-bash -c "$compile"; results > native; : > out/a.o; rm out/a.d
+: > go; bash -c "$compile"; rm go; results > native; : > out/a.o; rm out/a.d
 afield run --spread bash -ec "until $compile; logged 'start +[0-9]+ on node[0-9]*: gcc'; do :; done" &
-. ./hooks; at_home; wait $!
+until sent=$(pids 'start +[0-9]+ on node[0-9]*'); [ "$sent" ]; do
+    for pid in $(pids 'at home: [^:]*'); do : > go.$pid; done; sleep 0.05
+done
+. ./hooks; at_home $sent; wait $!
 results | diff native -
 "#;
 
@@ -47,27 +53,23 @@ fn compile(hooks: &str) -> String {
     outcome.output()
 }
 
-/// Hooks that stop the driver on its node before the assembler until the file `go` exists.
-const PAUSED: &str = "on_node() { [ $1 != as ] || { : > paused; until [ -e go ]; do sleep 0.5; done; }; }";
-
 #[test]
 fn assembly_text_stays_on_the_node_until_a_process_leaves() {
     if need("compilers", "gcc") {
-        compile(&format!(
-            r#"{PAUSED}; in_copy() {{ exit 1; }}
-            at_home() {{
-                await test -e paused; test -s tmp/cc*.s; test -z "$(tr -d '\0' < tmp/cc*.s)"
-                afield move $(afield ps | awk '/ gcc -wrapper/ {{ print $1; exit }}') home
-                grep -q f100 tmp/cc*.s; : > go
-            }}"#
-        ));
+        compile(
+            r#"in_copy() { exit 1; }
+            at_home() {
+                await test -e paused.$1; test -s tmp/cc*.s; test -z "$(tr -d '\0' < tmp/cc*.s)"
+                afield move $1 home; grep -q f100 tmp/cc*.s; : > go
+            }"#,
+        );
     }
 }
 
 #[test]
 fn a_second_copy_replaces_a_straggler() {
     if need("compilers", "gcc") {
-        let log = compile(&format!("{PAUSED}; in_copy() {{ :; }}; at_home() {{ :; }}"));
+        let log = compile("in_copy() { :; }; at_home() { :; }");
         assert!(log.contains("its second copy finished first"), "{log}");
     }
 }
@@ -75,9 +77,9 @@ fn a_second_copy_replaces_a_straggler() {
 #[test]
 fn a_second_copy_that_loses_leaves_nothing() {
     if need("compilers", "gcc") {
-        let log = compile(&format!(
-            "{PAUSED}; in_copy() {{ : > out/stray; sleep 999; }}; at_home() {{ await logged 'sleep 999'; : > go; }}"
-        ));
+        let log = compile(
+            "in_copy() { : > out/stray; sleep 999; }; at_home() { await logged 'sleep 999'; : > go; }",
+        );
         assert!(!log.contains("finished first"), "{log}");
     }
 }

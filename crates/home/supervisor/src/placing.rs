@@ -342,9 +342,11 @@ fn node_load(state: &Capacity, taken: f64) -> Load {
     let Some(reported) = state.load else {
         return load(state.cpus, round_trip);
     };
+    // The measurement may still cover a job that has ended.
+    let used = if reported.guests == 0 { 0.0 } else { reported.used };
     Load {
         cpus: reported.cpus,
-        busy: reported.taken_by_others() + (reported.used - taken).max(0.0),
+        busy: reported.taken_by_others() + (used - taken).max(0.0),
         memory_free: reported
             .memory_free
             .saturating_sub(reserve_bytes(reported.memory_total)),

@@ -21,6 +21,7 @@ use afield_proto::place::Place;
 use afield_sched::{SecondCopy, Site};
 use afield_scratch::Store;
 use afield_view::{Scratch, View};
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Connection;
@@ -90,7 +91,10 @@ struct Race {
 impl Drop for Race {
     fn drop(&mut self) {
         if let Some(child) = &self.child {
-            process::kill_and_reap(child.id());
+            // The deputies of its children are in its process group, which does not exist until it has started.
+            let _ = process::kill(child.id(), libc::SIGKILL);
+            let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
+            process::reap(child.id());
         }
         // A later job removes what the agent was still writing.
         let _ = fs::remove_dir_all(&self.directory);
