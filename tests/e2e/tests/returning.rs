@@ -220,6 +220,8 @@ fn again(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     arena
         .prepare("mkdir in; for i in $(seq 100); do echo $i > in/$i; done; tar -cf in.tar in; echo > enough");
+    // In an existing directory, each creation waits for home.
+    arena.prepare("mkdir native/in far/in");
     let script = r#"tar -xf ../in.tar; ls in | wc -l
 awk 'BEGIN { while ((getline line < "../enough") <= 0) for (i = 0; i < 3000000; i++) sum += i; print "computed" }'
 read line; echo "read $line"; exit 7"#;

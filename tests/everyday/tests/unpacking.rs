@@ -170,10 +170,19 @@ fn layers_allow_deferral_except_above_protected_paths() {
     arena.expect_clean();
 }
 
-/// A process at home takes the first name that `tar` has not created there yet. The node has usually acknowledged
-/// that creation already; otherwise `tar` gets the error itself.
 #[test]
 fn a_lost_race_ends_the_job_before_its_next_effect() {
+    lose_race("", 125);
+}
+
+#[test]
+fn after_a_lost_race_a_rerun_gets_the_real_error() {
+    lose_race("--retry 1", 2);
+}
+
+/// A process at home takes the first name that `tar` has not created there yet. The node has usually acknowledged
+/// that creation already; otherwise `tar` gets the error itself.
+fn lose_race(options: &str, late_status: i32) {
     let Some(mut arena) = arena(true) else { return };
     arena.start_delay(Duration::from_millis(10));
     arena.prepare("mkdir d; (cd d; seq -w 200 | xargs touch); tar --sort=name -cf d.tar d");
@@ -185,19 +194,20 @@ fn a_lost_race_ends_the_job_before_its_next_effect() {
         arena.prepare("rm -rf d after");
         let mut rival = arena.start(&at_home);
         rival.until_output("ready\n");
-        let outcome = arena.run(&job(&arena, "", "tar xkf d.tar && : > after && echo done"));
+        let outcome = arena.run(&job(&arena, options, "tar xkf d.tar && : > after && echo done"));
         let (taken, message) = (rival.wait().output().replace("ready\n", ""), outcome.message());
         if taken.is_empty() {
             outcome.expect_exit(0);
             return false;
         }
         let is_late = message.contains("cannot create");
-        outcome.expect_exit(if is_late { 125 } else { 2 });
+        outcome.expect_exit(if is_late { late_status } else { 2 });
         assert!(
             message.contains(&taken) && message.contains("File exists"),
             "{message}"
         );
         assert_eq!(outcome.output(), "");
+        assert!(message.matches("Cannot open").count() <= 1, "{message}");
         arena.prepare(&format!("test ! -e after && grep -q mine {taken} && ls d > list"));
         // The node has dropped the files that it had acknowledged in vain.
         let check = format!(

@@ -27,7 +27,7 @@ use super::{FileService, Result, write_behind};
 /// Minimum number of free inodes for deferred creations. A session has at most 1,024 in flight.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
-/// A difference between a deferred request's result and what the guest was told, with a message for the user.
+/// A difference between a deferred request's result and the node's prediction, with a message for the user.
 #[derive(Debug)]
 pub enum Misprediction {
     /// The files are as they would be if the guest had waited.

@@ -7,7 +7,9 @@ use afield_abi::fuse::{
     CreateRequest, EntryReply, FlushRequest, LinkRequest, MakeDirectoryRequest, Opcode, OpenReply,
     OpenRequest, ROOT_INODE, Rename2Request, RenameRequest,
 };
-use afield_link::post_op::{EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes};
+use afield_link::post_op::{
+    DEFERRABLE, EMPTY, ENTRIES_WATCHED, HAS_BIRTH_TIME, NO_CAPABILITIES, PostOpAttributes,
+};
 use zerocopy::IntoBytes;
 
 use super::coherence::{caching_client, invalidations, prefetching_client};
@@ -27,7 +29,8 @@ fn check_post_op(client: &Client, after: &[PostOpAttributes]) -> Vec<(u64, u32)>
         assert_eq!(Ok(after.attributes), client.attributes(after.inode));
         // The file systems used for tests record birth times.
         assert!(after.flags & HAS_BIRTH_TIME != 0 && after.birth > 0);
-        (after.inode, after.flags & !HAS_BIRTH_TIME)
+        // `DEFERRABLE` depends on this machine's free space.
+        (after.inode, after.flags & !(HAS_BIRTH_TIME | DEFERRABLE))
     };
     after.iter().map(one).collect()
 }

@@ -6,8 +6,8 @@
 //! deferred request fails nevertheless, home ends the job before any of its later requests take effect.
 //!
 //! Only home's kernel can choose inode numbers and times. The node's kernel gets placeholders that it may not
-//! cache, so a `stat` waits for the real values. It may not cache a new file's name either, so that whoever opens
-//! the file by name, and perhaps maps it, first corrects the inode number that `/proc` shows.
+//! cache, so a `stat` waits for the real values. It may not cache a new file's name either, so that opening
+//! the file by name, perhaps to map it, first corrects the inode number that `/proc` shows.
 
 mod creators;
 mod proc_path;

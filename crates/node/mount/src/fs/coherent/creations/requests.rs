@@ -92,7 +92,7 @@ struct Deferral<'a> {
     /// The header with which the request goes to home.
     header: RequestHeader,
     now: Instant,
-    /// What the invalidated cache entries held at home, to be released after unlocking.
+    /// Lookups and open files of invalidated cache entries, to be released after unlocking.
     resources: Vec<HomeResource>,
     handles: Vec<HandleToClose>,
 }
