@@ -160,7 +160,12 @@ impl Recorder<'_> {
             .pid;
         let cpu = || Pid::from_raw(pid as i32).and_then(cpu_seconds).ok_or_else(gone);
         let (seconds, used) = (self.start.elapsed().as_secs_f64(), cpu()? - self.cpu_seconds);
-        let count = |directory: &str| fs::read_dir(format!("/proc/{pid}/{directory}")).map(Iterator::count);
+        let threads = fs::read_dir(format!("/proc/{pid}/task"))?.collect::<io::Result<Vec<_>>>()?;
+        // The main thread has a small descriptor table of its own.
+        let tables = threads
+            .iter()
+            .take(4)
+            .filter_map(|thread| fs::read_dir(thread.path().join("fd")).ok());
         let memory = fs::read_to_string(format!("/proc/{pid}/statm"))?;
         let pages: u64 = memory
             .split(' ')
@@ -174,8 +179,8 @@ impl Recorder<'_> {
             seconds,
             cpu_seconds: used,
             resident_bytes: pages * rustix::param::page_size() as u64,
-            threads: count("task")?,
-            descriptors: count("fd")?,
+            threads: threads.len(),
+            descriptors: tables.map(Iterator::count).max().unwrap_or(0),
             guests: guests.len(),
             nodes_with_guests: guests
                 .iter()

@@ -17,6 +17,9 @@ use crate::{Bench, Failure, LinkProfile, sys};
 
 const HEAD: &str = "link               build              wall  of native  home CPU  node CPU  overhead   to nodes from nodes  outputs";
 
+/// icecream avoids busy nodes, and needs this long to notice that the previous build has ended.
+const ICECC_PAUSE: Duration = Duration::from_secs(4);
+
 /// A way to build a project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -163,7 +166,7 @@ impl Setup<'_> {
             }
             let mut figure = Figure::new(self.workload, nodes.len(), line);
             for (position, contender) in order.into_iter().enumerate() {
-                let (seconds, usage) = match self.build(contender, line, native) {
+                let (seconds, usage, outputs) = match self.build(contender, line, native) {
                     Ok(result) => result,
                     Err(error) if sys::termination_requested() => return Err(error),
                     Err(error) => {
@@ -171,7 +174,7 @@ impl Setup<'_> {
                         continue;
                     }
                 };
-                let outputs = self.tree.outputs()?;
+
                 let different = reference
                     .as_ref()
                     .map(|reference| differences(reference, &outputs));
@@ -206,13 +209,13 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Runs one clean build, and returns its duration in seconds and the resources that it used.
+    /// Runs one clean build, and returns its duration in seconds, the resources that it used, and its outputs.
     fn build(
         &self,
         contender: Contender,
         line: LinkProfile,
         native_seconds: Option<f64>,
-    ) -> Result<(f64, Usage), Failure> {
+    ) -> Result<(f64, Usage, Outputs), Failure> {
         let (testbed, tool) = (self.testbed, self.tree.build_tool());
         let mut command = match contender {
             Contender::Native => testbed.combined.command(tool)?,
@@ -224,13 +227,20 @@ impl Setup<'_> {
         self.tree
             .prepare(&mut command, launcher, self.options.spread.trial)?;
         command.arg(format!("-j{}", JOBS_PER_MACHINE * (testbed.nodes.len() + 1)));
+        // CMake's test programs are not part of the build, and not reproducible.
+        let configured = self.tree.outputs()?;
+        if contender == Contender::Icecc {
+            std::thread::sleep(ICECC_PAUSE);
+        }
         // A build that hangs must not hold up the remaining ones for long.
         let limit = native_seconds
             .map(|native| Duration::from_secs_f64(120.0 + 3.0 * native * testbed.combined.capacity.total()));
         let (seconds, mut usage) = testbed.account(|| run(&mut command, limit))?;
         // The daemons of distcc and icecream work in short-lived children, whose time cannot be told apart.
         usage.node_overhead = usage.node_overhead.filter(|_| contender == Contender::Afield);
-        Ok((seconds, usage))
+        let mut outputs = self.tree.outputs()?;
+        outputs.retain(|path, digest| configured.get(path) != Some(&*digest));
+        Ok((seconds, usage, outputs))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{Bench, Failure, LinkProfile, Name, sys, workload_command};
 const NODES: u32 = 8;
 
 /// Iterations of the computing program for a node with a whole CPU, which take a few seconds.
-const ITERATIONS: f64 = 1e8;
+const ITERATIONS: f64 = 6e7;
 
 /// Number of processes per node that make forwarded system calls.
 const CALLERS: usize = 6;
@@ -56,15 +56,19 @@ pub(super) fn measure(
     let share = testbed.nodes[0].capacity.total();
     options.print_row(&format!("\ncurves: home has 1 CPU, each node {share:.2}\n{HEAD}"))?;
     let iterations = ITERATIONS * share * if options.spread.trial { 0.02 } else { 1.0 };
-    let compute = |mut shell: Command, programs: usize, iterations: f64| {
+    let compute = |mut shell: Command, programs: usize| {
         let program = format!("BEGIN {{ while (i++ < {iterations:.0}) sum += i }}");
-        shell.args(["-c", &format!("seq {programs} | xargs -n 1 -P 0 awk '{program}'")]);
-        testbed.account(|| {
-            run(
-                shell.env("AFIELD_GO", "awk").env("AFIELD_STAY", "seq,xargs"),
-                None,
-            )
-        })
+        // Programs would start at home until the job has heard from its nodes.
+        let script = format!("sleep 0.5; echo; read line; seq {programs} | xargs -n 1 -P 0 awk '{program}'");
+        let mut job = Jobs::new()?;
+        job.spawn(
+            shell
+                .args(["-c", &script])
+                .envs([("AFIELD_GO", "awk"), ("AFIELD_STAY", "sleep,seq,xargs")]),
+        )?;
+        job.await_ready(1)?;
+        let start = Instant::now();
+        testbed.account(|| job.finish().map(|_| start.elapsed().as_secs_f64()))
     };
     // Connect to the nodes and fill their caches.
     for node in &testbed.nodes {
@@ -73,11 +77,11 @@ pub(super) fn measure(
             None,
         )?;
     }
-    let (native, _) = compute(testbed.nodes[0].command("sh")?, 1, iterations)?;
+    let (native, _) = compute(testbed.nodes[0].command("sh")?, 1)?;
     for nodes in 1..=most {
         let (mut times, mut rates) = (Vec::new(), Vec::new());
         for _ in 0..options.runs {
-            times.push(compute(testbed.spread(nodes, "sh")?, nodes, iterations)?);
+            times.push(compute(testbed.spread(nodes, "sh")?, nodes)?);
             rates.push(calls(&testbed, nodes)?);
         }
         times.sort_by(|one, other| one.0.total_cmp(&other.0));

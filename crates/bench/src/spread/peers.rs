@@ -2,7 +2,7 @@
 //! preprocesses and compiles. The daemons end with their machines.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::chown;
 use std::path::PathBuf;
@@ -14,17 +14,28 @@ use crate::cluster::Program;
 use crate::testbed::{Machine, Testbed, run, wait_until};
 
 const DISTCC_PORT: u16 = 3632;
-const SCHEDULER_PORT: u16 = 8765;
+
+/// The port on which icecream's scheduler accepts text commands.
+const CONSOLE_PORT: u16 = 8766;
 
 /// Name and conventional uid of the user that icecream's daemons run as.
 const NOBODY: (&str, u32) = ("nobody", 65_534);
 
-fn await_listener(machine: &Machine, port: u16, what: &str) -> io::Result<()> {
-    machine.in_network(|| wait_until(what, || Ok(TcpStream::connect((machine.address, port)).is_ok())))
+/// Connects to the daemon `what` as soon as it listens on `port` of `machine`.
+fn connect(machine: &Machine, port: u16, what: &str) -> io::Result<TcpStream> {
+    let mut connection = Err(io::ErrorKind::NotConnected.into());
+    machine.in_network(|| {
+        wait_until(what, || {
+            connection = TcpStream::connect((machine.address, port));
+            Ok(connection.is_ok())
+        })
+    })?;
+    connection
 }
 
 /// Starts distccd on each node.
 pub fn start_distcc(testbed: &Testbed) -> io::Result<Vec<Program>> {
+    fs::create_dir(testbed.cluster.directory().join("distcc"))?;
     let start = |node: &Machine| {
         let mut daemon = node.command("distccd")?;
         daemon.args(["--daemon", "--no-detach", "--log-file", "/dev/null"]);
@@ -35,7 +46,7 @@ pub fn start_distcc(testbed: &Testbed) -> io::Result<Vec<Program>> {
             &JOBS_PER_MACHINE.to_string(),
         ]);
         let daemon = Program::spawn(&mut daemon)?;
-        await_listener(node, DISTCC_PORT, "distccd").map(|()| daemon)
+        connect(node, DISTCC_PORT, "distccd").map(|_| daemon)
     };
     testbed.nodes.iter().map(start).collect()
 }
@@ -79,7 +90,7 @@ pub fn start_icecc(testbed: &Testbed, compiler: &str) -> io::Result<Vec<Program>
             .args(common)
             .args(["-l", "/dev/null"]),
     )?];
-    await_listener(home, SCHEDULER_PORT, "icecc-scheduler")?;
+    let mut console = connect(home, CONSOLE_PORT, "icecc-scheduler")?;
     let machines = || std::iter::once(home).chain(&testbed.nodes);
     for machine in machines() {
         let directory = icecc_directory(testbed, machine);
@@ -104,6 +115,9 @@ pub fn start_icecc(testbed: &Testbed, compiler: &str) -> io::Result<Vec<Program>
     }
     let log = |machine| fs::read_to_string(icecc_directory(testbed, machine).join("log")).unwrap_or_default();
     wait_until("iceccd", || {
+        // After a connection, the scheduler accepts no other for 36 s unless something wakes it.
+        console.write_all(b"listcs\n")?;
+
         Ok(machines().all(|machine| log(machine).contains("Connected to scheduler")))
     })?;
     let directory = icecc_directory(testbed, home);
