@@ -1,5 +1,6 @@
 //! The `afield agent` command.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -76,6 +77,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
 /// Returns the agent's source of restricted nodes' grants, which reloads the configuration on each call.
 fn grants(options: &Options) -> afield_agent::Grants {
     let options = options.clone();
+    let were_restricted = Mutex::new(HashSet::new());
     afield_agent::Grants(Arc::new(move |place, environment| {
         let settings = environment.map_or_else(
             || Settings::load(&options),
@@ -87,9 +89,13 @@ fn grants(options: &Options) -> afield_agent::Grants {
                 .spread_nodes()
                 .is_ok_and(|nodes| nodes.iter().any(|(known, _)| known == place))
         };
-        match settings.grant(place) {
+        let grant = settings.grant(place);
+        lock(&were_restricted).extend(grant.is_some().then(|| place.clone()));
+        // Listing all nodes is too slow to do for each of hundreds.
+        let was_restricted = lock(&were_restricted).contains(place);
+        match grant {
             // Removing a node must not lift its restriction for commands that are still using it.
-            None if !is_known() => Err(format!("node {place} is not in the configuration")),
+            None if was_restricted && !is_known() => Err(format!("node {place} is not in the configuration")),
             grant => Ok(grant),
         }
     }))

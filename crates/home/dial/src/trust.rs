@@ -2,6 +2,7 @@
 //!
 //! Each line is `NAME HOST:PORT FINGERPRINT`, and `#` starts a comment. Names must be unique.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use afield_link::secure::Fingerprint;
@@ -40,7 +41,7 @@ impl TrustedNodes {
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, FileError> {
-        let mut nodes: Vec<TrustedNode> = Vec::new();
+        let (mut nodes, mut names) = (Vec::new(), HashSet::new());
         for (number, line) in text.lines().enumerate() {
             let wrong = |why: String| FileError::Line {
                 path: path.to_owned(),
@@ -48,7 +49,7 @@ impl TrustedNodes {
                 why,
             };
             if let Some(node) = node_of(line).map_err(wrong)? {
-                if nodes.iter().any(|other| other.name == node.name) {
+                if !names.insert(node.name.clone()) {
                     return Err(wrong(format!("node `{}` is listed twice", node.name)));
                 }
                 nodes.push(node);
