@@ -21,6 +21,9 @@ use home_load::{HomeLoad, spare_memory};
 /// Expected run time below which a program that stays at home is reported as too short for a node.
 const SHORT: Duration = Duration::from_millis(50);
 
+/// Time from a job's start during which compilers without a CPU wait for nodes that are still connecting.
+const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
+
 /// Name of the file, next to the profiles, that stores which nodes cache which files.
 const HOLDERS_FILE: &str = "inputs";
 
@@ -38,6 +41,8 @@ const HOME_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 struct Node {
     id: NodeId,
     load: Option<Load>,
+    /// Whether the agent has yet to report if the node is usable.
+    is_connecting: bool,
     /// When to retry the node after it rejected a program.
     retry_at: Option<Instant>,
 }
@@ -76,6 +81,7 @@ impl Placer {
             .map(|name| Node {
                 id: planner.node(name),
                 load: None,
+                is_connecting: true,
                 retry_at: None,
             })
             .collect();
@@ -102,6 +108,7 @@ impl Placer {
         let Some(node) = self.nodes.get_mut(index) else {
             return;
         };
+        node.is_connecting = false;
         if let Some(state) = &state {
             self.planner.set_cpu(node.id, state.cpu);
         }
@@ -142,6 +149,16 @@ impl Placer {
             PlacementReason::Soonest { home, node } => Reason::Estimated { home, node },
         };
         (placement.ticket, node, reason)
+    }
+
+    /// Returns how much longer a compiler should wait for nodes to connect, if it would otherwise have no CPU.
+    pub fn connect_time_left(&self) -> Option<Duration> {
+        let now = self.began.elapsed();
+        CONNECT_TIME_MAX.checked_sub(now).filter(|_| {
+            self.planner.is_home_full()
+                && self.planner.free_cpus(now) == 0
+                && self.nodes.iter().any(|node| node.is_connecting)
+        })
     }
 
     /// Returns whether the location of a program's inputs can affect its placement.

@@ -514,6 +514,11 @@ impl Planner {
         self.nodes.iter().map(idle_cpus).sum()
     }
 
+    /// Returns whether the programs that this planner has placed occupy all of home's CPUs.
+    pub fn is_home_full(&self) -> bool {
+        f64::from(self.home.cpus()) - f64::from(self.home.taken) / 1000.0 < FREE_CPU_MIN
+    }
+
     fn machine(&mut self, site: Site) -> &mut Machine {
         match site {
             Site::Home => &mut self.home,
@@ -550,8 +555,7 @@ impl Planner {
         let home_memory = self.home.report.map_or(u64::MAX, |(load, _)| load.memory_free);
         // Sharing a CPU costs less than swapping.
         let must_leave = home_memory.saturating_sub(self.home.recent_memory) < estimate.memory;
-        let is_home_full = f64::from(self.home.cpus()) - f64::from(self.home.taken) / 1000.0 < FREE_CPU_MIN;
-        let may_overcommit = is_home_full && program.is_compiler && estimate.cpu >= LONG;
+        let may_overcommit = self.is_home_full() && program.is_compiler && estimate.cpu >= LONG;
         let (held_bytes, input_bytes) = (
             self.holders.held_bytes(&program.files),
             program.files.input_bytes(),

@@ -130,11 +130,13 @@ fn capacity(session: &Session) -> Capacity {
 /// Asks a node for its load and for the progress of the job's programs, and passes both to the supervisor.
 fn report(supervisor: &Supervisor, index: usize, session: &Session) {
     // Without an answer, the planner's last report simply ages.
-    if let load @ Some(_) = session.load().ok() {
+    if let Ok(mut load) = session.load() {
+        // A cached report may count the guests of a job that has ended.
+        load.guests = load.guests.min(session.deputies.count() as u32);
         supervisor.report_node(
             index,
             Ok(Capacity {
-                load,
+                load: Some(load),
                 ..capacity(session)
             }),
         );

@@ -122,6 +122,9 @@ impl Supervisor {
             }
         }
         let is_compiler = program.is_compiler;
+        if is_compiler {
+            self.await_nodes();
+        }
         let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
         // A client on a node would start its server there.
         let stays = tool.is_some() || self.child_stays && Some(process) == self.child;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use afield_proto::messages::{RemoteProgress, ToSupervisor};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AGENT, Supervisor};
 use crate::agent::Connection;
@@ -35,6 +36,21 @@ impl Supervisor {
                 Err(error) => self.without_agent(&error.to_string()),
             },
             Err(why) => self.without_agent(&why),
+        }
+    }
+
+    /// Waits briefly for nodes that are still connecting. Otherwise all the compilers that a build starts at once
+    /// would crowd home, from where they cannot move.
+    pub(super) fn await_nodes(&mut self) {
+        while let Some(agent) = &self.agent
+            && let Some(Ok(left)) = self.placing.connect_time_left().map(Timespec::try_from)
+        {
+            // After an error the loop repeats until the time is up.
+            let _ = poll(
+                &mut [PollFd::from_borrowed_fd(agent.as_fd(), PollFlags::IN)],
+                Some(&left),
+            );
+            self.handle_agent_messages();
         }
     }
 
