@@ -63,7 +63,16 @@ pub(super) fn run(
             .map_err(|error| error.to_string())?;
         crate::stats::events::report_traffic(&session, supervisor);
         // The node can take programs at once, while its load takes a moment to measure.
-        supervisor.report_node(index, Ok(capacity(&session)));
+        let mut first = capacity(&session);
+        // A new session's first round trips include the start of its sandbox.
+        if session
+            .writer
+            .status()
+            .is_some_and(|status| status.round_trip_count < 3)
+        {
+            first.round_trip = None;
+        }
+        supervisor.report_node(index, Ok(first));
         Ok::<_, String>(session)
     };
     let (began, mut sampler) = (Instant::now(), Sampler::new(nodes.len(), crate::now_ms()));
