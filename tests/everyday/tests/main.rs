@@ -4,4 +4,5 @@ mod compilers;
 mod node_costs;
 mod nodes;
 mod reports;
+mod scale;
 mod unpacking;

@@ -13,7 +13,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 
 use afield_abi::fuse::{Attributes, ROOT_INODE};
@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use super::Result;
 use super::attributes::attributes;
 use super::credentials::Credentials;
+use super::descriptor_budget::DescriptorBudget;
 use super::devices::Devices;
 use super::hash::Mixing;
 use super::layered::Occupancy;
@@ -88,7 +89,7 @@ pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
 #[derive(Debug)]
 pub struct PathDescriptor {
     pub(crate) file: File,
-    count: Arc<AtomicUsize>,
+    budget: Arc<DescriptorBudget>,
 }
 
 impl PathDescriptor {
@@ -113,7 +114,7 @@ impl AsFd for PathDescriptor {
 
 impl Drop for PathDescriptor {
     fn drop(&mut self) {
-        self.count.fetch_sub(1, Ordering::Relaxed);
+        self.budget.record_close();
     }
 }
 
@@ -313,10 +314,8 @@ pub struct InodeTable {
     /// Inode IDs by last known parent directory. Locked after an inode's `location`.
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
-    /// Number of open `O_PATH` descriptors.
-    open_count: Arc<AtomicUsize>,
-    /// Number of open descriptors above which eviction starts.
-    budget: usize,
+    /// The number of open `O_PATH` descriptors, and the limit above which eviction starts.
+    budget: Arc<DescriptorBudget>,
     /// The file systems that contain the inodes.
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
@@ -339,8 +338,7 @@ impl InodeTable {
             by_identity: Default::default(),
             by_directory: Default::default(),
             next_id: AtomicU64::new(ROOT_INODE),
-            open_count: Arc::default(),
-            budget: budget.max(1),
+            budget: Arc::new(DescriptorBudget::new(budget)),
             devices,
             clock: AtomicU64::new(1),
             trimmed: Mutex::new([0; 2]),
@@ -593,10 +591,10 @@ impl InodeTable {
 
     /// Caches `file` unless the inode already has one, and returns the cached descriptor.
     pub fn cache_descriptor(&self, node: &Inode, file: File) -> Arc<PathDescriptor> {
-        self.open_count.fetch_add(1, Ordering::Relaxed);
+        self.budget.record_open();
         let fresh = Arc::new(PathDescriptor {
             file,
-            count: Arc::clone(&self.open_count),
+            budget: Arc::clone(&self.budget),
         });
         let clock = self.clock.fetch_add(1, Ordering::Relaxed);
         node.touched.store(clock, Ordering::Relaxed);
@@ -604,7 +602,7 @@ impl InodeTable {
         let kept = Arc::clone(slot.get_or_insert_with(|| Arc::clone(&fresh)));
         drop(slot);
         drop(fresh);
-        if self.open_count.load(Ordering::Relaxed) > self.budget {
+        if self.open_count() > self.budget.limit() {
             self.evict(node);
         }
         kept
@@ -650,12 +648,12 @@ impl InodeTable {
     /// Returns true if the `O_PATH` descriptor cache is less than half full, so that more descriptors may be
     /// kept open for long.
     pub fn has_capacity(&self) -> bool {
-        self.open_count() < self.budget / 2
+        self.open_count() < self.budget.limit() / 2
     }
 
     /// Returns the number of open `O_PATH` descriptors.
     pub fn open_count(&self) -> usize {
-        self.open_count.load(Ordering::Relaxed)
+        self.budget.open_count()
     }
 
     /// Returns the number of inodes in the table, including the root.
@@ -695,7 +693,7 @@ impl InodeTable {
     fn evict(&self, spared: &Inode) {
         let mut candidates = self.candidates(u64::MAX);
         candidates.retain(|(_, node)| node.id != spared.id);
-        let count = (self.budget / 4).max(1).min(candidates.len());
+        let count = (self.open_count() / 4).max(1).min(candidates.len());
         if count == 0 {
             return;
         }

@@ -36,6 +36,7 @@ pub(crate) mod credentials;
 mod data;
 mod decode;
 mod deferred;
+mod descriptor_budget;
 mod devices;
 mod directory;
 mod hash;
