@@ -430,6 +430,7 @@ impl Settings {
     /// Returns the nodes available to a `--spread` job: those named by `--on`, or else all known nodes.
     pub fn spread_nodes(&self) -> Result<Vec<(Place, String)>, ConfigError> {
         let mut nodes: Vec<(Place, String)> = Vec::new();
+        let mut loaded = None;
         let mut add = |name: &str, target: Target| {
             for (place, name) in target.places(name) {
                 if nodes.iter().all(|(other, _)| *other != place) {
@@ -439,14 +440,14 @@ impl Settings {
         };
         if matches!(self.on.source, Source::Option(_)) {
             for name in self.on.value.split(',').filter(|name| !name.is_empty()) {
-                add(name, self.target_of(name)?);
+                add(name, self.target_among(name, &mut loaded)?);
             }
             return Ok(nodes);
         }
         let trusted = TrustedNodes::load(&self.trusted_nodes())?;
         let trusted = trusted.all().iter().map(|node| node.name.as_str());
         for name in self.nodes.keys().map(String::as_str).chain(trusted) {
-            match self.target_of(name) {
+            match self.target_among(name, &mut loaded) {
                 // Skip nodes that are configured but have no trusted key.
                 Err(ConfigError::Untrusted { .. }) => {}
                 target => add(name, target?),
@@ -456,6 +457,11 @@ impl Settings {
     }
 
     fn target_of(&self, name: &str) -> Result<Target, ConfigError> {
+        self.target_among(name, &mut None)
+    }
+
+    /// Resolves the name of a node. `loaded` caches the file of trusted nodes between the calls for many names.
+    pub fn target_among(&self, name: &str, loaded: &mut Option<TrustedNodes>) -> Result<Target, ConfigError> {
         if name == "home" {
             return Ok(Target::Home);
         }
@@ -468,7 +474,10 @@ impl Settings {
         if let Some(target) = self.by_login(name) {
             return Ok(target);
         }
-        let trusted = TrustedNodes::load(&self.trusted_nodes())?;
+        let trusted: &TrustedNodes = match loaded {
+            Some(trusted) => trusted,
+            None => loaded.insert(TrustedNodes::load(&self.trusted_nodes())?),
+        };
         let configured = match self.nodes.get(name).map(|node| &node.value) {
             Some(NodeAccess::Address(address)) => Some(address.as_str()),
             _ => None,

@@ -89,9 +89,10 @@ impl Settings {
 
     /// Returns the grant of the node at `place` if it is restricted, under whichever name.
     pub fn grant(&self, place: &Place) -> Option<Grant> {
+        let mut loaded = None;
         let (name, rights) = self.restricted.iter().find(|(name, _)| {
             let places = self
-                .target_of(name)
+                .target_among(name, &mut loaded)
                 .map(|target| target.places(name))
                 .unwrap_or_default();
             places.iter().any(|(other, _)| is_same_node(place, other))
