@@ -176,7 +176,13 @@ impl Drop for Cluster {
         // If this fails, the idle agent eventually exits by itself.
         let _ = side_command(&self.directory, "home", &["agent", "stop", "--force"]).and_then(output_of);
         self.nodes.clear();
-        let _ = fs::remove_dir_all(&self.directory);
+        // Sessions outlive their daemons for a moment, and may still create files.
+        for _ in 0..100 {
+            if fs::remove_dir_all(&self.directory).is_ok() {
+                break;
+            }
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
     }
 }
 

@@ -21,8 +21,8 @@ const REMOVE_RETRIES: (u32, Duration) = (500, Duration::from_millis(10));
 
 /// A cgroup. Dropping it kills its processes and removes it.
 pub struct Cgroup {
-    /// Its directories for the `cpu` and `cpuacct` controllers, which can differ only with cgroup v1.
-    directories: [PathBuf; 2],
+    /// Its directories for the `cpu`, `cpuacct` and `cpuset` controllers, which can differ only with cgroup v1.
+    directories: [PathBuf; 3],
     is_v2: bool,
 }
 
@@ -32,24 +32,30 @@ impl Cgroup {
     pub fn top() -> io::Result<Self> {
         let (root, name) = (Path::new(ROOT), format!("afield-bench-{}", std::process::id()));
         if root.join("cgroup.controllers").exists() {
-            fs::write(root.join("cgroup.subtree_control"), "+cpu")?;
-            let group = Self::create([root.join(&name), root.join(&name)], true)?;
-            group.set("cgroup.subtree_control", "+cpu")?;
+            fs::write(root.join("cgroup.subtree_control"), "+cpu +cpuset")?;
+            let group = Self::create([(); 3].map(|()| root.join(&name)), true)?;
+            group.set("cgroup.subtree_control", "+cpu +cpuset")?;
             group.set("cpu.weight", "1000").map(|()| group)
         } else {
             let directory = |controller| fs::canonicalize(root.join(controller)).map(|path| path.join(&name));
-            let group = Self::create([directory("cpu")?, directory("cpuacct")?], false)?;
+            let group = Self::create(
+                [directory("cpu")?, directory("cpuacct")?, directory("cpuset")?],
+                false,
+            )?;
             group.set("cpu.shares", "10240").map(|()| group)
         }
     }
 
-    /// Creates a group inside this one, limited to `quota` CPUs if that is given.
-    pub fn child(&self, name: &str, quota: Option<f64>) -> io::Result<Self> {
+    /// Creates a group inside this one, limited to `capacity`. An affinity mask would not do, because the
+    /// agent resets its own.
+    pub fn child(&self, name: &str, capacity: &super::Capacity) -> io::Result<Self> {
         let group = Self::create(
             self.directories.each_ref().map(|path| path.join(name)),
             self.is_v2,
         )?;
-        if let Some(cpus) = quota {
+        let cpus: Vec<String> = capacity.cpus.iter().map(usize::to_string).collect();
+        fs::write(group.directories[2].join("cpuset.cpus"), cpus.join(","))?;
+        if let Some(cpus) = capacity.quota {
             let period = PERIOD_US.max(QUOTA_US_MIN / cpus).ceil();
             let quota = (cpus * period).round();
             if self.is_v2 {
@@ -62,8 +68,17 @@ impl Cgroup {
         Ok(group)
     }
 
-    fn create(directories: [PathBuf; 2], is_v2: bool) -> io::Result<Self> {
+    fn create(directories: [PathBuf; 3], is_v2: bool) -> io::Result<Self> {
         directories.iter().try_for_each(fs::create_dir_all)?;
+        if !is_v2 {
+            // A new cpuset is empty instead of inheriting from its parent.
+            for file in ["cpuset.cpus", "cpuset.mems"] {
+                fs::write(
+                    directories[2].join(file),
+                    fs::read(directories[2].with_file_name(file))?,
+                )?;
+            }
+        }
         Ok(Self { directories, is_v2 })
     }
 

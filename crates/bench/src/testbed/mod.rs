@@ -91,7 +91,7 @@ impl Machine {
         let machine = Self {
             address: Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + number),
             network: in_thread(sys::unshare_network)?,
-            cgroup: parent.child(&name, capacity.quota)?,
+            cgroup: parent.child(&name, &capacity)?,
             name,
             capacity,
         };
@@ -100,12 +100,10 @@ impl Machine {
 
     /// Returns a command that runs `program` on this machine, without input.
     pub fn command(&self, program: impl AsRef<OsStr>) -> io::Result<Command> {
-        let (mut command, mut cpus) = (Command::new(program), CpuSet::new());
-        self.capacity.cpus.iter().for_each(|&cpu| cpus.set(cpu));
+        let mut command = Command::new(program);
         sys::confine(
             command.stdin(Stdio::null()),
             self.network.try_clone()?,
-            cpus,
             self.cgroup.open_member_files()?,
         );
         Ok(command)

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::process::Pid;
-use rustix::thread::{CpuSet, move_into_link_name_space, sched_setaffinity};
+use rustix::thread::move_into_link_name_space;
 
 /// Size of the `virtio_net_hdr` before each packet of a device from [`open_tun`].
 pub const PACKET_HEADER_BYTES: usize = 10;
@@ -27,14 +27,14 @@ pub fn unshare_network() -> io::Result<File> {
     File::open("/proc/thread-self/ns/net")
 }
 
-/// Makes `command` run in the namespace `network`, on `cpus`, and in the cgroups with these `cgroup.procs` files.
-pub fn confine(command: &mut Command, network: File, cpus: CpuSet, cgroups: Vec<File>) {
+/// Makes `command` run in the namespace `network` and in the cgroups with these `cgroup.procs` files.
+pub fn confine(command: &mut Command, network: File, cgroups: Vec<File>) {
     let enter = move || {
         move_into_link_name_space(network.as_fd(), None)?;
         for cgroup in &cgroups {
             rustix::io::write(cgroup, b"0")?;
         }
-        Ok(sched_setaffinity(None, &cpus)?)
+        Ok(())
     };
     // SAFETY: the closure only makes system calls; it neither allocates nor locks.
     unsafe { command.pre_exec(enter) };
