@@ -5,9 +5,17 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
 
 /// The `wchan` of a process that is waiting for a child.
 const WAITS: &[u8] = b"do_wait";
+
+/// Maximum number of concurrent searches. Each visits all processes, so a thousand jobs that start together would
+/// otherwise keep home busy for minutes. Their pipes work without read-ahead instead.
+const SEARCHES_MAX: usize = 16;
+
+/// Each search in progress holds one reference.
+static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
 /// The `/proc/PID/wchan` files of other processes that hold a pipe but are waiting for a child.
 #[derive(Debug, Default)]
@@ -25,6 +33,10 @@ impl OtherReaders {
     /// that process may be a guest waiting for this thread.
     pub fn of(pipe: &OwnedFd, is_guest: impl Fn(u32) -> bool, is_own: impl Fn(u32) -> bool) -> Option<Self> {
         let name = name_of(pipe.as_fd())?;
+        let search = Arc::clone(&*SEARCHES);
+        if Arc::strong_count(&search) > 1 + SEARCHES_MAX {
+            return None;
+        }
         let uses = |pid: u32| {
             let files = std::fs::read_dir(format!("/proc/{pid}/fd"));
             let mut uses = Uses::default();
@@ -38,13 +50,17 @@ impl OtherReaders {
         let mut others = Self::default();
         for entry in std::fs::read_dir("/proc").ok()?.flatten() {
             let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            let Some(pid) = pid else { continue };
+            let Some(pid) = pid.filter(|&pid| !is_own(pid)) else {
+                continue;
+            };
             match uses(pid) {
                 Uses { reads: false, .. } => {}
-                _ if is_own(pid) => {}
+
                 Uses { writes: true, .. } => return None,
                 _ if is_guest(pid) => {}
-                _ => others.0.push(File::open(format!("/proc/{pid}/wchan")).ok()?),
+                _ => others
+                    .0
+                    .push(File::open(format!("/proc/{pid}/wchan")).ok().filter(is_waiting)?),
             }
         }
         others.are_waiting().then_some(others)
@@ -52,11 +68,15 @@ impl OtherReaders {
 
     /// Returns whether all other holders of the pipe are still waiting for a child or have exited.
     pub fn are_waiting(&self) -> bool {
-        let mut place = [0; 64];
-        self.0.iter().all(|wchan| match wchan.read_at(&mut place, 0) {
-            Ok(count) => place[..count].windows(WAITS.len()).any(|part| part == WAITS),
-            Err(_) => true,
-        })
+        self.0.iter().all(is_waiting)
+    }
+}
+
+fn is_waiting(wchan: &File) -> bool {
+    let mut place = [0; 64];
+    match wchan.read_at(&mut place, 0) {
+        Ok(count) => place[..count].windows(WAITS.len()).any(|part| part == WAITS),
+        Err(_) => true,
     }
 }
 
