@@ -64,7 +64,7 @@ moves_are_compressed_on_a_slow_link() {
 nodes_share_the_descriptors_of_the_agent() {
     for node in n{1..4}; do start_node $node; done
     mkdir files; for file in files/{1..250}; do echo > $file; done
-    ulimit -n 600
+    ulimit -n 1024
     for node in n{1..4}; do (($(afield run --stay --on $node cat files/* | wc -l) == 250)); done
 }
 

@@ -1,9 +1,11 @@
 //! Divides the agent's limit on open files among the descriptor caches of all its sessions.
 //!
 //! While descriptors are plentiful, any cache may grow to its own maximum. Once they become scarce, each is
-//! held to an equal share, so that hundreds of nodes cannot exhaust them together.
+//! held to an equal share, so that hundreds of nodes cannot exhaust them together. Close to the limit, caches
+//! shrink to a minimum, and nodes may no longer keep unused files open.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Resource, getrlimit};
 
@@ -20,6 +22,8 @@ pub struct DescriptorBudget {
     own_max: usize,
     /// The number of descriptors that all caches share.
     shared: usize,
+    /// Whether the agent was close to its limit when this cache last opened a descriptor.
+    was_near_limit: AtomicBool,
 }
 
 impl DescriptorBudget {
@@ -29,11 +33,20 @@ impl DescriptorBudget {
         Self {
             open: AtomicUsize::new(0),
             own_max: own_max.max(1),
+            was_near_limit: AtomicBool::new(false),
             shared: (files / 2) as usize,
         }
     }
 
-    pub fn record_open(&self) {
+    /// Returns whether two thirds of the agent's descriptors were in use when `newest` was opened. The kernel
+    /// always assigns the lowest free number.
+    pub fn is_near_limit(&self, newest: BorrowedFd<'_>) -> bool {
+        newest.as_raw_fd() as usize >= self.shared / 3 * 4
+    }
+
+    pub fn record_open(&self, descriptor: BorrowedFd<'_>) {
+        self.was_near_limit
+            .store(self.is_near_limit(descriptor), Ordering::Relaxed);
         self.open.fetch_add(1, Ordering::Relaxed);
         OPEN_IN_ALL_CACHES.fetch_add(1, Ordering::Relaxed);
     }
@@ -49,6 +62,9 @@ impl DescriptorBudget {
 
     /// Returns the number of descriptors above which the cache must currently close some.
     pub fn limit(&self) -> usize {
+        if self.was_near_limit.load(Ordering::Relaxed) {
+            return self.own_max.min(SHARE_MIN);
+        }
         // An idle cache does not shrink at once, so the shares must apply well before all descriptors are taken.
         if OPEN_IN_ALL_CACHES.load(Ordering::Relaxed) < self.shared / 4 {
             return self.own_max;

@@ -315,7 +315,7 @@ pub struct InodeTable {
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
     /// The number of open `O_PATH` descriptors, and the limit above which eviction starts.
-    budget: Arc<DescriptorBudget>,
+    pub(super) budget: Arc<DescriptorBudget>,
     /// The file systems that contain the inodes.
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
@@ -591,7 +591,7 @@ impl InodeTable {
 
     /// Caches `file` unless the inode already has one, and returns the cached descriptor.
     pub fn cache_descriptor(&self, node: &Inode, file: File) -> Arc<PathDescriptor> {
-        self.budget.record_open();
+        self.budget.record_open(file.as_fd());
         let fresh = Arc::new(PathDescriptor {
             file,
             budget: Arc::clone(&self.budget),

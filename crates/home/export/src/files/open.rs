@@ -351,7 +351,9 @@ impl FileService {
         let cached = !direct
             && self
                 .cacheability_of_open(&pin.0, descriptor.as_fd(), flags)
-                .contents;
+                .contents
+// The node keeps a cacheable file open after its guests have closed it.
+&& (writes || !self.inodes.budget.is_near_limit(descriptor.as_fd()));
         if cached {
             open_flags |= open_reply_flag::KEEP_CACHE;
         }
