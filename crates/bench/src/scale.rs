@@ -26,6 +26,9 @@ const FILES: usize = 128;
 /// Each node's CPU quota. With a quota, a node does not count its neighbors' work as its own load.
 const NODE_CPUS: f64 = 0.9;
 
+/// Number of guests that start together. With many more, nodes that share a CPU would miss their keep-alives.
+const STARTING_MAX: usize = 20;
+
 const GUEST: &str =
     "echo; read line; count=0; for file in *; do [ -s $file ] && count=$((count + 1)); done; echo $count";
 
@@ -83,7 +86,7 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
         figures: Vec::new(),
     };
 
-    // This job makes the agent connect to all nodes, and sample their load until the end.
+    // This job makes the agent connect to all nodes, and sample their load.
     let mut sampling = Jobs::new()?;
     sampling.spawn(&mut testbed.spread(nodes, "cat")?)?;
     wait_until("the nodes to connect", || {
@@ -93,18 +96,19 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
     recorder.end_phase("connect")?;
     std::thread::sleep(STEADY_TIME);
     recorder.end_phase("sample")?;
+    sampling.finish()?;
 
     let mut spread = Jobs::new()?;
     // The pause lets the new job's planner hear from every node.
     let script = format!(
-        "sleep {}; exec 3<&0; for _ in $(seq {nodes}); do cat 0 - <&3 & done; wait",
+        "sleep {}; exec 3<&0; for _ in $(seq {nodes}); do cat 0 - <&3 & sleep 0.05; done; wait",
         1 + nodes / 100
     );
     spread.spawn(
         testbed
             .spread(nodes, "sh")?
             .args(["-c", &script])
-            .env("AFIELD_GO", "cat")
+            .envs([("AFIELD_GO", "cat"), ("AFIELD_STAY", "sleep,seq")])
             .current_dir(&directory),
     )?;
     spread.await_ready(nodes)?;
@@ -112,14 +116,17 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
     spread.finish()?;
 
     let (mut guests, count) = (Jobs::new()?, options.guests as usize);
-    for node in testbed.nodes.iter().cycle().take(count) {
-        guests.spawn(
-            testbed
-                .afield(&["run", "--stay", "--on", &node.name, "sh", "-c", GUEST])?
-                .current_dir(&directory),
-        )?;
+    let places: Vec<_> = testbed.nodes.iter().cycle().take(count).collect();
+    for batch in places.chunks(STARTING_MAX) {
+        for node in batch {
+            guests.spawn(
+                testbed
+                    .afield(&["run", "--stay", "--on", &node.name, "sh", "-c", GUEST])?
+                    .current_dir(&directory),
+            )?;
+        }
+        guests.await_ready(batch.len())?;
     }
-    guests.await_ready(count)?;
     recorder.end_phase("start")?;
     std::thread::sleep(STEADY_TIME);
     recorder.end_phase("hold")?;
@@ -129,7 +136,7 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
         .filter(|line| line.parse() == Ok(FILES))
         .count();
     recorder.end_phase("finish")?;
-    sampling.finish()?;
+
     match correct == count {
         true => Ok(recorder.figures),
         false => Err(Failure::Other(format!(
