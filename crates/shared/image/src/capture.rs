@@ -135,17 +135,12 @@ fn freeze(
     let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
     for &ThreadId { outer: tid, inner } in threads {
         let registers = ptrace::registers(tid).step("registers")?;
-        if !registers.is_native() {
-            return Err(Refusal::NotNative.into());
-        }
+        check_position(&registers, vdso)?;
         let interrupted = has_handler_waiting(tid, status)?;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
         let address = registers.instruction_pointer();
         let in_vdso = vdso.filter(|vdso| (vdso.start..vdso.end).contains(&address));
-        if in_vdso.is_some_and(|vdso| vdso.end - address <= arch::RESCUE_BYTES as u64) {
-            // The thread has yet to recover from the death of an earlier tracer.
-            return Err(Refusal::InVdso.into());
-        }
+
         if injection == Injection::Fast || in_vdso.is_some() && registers.system_call().is_none() {
             ptrace::set_blocked(tid, ALL_BUT_TRAP).step("blocking signals")?;
         }
@@ -167,6 +162,26 @@ fn freeze(
             ptrace::set_blocked(tid, blocked).step("blocked signals")?;
         }
     }
+    Ok(())
+}
+
+/// Refuses a thread that runs 32-bit code, or has yet to recover from the death of an earlier tracer.
+fn check_position(registers: &Registers, vdso: Option<memory::Span>) -> Result<(), Refusal> {
+    let rescue = vdso.map_or(0..0, |vdso| vdso.end - arch::RESCUE_BYTES as u64..vdso.end);
+    if rescue.contains(&registers.instruction_pointer()) {
+        return Err(Refusal::InVdso);
+    }
+    registers.is_native().then_some(()).ok_or(Refusal::NotNative)
+}
+
+/// Makes it safe to inject system calls into the leader of a stopped process without capturing it.
+pub(crate) fn prepare_leader(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
+    checks::before_injection(leader, threads)?;
+    let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
+    for thread in threads {
+        check_position(&ptrace::registers(thread.outer).step("registers")?, vdso)?;
+    }
+    abort_rseq(leader, &mut ptrace::registers(leader).step("registers")?);
     Ok(())
 }
 

@@ -146,6 +146,19 @@ impl StoppedProcess {
         }
     }
 
+    /// Records the deadlines of timed waits for a later capture, which could not determine them after this stop.
+    pub fn record_waits(&self) {
+        let Some(leader) = self.threads.first() else {
+            return;
+        };
+        let [now_ns, _] = crate::Clocks::of(leader.outer as u32).0;
+        for &ThreadId { outer: tid, .. } in &self.threads {
+            if let Ok(registers) = ptrace::registers(tid) {
+                crate::waits::wait_of(tid, &registers, self.sleepers.slept_ns(tid), now_ns as u64);
+            }
+        }
+    }
+
     /// Detaches from all threads, which resumes them.
     pub fn release(&self) {
         for thread in &self.threads {

@@ -14,6 +14,7 @@ use std::os::fd::{OwnedFd, RawFd};
 
 use crate::arch::Call;
 use crate::error::{Error, Step};
+use crate::hold::StoppedProcess;
 use crate::image::{Image, ThreadId};
 use crate::injector::{Caller, Injector, succeeded};
 use crate::maps::{Mapping, flags};
@@ -43,12 +44,21 @@ impl Tracking {
     /// # Errors
     /// Fails before Linux 6.7, leaving the process unchanged.
     pub fn begin(leader: ThreadId, image: &Image) -> Result<Self, Error> {
-        Self::begin_with(leader, image, Injection::Fast)
+        Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
-    /// Like [`begin`](Self::begin), with a choice of how system calls are injected.
-    pub fn begin_with(leader: ThreadId, image: &Image, injection: Injection) -> Result<Self, Error> {
-        let tid = leader.outer;
+    /// Like [`begin`](Self::begin), but for a process that has not been captured, which shortens the pause.
+    pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {
+        let leader = process
+            .threads
+            .first()
+            .ok_or(Error::Malformed("no thread"))?
+            .outer;
+        crate::capture::prepare_leader(leader, &process.threads)?;
+        Self::begin_with(leader, crate::maps::read(leader)?.mappings, process.injection)
+    }
+
+    fn begin_with(tid: i32, mappings: Vec<Mapping>, injection: Injection) -> Result<Self, Error> {
         let blocked = ptrace::blocked(tid).step("blocked signals")?;
         let mut injector = Injector::with(tid, injection)?;
         let caller = injector.prepare(tid)?;
@@ -57,7 +67,7 @@ impl Tracking {
         ptrace::set_blocked(tid, blocked).step("blocked signals")?;
         let descriptor = descriptor?;
         userfault::begin(&descriptor).step("tracking dirty pages")?;
-        let private = image.mappings.iter().filter(|mapping| mapping.is_private());
+        let private = mappings.iter().filter(|mapping| mapping.is_private());
         let tracked: Vec<Span> = private
             .map(|mapping| mapping.span)
             .filter(|&span| userfault::register(&descriptor, span).is_ok())
@@ -67,7 +77,7 @@ impl Tracking {
             tid,
             descriptor,
             tracked,
-            former: image.mappings.clone(),
+            former: mappings,
             begun: false,
         })
     }

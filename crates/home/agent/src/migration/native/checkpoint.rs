@@ -95,18 +95,13 @@ impl Native {
             Process::stop_for(self.pid, Injection::Recoverable)?,
             Instant::now(),
         );
-        let image = capture(&process)?;
+        process.held.record_waits();
         self.pages = Some(match &mut self.tracking {
             Some(tracking) => tracking.next_round()?,
-            None => {
-                let leader = *process.held.threads.first().ok_or("it has ended")?;
-                self.tracking
-                    .insert(
-                        Tracking::begin_with(leader, &image, process.held.injection)
-                            .map_err(|error| error.to_string())?,
-                    )
-                    .round()?
-            }
+            None => self
+                .tracking
+                .insert(Tracking::begin_uncaptured(&process.held).map_err(|error| error.to_string())?)
+                .round()?,
         });
         Ok(Some(begun.elapsed()))
     }

@@ -198,10 +198,8 @@ impl Source for Natives<'_> {
             return Ok(None);
         }
         let (process, begun) = (Process::stop(pid)?, Instant::now());
-        // The capture preserves interrupted calls and timeouts. If it fails, the final one reports why.
-        if process.held.image().is_err() {
-            return Ok(None);
-        }
+        process.held.hide_stop();
+        process.held.record_waits();
         self.pages.insert(pid, tracking.next_round().map_err(read_error)?);
         Ok(Some(begun.elapsed()))
     }
