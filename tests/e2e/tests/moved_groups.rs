@@ -41,8 +41,12 @@ def rounds():
 /// `start` runs it in the background and sets `p` to the pid to migrate.
 fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static str]) {
     let (seed, tours) = (Random::seeded(name).number(), rounds(1, 20));
-    let script =
-        format!("export AF SEED={seed} TOURS={tours}; {start}; python3 tour.py $p; wait $!; echo $?");
+    // The tour drains a node, which afield reports on standard error.
+    let script = format!(
+        "exec 2> >(sed -u '/^afield: node node2 is shutting down/d' >&2); filter=$!
+         export AF SEED={seed} TOURS={tours}; {start}; python3 tour.py $p; wait $!; echo $?
+         exec 2>&-; wait $filter"
+    );
     let case = Case::home_bash(&script)
         .setup(&format!(
             "cat > tour.py <<'END'\n{TOUR}\nEND\ncat > {file} <<'END'\n{text}\nEND\n"
