@@ -12,7 +12,7 @@ use afield_proto::client;
 use rustix::process::Pid;
 use serde::Serialize;
 
-use crate::testbed::{Capacity, Jobs, Testbed, cpu_seconds, wait_until};
+use crate::testbed::{Capacity, Jobs, Testbed, cpu_seconds};
 use crate::{Bench, Failure};
 
 const ROUNDS: [usize; 2] = [20, 200];
@@ -27,7 +27,7 @@ const FILES: usize = 128;
 const NODE_CPUS: f64 = 0.9;
 
 /// Number of guests that start together. With many more, nodes that share a CPU would miss their keep-alives.
-const STARTING_MAX: usize = 20;
+const STARTING_MAX: usize = 10;
 
 const GUEST: &str =
     "echo; read line; count=0; for file in *; do [ -s $file ] && count=$((count + 1)); done; echo $count";
@@ -72,10 +72,7 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
         .iter_mut()
         .for_each(|node| node.quota = Some(NODE_CPUS));
     let testbed = Testbed::start(&capacities, false)?;
-    let (runtime, directory) = (
-        testbed.cluster.runtime(),
-        testbed.cluster.directory().join("files"),
-    );
+    let directory = testbed.cluster.directory().join("files");
     fs::create_dir(&directory)?;
     (0..FILES).try_for_each(|number| fs::write(directory.join(number.to_string()), "\n"))?;
     let mut recorder = Recorder {
@@ -86,14 +83,19 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
         figures: Vec::new(),
     };
 
-    // This job makes the agent connect to all nodes, and sample their load.
+    for batch in testbed.nodes.chunks(STARTING_MAX) {
+        let mut jobs = Jobs::new()?;
+        for node in batch {
+            jobs.spawn(&mut testbed.afield(&["run", "--stay", "--on", &node.name, "cat"])?)?;
+        }
+        jobs.finish()?;
+    }
+    recorder.end_phase("connect")?;
+
     let mut sampling = Jobs::new()?;
     sampling.spawn(&mut testbed.spread(nodes, "cat")?)?;
-    wait_until("the nodes to connect", || {
-        let status = client::status(&runtime).map_err(io::Error::other)?;
-        Ok(status.is_some_and(|status| status.nodes.len() == nodes))
-    })?;
-    recorder.end_phase("connect")?;
+    std::thread::sleep(STEADY_TIME);
+    recorder.end_phase("discover")?;
     std::thread::sleep(STEADY_TIME);
     recorder.end_phase("sample")?;
     sampling.finish()?;
