@@ -159,6 +159,8 @@ impl Simulation {
         let mut waiting: VecDeque<usize> = VecDeque::new();
         let mut tickets: Vec<Ticket> = Vec::new();
         let (mut left, mut sum, mut last) = (self.jobs.len(), 0.0, 0.0);
+        // Counting the free CPUs visits every node, so between load queries the count is only adjusted.
+        let mut free_cpus = 0;
         while let Some(Reverse(Event(now, _, what))) = events.pop() {
             let time = Duration::from_secs_f64(now);
             match what {
@@ -176,6 +178,7 @@ impl Simulation {
                             home: Some((done.waits as u64, 0)),
                         };
                         planner.ended(tickets[ticket], &run, time);
+                        free_cpus += 1;
                     }
                 }
                 What::Look => {
@@ -193,6 +196,7 @@ impl Simulation {
                         };
                         planner.record_load(Site::Node(node), load, time);
                     }
+                    free_cpus = planner.free_cpus(time);
                     push(&mut events, now + Sampler::INTERVAL.as_secs_f64(), What::Look);
                 }
                 What::Others => {
@@ -211,9 +215,10 @@ impl Simulation {
             while let Some(&job) = waiting.front() {
                 let wanted = &self.jobs[job];
                 let machine = if planned {
-                    if planner.free_cpus(time) == 0 {
+                    if free_cpus == 0 {
                         break;
                     }
+                    free_cpus -= 1;
                     let words = ["tool", &format!("-{}", (b'a' + wanted.kind as u8) as char)];
                     let placement = planner.place(Program::new(b"tool", &words), time);
                     tickets.push(placement.ticket);
