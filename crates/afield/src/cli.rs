@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand};
 
 pub mod checkpoint;
 mod coordination;
+mod devices;
 pub mod nodes;
 pub mod reporting;
 mod storage;
@@ -436,7 +437,7 @@ pub enum TrustCommand {
         fingerprint: String,
         /// Label for the home
         remark: Vec<String>,
-        /// Limits: cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO
+        /// Limits: cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO,devices=NAME
         #[arg(long, value_name = "OPTIONS")]
         options: Option<String>,
     },

@@ -88,7 +88,7 @@ pub trait Configuration {
                   requests-threads receive ping1 ping4k ping64k link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
                   status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move,\n\
-                  checkpoint, drain, spread, scale (more options with --help).\n\
+                  checkpoint, drain, ioctl, spread, scale (more options with --help).\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {
@@ -188,6 +188,8 @@ pub enum Name {
     LinkCalls,
     /// Time from connection loss to the next reply, against a plain TCP connect
     LinkResume,
+    /// `ioctl` on a device that the node lends, its `/dev/urandom` (only if named)
+    Ioctl,
     /// Per-stage latency of a null RPC to the node (only if named)
     Rpc,
     /// Messages and locks against a ping-pong and redis (only if named)
@@ -312,7 +314,8 @@ impl Name {
     fn is_special(self) -> bool {
         matches!(
             self,
-            Self::Rpc
+            Self::Ioctl
+                | Self::Rpc
                 | Self::Messages
                 | Self::Move
                 | Self::Checkpoint
@@ -521,7 +524,10 @@ fn run(name: Name, on: &str, far: Option<&Cluster>, project: Option<&Project>) -
         return Ok(vec![timed(&words)?, timed(&afield(on, &words)?)?]);
     }
     let command = workload_command(name)?;
-    let away = afield(on, &command)?;
+    let mut away = afield(on, &command)?;
+    if name == Name::Ioctl {
+        away.insert(2, format!("--device=/dev/urandom:{}", work::LENT_DEVICE).into());
+    }
     Ok(match name {
         Name::Stop => vec![stop::measure(&command)?, stop::measure(&away)?],
         Name::Null => vec![

@@ -95,3 +95,14 @@ pub fn termination_requested() -> bool {
 }
 
 static TERMINATION_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Makes the `RNDGETENTCNT` request on a random device. Its driver does almost no work for it.
+pub fn query_entropy(device: &impl std::os::fd::AsRawFd) -> io::Result<()> {
+    const RNDGETENTCNT: libc::c_ulong = 0x8004_5200;
+    let mut bits: libc::c_int = 0;
+    // SAFETY: the request writes one integer, which outlives the call.
+    match unsafe { libc::ioctl(device.as_raw_fd(), RNDGETENTCNT, &raw mut bits) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

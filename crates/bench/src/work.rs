@@ -14,6 +14,9 @@ pub const BATCH: usize = 200;
 /// Number of batches, of which the median is reported.
 pub const BATCHES: usize = 15;
 
+/// The path at which the `ioctl` workload finds the node's device. It does not exist in a native run.
+pub const LENT_DEVICE: &str = "/dev/afield-bench";
+
 /// Runs the workload `work` and returns the median nanoseconds per operation, if it measures that itself.
 ///
 /// For a ping workload, `port` is the echo server's port; without it, this process is the echo server.
@@ -40,6 +43,10 @@ pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
             })
         }
         Name::Write => write(),
+        Name::Ioctl => {
+            let device = File::open(LENT_DEVICE).or_else(|_| File::open("/dev/urandom"))?;
+            batches(50 * BATCH, || sys::query_entropy(&device))
+        }
         Name::Fork => batches(20, || sys::fork_child(|| {})?.reap()),
         Name::Stop => Ok(super::stop::compute()),
         Name::Spread => super::spread::count_calls(),

@@ -450,6 +450,7 @@ fn home_of_another_version() {
         epoch: 1,
         mounts: vec![],
         interfaces: Vec::new(),
+        devices: Default::default(),
     };
     writer
         .write_frame(Kind::Hello, 0, &[&wire::encode(&hello).unwrap()])

@@ -9,6 +9,7 @@ use afield_link::control::{
     DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, MailSocket,
     NODE_INTERFACE, Node, NodeClient, Statistics, dispatch_home, dispatch_node,
 };
+use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MailConnection, MovedGuest};
 use afield_link::secure::Fingerprint;
@@ -267,6 +268,10 @@ impl Node for StubPeer {
 
     fn load(&self, _: Answer<Load>) -> Result<(), ()> {
         Ok(())
+    }
+
+    fn devices(&self, _: Vec<String>, answer: Answer<Inventory>) -> Result<(), ()> {
+        answer.send(&Inventory::default()).map_err(|_| ())
     }
 
     fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), ()> {

@@ -36,6 +36,7 @@ fn hello() -> Hello {
             may_hang: false,
         }],
         interfaces: vec![HOME_INTERFACE.offer()],
+        devices: Default::default(),
     }
 }
 

@@ -26,4 +26,6 @@ pub struct ViewOptions {
     pub audit: Option<PathBuf>,
     #[command(flatten)]
     pub storage: super::StorageOptions,
+    #[command(flatten)]
+    pub devices: super::devices::DeviceOptions,
 }

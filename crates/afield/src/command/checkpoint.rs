@@ -186,6 +186,11 @@ pub fn begin_periodic(
         .target()
         .map(|target| target.places(""))
         .unwrap_or_default();
+    if !options.view.devices.request().is_empty() {
+        return Err(failure(
+            "--checkpoint-every cannot save the state of a device: use the program's own checkpoints",
+        ));
+    }
     if options.view != ViewOptions::default()
         || !super::view::of_job(&options.view, &settings)?.is_plain()
         || places.iter().any(|(place, _)| settings.grant(place).is_some())

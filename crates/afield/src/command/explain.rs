@@ -136,6 +136,7 @@ fn object(explained: &Explained) -> serde_json::Value {
         "command": explained.command,
         "node": explained.node,
         "instead_of": explained.instead_of.as_ref().map(|(node, _)| node),
+        "pinned": explained.pinned,
         "ended": explained.ended,
         "seconds": explained.job_ms as f64 / 1e3,
         "processes": explained.processes,
@@ -167,6 +168,9 @@ fn text(explained: &Explained) -> String {
         explained.job,
         explained.processes
     );
+    if let Some(why) = &explained.pinned {
+        let _ = writeln!(text, "stays on its node: {}", printable(why));
+    }
     if let Some((node, lost)) = &explained.instead_of {
         let _ = writeln!(
             text,
@@ -284,6 +288,7 @@ mod tests {
 
     fn explained() -> Explained {
         Explained {
+            pinned: None,
             pid: 12,
             job: 10,
             command: "cc1\nx.c".to_owned(),

@@ -6,6 +6,7 @@ mod bench;
 mod changes;
 mod checkpoint;
 mod coordination;
+mod devices;
 mod explain;
 mod freeze;
 mod invite;

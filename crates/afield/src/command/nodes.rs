@@ -6,14 +6,15 @@ use afield_abi::arch::native::cpu::Hazard;
 use afield_dial::trust::TrustedNodes;
 use afield_link::control::{Availability, Load};
 use afield_link::machine;
-use afield_proto::agents;
+use afield_proto::agents::{self, Management};
+use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_text::printable;
 use serde_json::json;
 
 use super::links::{bytes, span};
-use super::{output, run};
+use super::{devices, output, run};
 use crate::cli::Nodes;
 use crate::config::{ConfigError, Options, Settings, Target};
 use crate::failure::Failure;
@@ -24,7 +25,7 @@ const TIME_MAX: Duration = Duration::from_secs(5);
 /// Lists the named nodes, or all that are known or in use.
 pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     let mut settings = Settings::load(options)?;
-    let places = places(&mut settings, &choice.nodes)?;
+    let mut places = places(&mut settings, &choice.nodes)?;
     let time_max = choice
         .timeout
         .map_or(TIME_MAX, |seconds| Duration::from_secs(seconds.into()));
@@ -34,18 +35,26 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
             .map_err(Failure::internal)?;
     }
     let known = places.len();
-    let mut states = agents::nodes(&runtime, places, time_max)?;
+    let mut states = agents::nodes(&runtime, places.clone(), time_max)?;
     if choice.cpus || !choice.nodes.is_empty() {
         states.truncate(known);
     }
+    places.extend(client::manage(&runtime, Management::List)?);
+    let inventories = || devices::inventories(&runtime, &places, &states);
     let text = if choice.cpus {
         format!("{}\n", cpus(&states))
     } else if choice.json {
-        format!("{:#}\n", states.iter().map(object).collect::<serde_json::Value>())
+        let objects: serde_json::Value = states
+            .iter()
+            .map(object)
+            .zip(&inventories())
+            .map(devices::extend_object)
+            .collect();
+        format!("{objects:#}\n")
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
-        table(&states)
+        table(&states) + &devices::table(&states, &inventories())
     };
     output(&text)?;
     Ok(0)
@@ -220,7 +229,7 @@ fn possible_moves(platform: &Platform) -> String {
 }
 
 /// Lays out a table. The first `text_columns` and the last column are aligned left, the others right.
-fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
+pub fn align<const N: usize>(rows: &[[String; N]], text_columns: usize) -> String {
     let widths: Vec<usize> = (0..N - 1)
         .map(|column| {
             rows.iter()

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use afield_link::devices::DeviceRequest;
 use afield_proto::place::Place;
 use afield_proto::queue::{Change, Position, QueueRequest, QueueStatus, Queued};
 use afield_proto::{agents, client};
@@ -89,22 +90,43 @@ pub fn await_turn(
     };
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
+    let (target, name, _) = wait(
+        command,
+        priority,
+        &settings,
+        (places, home_helps),
+        DeviceRequest::default(),
+    )?;
+    Ok((target, name))
+}
+
+/// Waits in a running agent's queue for one of `places`, or for home if `home_helps` is set. Returns the machine, its
+/// name, and the names of the devices assigned there.
+pub fn wait(
+    command: &[OsString],
+    priority: i32,
+    settings: &Settings,
+    (places, home_helps): (Vec<(Place, String)>, bool),
+    devices: DeviceRequest,
+) -> Result<(Target, String, Vec<String>), Failure> {
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
     let request = QueueRequest {
         priority,
         command: words.join(" "),
         nodes: places,
         may_run_at_home: home_helps,
+        devices,
         slice: Some(Duration::from_secs(settings.scheduling.slice_seconds.value))
             .filter(|slice| !slice.is_zero()),
         environment: Vec::new(),
     };
     let mut line = StatusLine::default();
-    let turn = client::await_turn(&runtime, request, |position| line.show(position));
+    let turn = client::await_turn(&settings.runtime(), request, |position| line.show(position));
     line.end();
     match turn? {
-        QueueStatus::Begin(None) => Ok((Target::Home, "home".to_owned())),
-        QueueStatus::Begin(Some((place, name))) => Ok((Target::Node(place), name)),
+        QueueStatus::Begin(None) => Ok((Target::Home, "home".to_owned(), Vec::new())),
+        QueueStatus::Begin(Some((place, name))) => Ok((Target::Node(place), name, Vec::new())),
+        QueueStatus::BeginWithDevices { node, devices } => Ok((Target::Node(node.0), node.1, devices)),
         QueueStatus::Full { limit, lacks_files } => {
             let remedy = match lacks_files {
                 true => ", or start the agent with a higher limit on open files (`ulimit -Hn`)",

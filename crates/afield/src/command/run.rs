@@ -30,7 +30,7 @@ pub fn run(
         return Err(natively(&command));
     }
     let settings = Settings::load(options)?;
-    let view = view::of_job(&options.view, &settings)?;
+    let mut view = view::of_job(&options.view, &settings)?;
     let agent_arguments = agent_arguments(options);
     let mut reporting = reports.check(settings.spread.value)?;
     if settings.portable.value {
@@ -47,6 +47,11 @@ pub fn run(
         return spread(&command, reporting, &settings, options.retry, agent_arguments);
     }
     let (target, place_name) = match queue {
+        _ if !view.devices.is_empty() => {
+            let (target, name, devices) = super::devices::place(&command, queue, options)?;
+            view.devices = devices;
+            (target, name)
+        }
         Some(priority) => super::queue::await_turn(&command, priority, options)?,
         None => (settings.target()?, settings.on.value.clone()),
     };
@@ -90,6 +95,14 @@ pub fn run(
             AlternativeStart::Again(why) => {
                 super::retry::run_again(&job, &candidates, why);
                 return Err(natively(&job.command));
+            }
+            AlternativeStart::Requeue => {
+                if let (Target::Node(place), name, devices) =
+                    super::devices::place(&job.command, queue, options)?
+                {
+                    view::share_temporary(&settings, std::iter::once(&place))?;
+                    (job.place, job.place_name, job.view.devices) = (place, name, devices);
+                }
             }
             AlternativeStart::AtHome(lost) => {
                 let words: Vec<&[u8]> = job.command.iter().map(|word| word.as_bytes()).collect();

@@ -25,10 +25,16 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         .as_ref()
         .or(layers.audit.as_ref().map(|path| &path.0));
     let mut view = View {
+        devices: options.devices.request(),
         no_network: options.no_network || layers.no_network,
         audit: audit.map(|path| resolve(&super::absolute(path.clone())).path),
         ..View::default()
     };
+    if settings.spread.value && !view.devices.is_empty() {
+        return Err(Failure::internal(
+            "a job with devices runs on one node: remove --spread, or `spread` from the configuration",
+        ));
+    }
     if !read_only.is_empty() {
         view.rules.push(protection(&read_only, &[]));
     }
@@ -67,7 +73,7 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
         view.rules
             .extend(view.audit.clone().map(|audit| protection(&[audit], &[])));
     }
-    if view.audit.is_some() || has_private_tmp {
+    if view.audit.is_some() || has_private_tmp || !view.devices.is_empty() {
         view.exclusive = Some(afield_supervisor::random().map_err(Failure::internal)?);
     }
     if let Some(id) = view.exclusive.filter(|_| has_private_tmp) {

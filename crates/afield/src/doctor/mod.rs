@@ -2,6 +2,7 @@
 //! process.
 
 mod checks;
+mod devices;
 
 use std::fmt;
 use std::time::Duration;
@@ -86,6 +87,7 @@ pub fn examine(settings: &Settings) -> Report {
             result: in_child(CHECK_TIME_MAX, check.probe),
             remedy: advice_for(check.causes, &obstacles).unwrap_or(check.remedy),
         })
+        .chain(devices::findings(settings))
         .collect();
     Report {
         kernel: uname.release().to_string_lossy().into_owned(),

@@ -543,6 +543,7 @@ impl Agent {
                     identity,
                     self.configuration.current().grace,
                     &self.pending_sessions,
+                    &view.devices,
                 );
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
@@ -557,12 +558,13 @@ impl Agent {
                     identity,
                     self.configuration.current().grace,
                     &self.pending_sessions,
+                    &view.devices,
                 );
                 let (connection, making) = connected?;
                 (connection, None, Some(making))
             }
             Place::Embedded => {
-                let (connection, embedded) = self.start_embedded(name)?;
+                let (connection, embedded) = self.start_embedded(name, view)?;
                 (connection, Some(embedded), None)
             }
         };
@@ -580,7 +582,7 @@ impl Agent {
         Ok(session)
     }
 
-    fn start_embedded(&self, name: &str) -> Result<(Connection, Embedded), NodeError> {
+    fn start_embedded(&self, name: &str, view: &View) -> Result<(Connection, Embedded), NodeError> {
         let EmbeddedLink {
             ours,
             theirs,
@@ -596,7 +598,7 @@ impl Agent {
             .recv()
             .map_err(|_| gone())?
             .map_err(NodeError::Embedded)?;
-        nodes::handshake(Socket::Unix(ours), name)
+        nodes::handshake(Socket::Unix(ours), name, &view.devices)
             .map(|connection| {
                 (
                     connection,

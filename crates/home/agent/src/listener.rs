@@ -203,6 +203,10 @@ impl Agent {
                 let states = self.ask_nodes(nodes, environment, time_max.min(NODES_TIME_MAX));
                 channel::send_control(socket.as_fd(), 0, &Answer::Nodes(states), None)
             }
+            Request::Devices(node, names) => {
+                let inventory = crate::placement::devices::inventory(self, &node, names);
+                channel::send_control(socket.as_fd(), 0, &Answer::Devices(inventory), None)
+            }
             Request::Queue(queue_request) => {
                 self.jobs().queue.submit(pid, *queue_request, socket);
                 Ok(())
@@ -261,6 +265,9 @@ impl Agent {
         // Do not wait if the pid is invalid, so that the migration reports it immediately.
         if matches!(place, Place::Shell(_)) && afield_home_sys::proc::stat_field(pid, 3).is_some() {
             let view = self.view_after_move(pid, place, environment);
+            if !view.devices.is_empty() {
+                return Ok(());
+            }
             let session = self.session_with(
                 &view,
                 place,
@@ -366,7 +373,7 @@ impl Agent {
                 ..view.clone()
             };
             if !request.view.is_plain() && layers(&request.view) != layers(session.confinement.view()) {
-                return refuse("this program already runs on a node and cannot add layers: give these options to the outer `afield run`".to_owned());
+                return refuse("this program already runs on a node and cannot add layers or devices: give these options to the outer `afield run`".to_owned());
             }
             if request.is_named && request.place_name != session.name {
                 return refuse(format!(

@@ -169,6 +169,10 @@ impl Filter<'_> {
                 unless_restricted()?
             }
             nr::SOCKET => self.socket(first, second)?,
+            // CUDA fails to start unless it can listen on this abstract socket.
+            nr::BIND
+                if !self.guard.view().devices.is_empty() && buffer(1).starts_with(b"\x01\0\0cuda-uvmfd-") => {
+            }
             nr::BIND | nr::CONNECT => self.address(buffer(1))?,
             nr::SETSOCKOPT if (second, third) == (libc::SOL_SOCKET, SO_PASSPIDFD) => self.outsiders()?,
             nr::SETSOCKOPT => {}

@@ -12,6 +12,7 @@ use afield_export::mounts::MountSnapshot;
 use afield_link::byte_stream::ByteStream;
 use afield_link::carrier::{Carrier, HandshakeError, RedialError};
 use afield_link::control::{HOME_INTERFACE, NODE_INTERFACE};
+use afield_link::devices::DeviceRequest;
 use afield_link::fd_channel::FdChannel;
 use afield_link::frame::Kind;
 use afield_link::invitation::{self, Invitation};
@@ -307,6 +308,7 @@ pub fn connect(
     identity: Identity,
     grace: Duration,
     makings: &Arc<PendingSessions>,
+    devices: &DeviceRequest,
 ) -> Result<(Connection, PendingSession), NodeError> {
     let way = Dialer {
         name: name.to_owned(),
@@ -337,7 +339,8 @@ pub fn connect(
     making.set_link(&carrier);
     let stopped = carrier.clone();
     // On failure there is no session that would shut the link down.
-    let connection = handshake(Socket::Carried(carrier), name).inspect_err(|_| stopped.shutdown())?;
+    let connection =
+        handshake(Socket::Carried(carrier), name, devices).inspect_err(|_| stopped.shutdown())?;
     Ok((connection, making))
 }
 
@@ -472,7 +475,7 @@ pub fn embedded_link() -> io::Result<EmbeddedLink> {
 }
 
 /// Exchanges `Hello` and `Welcome` frames on a new link.
-pub fn handshake(socket: Socket, name: &str) -> Result<Connection, NodeError> {
+pub fn handshake(socket: Socket, name: &str, devices: &DeviceRequest) -> Result<Connection, NodeError> {
     let strange = |source: LinkError| NodeError::Protocol {
         node: name.to_owned(),
         source,
@@ -482,7 +485,8 @@ pub fn handshake(socket: Socket, name: &str) -> Result<Connection, NodeError> {
         .set_timeout(Some(WELCOME_TIME_MAX))
         .map_err(|error| strange(error.into()))?;
     let mounts = MountSnapshot::new();
-    let hello = wire::encode(&hello(mounts.points())).map_err(|error| strange(error.into()))?;
+    let hello =
+        wire::encode(&hello(mounts.points(), devices.clone())).map_err(|error| strange(error.into()))?;
     match writer.write_frame(Kind::Hello, 0, &[&hello]) {
         // A node that closed the link may have sent a reason first.
         Ok(()) | Err(LinkError::Unsendable) => {}
@@ -543,7 +547,7 @@ fn protocol_of(payload: &[u8]) -> Result<u32, wire::WireError> {
 }
 
 /// Builds this home's handshake message.
-fn hello(mounts: Vec<MountPoint>) -> Hello {
+fn hello(mounts: Vec<MountPoint>, devices: DeviceRequest) -> Hello {
     let incarnation = Incarnation::ours();
     let uname = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
@@ -575,5 +579,6 @@ fn hello(mounts: Vec<MountPoint>) -> Hello {
         epoch: incarnation.epoch,
         mounts,
         interfaces: vec![HOME_INTERFACE.offer()],
+        devices,
     }
 }

@@ -11,6 +11,7 @@ mod queue;
 mod swap_file;
 
 use afield_link::control::Load;
+use afield_link::devices::Inventory;
 use afield_proto::place::Place;
 
 pub use freezer::{Freezer, Holder, THAWING_SIGNALS};
@@ -33,6 +34,8 @@ pub struct Guest {
 pub trait Cluster: Send + Sync {
     /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
+    /// Lists the devices of a node whose load has just been queried, including the paths among `names`.
+    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
     /// Lists the guests that have executed their program.
     fn guests(&self) -> Vec<Guest>;
     /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.

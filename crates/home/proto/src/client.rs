@@ -166,6 +166,21 @@ pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, S
     }
 }
 
+/// Lists the devices of a node that [`nodes`] has just reached, including the paths among `names`.
+pub fn devices(
+    runtime: &RuntimeDir,
+    node: &(Place, String),
+    names: &[String],
+) -> Result<afield_link::devices::Inventory, String> {
+    let conversation = AgentConnection::begin(runtime).map_err(|error| error.to_string())?;
+    let mut conversation = conversation.ok_or("no agent is running")?;
+    match conversation.ask(&Request::Devices(node.clone(), names.to_vec())) {
+        Ok(Answer::Devices(inventory)) => inventory,
+        Ok(_) => Err(conversation.invalid_reply().to_string()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 /// Queues a job until capacity is available and returns the outcome. If the job may start, the calling
 /// process must itself become the job. `waits` is called whenever the queue position or length changes.
 /// Requires a running agent.

@@ -91,6 +91,8 @@ pub enum Request {
         /// Timeout after which a node is reported as unreachable.
         time_max: Duration,
     },
+    /// List the devices of a connected node, including the given paths. Answered by [`Answer::Devices`].
+    Devices((Place, String), Vec<String>),
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<QueueRequest>),
     /// Modify a queued job and list the queue. Answered by [`Answer::Queue`].
@@ -195,6 +197,8 @@ pub enum Answer {
     Measured(Result<Vec<Measured>, String>),
     /// The state of each node, in request order.
     Nodes(Vec<NodeState>),
+    /// A node's devices, or why it could not be asked.
+    Devices(Result<afield_link::devices::Inventory, String>),
     /// A status update for a queued job.
     Turn(QueueStatus),
     /// The queued jobs, or `None` if the request was to change a job that is not in the queue.

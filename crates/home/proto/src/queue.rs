@@ -17,6 +17,8 @@ pub struct QueueRequest {
     pub nodes: Vec<(Place, String)>,
     /// The job may also run at home.
     pub may_run_at_home: bool,
+    /// Devices that the job waits for instead of a CPU.
+    pub devices: afield_link::devices::DeviceRequest,
     /// Running time after which the job gives way to others of its priority.
     pub slice: Option<Duration>,
     /// The job's environment, which is passed to ssh.
@@ -30,6 +32,11 @@ pub enum QueueStatus {
     Waits(Position),
     /// The job may start on the given node, or at home if `None`.
     Begin(Option<(Place, String)>),
+    /// The job may start on this node, with the devices of these names.
+    BeginWithDevices {
+        node: (Place, String),
+        devices: Vec<String>,
+    },
     /// The job was removed from the queue.
     Removed,
     /// The job was refused because `limit` jobs are waiting. `lacks_files` means that the agent's limit on open

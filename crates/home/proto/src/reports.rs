@@ -117,6 +117,8 @@ pub struct Explained {
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
+    /// Why the process cannot leave its node, if its job has devices there.
+    pub pinned: Option<String>,
     /// Set if the job was started at home although the user named a node: that node, and the time that an
     /// earlier run spent there waiting for replies from home.
     pub instead_of: Option<(String, Duration)>,

@@ -41,6 +41,8 @@ pub struct View {
     pub private_tmp: Option<PrivateTmp>,
     /// The grants of the restricted nodes that may have supplied the job's code. All of them apply.
     pub restrictions: Vec<Restriction>,
+    /// The node's devices that `--device` and `--gpus` ask for.
+    pub devices: afield_link::devices::DeviceRequest,
     /// A random number that keeps other jobs out of the session, for layers whose state belongs to one job.
     pub exclusive: Option<u64>,
 }

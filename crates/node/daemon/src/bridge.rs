@@ -140,7 +140,7 @@ impl Bridge {
         let io = |what| move |source: io::Error| BridgeError::Io { what, source };
         let lock = self.open("lock")?;
         rustix::fs::flock(&lock, FlockOperation::LockExclusive).map_err(|errno| io("lock")(errno.into()))?;
-        admission::add(&self.path("authorized_homes"), "", home, "by ssh")?;
+        admission::add(&self.path("authorized_homes"), "devices=all", home, "by ssh")?;
         let mut state = self.open("daemon")?;
         match rustix::fs::flock(&state, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => self.start(

@@ -103,6 +103,7 @@ pub struct Idle {
 /// The process must be single-threaded. Sessions end when it exits.
 pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(SocketAddr)) -> io::Result<()> {
     listener.set_nonblocking(true)?;
+    afield_devices::share_reservations()?;
     let mut daemon = Daemon {
         options,
         signals: signals::block_and_watch(&[libc::SIGCHLD, libc::SIGINT, libc::SIGTERM, libc::SIGUSR1])?,

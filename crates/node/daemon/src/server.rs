@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use afield_intercept::{SupervisorState, circuits};
 use afield_link::control::{GuestUsage, Load, MailSocket, Node, Statistics};
+use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{SharedDescriptors, Sharers};
@@ -32,6 +33,8 @@ pub struct Server {
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,
+    /// Lists the node's devices for this home.
+    pub lender: afield_devices::Lender,
     /// Home's latest mount table, until the spawner thread has mirrored it in the sandbox.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
@@ -71,6 +74,11 @@ impl Node for Server {
             let _ = self.spawner.send(Task::Mount(Arc::clone(&self.mounts)));
         }
         Ok(())
+    }
+
+    fn devices(&self, names: Vec<String>, answer: Answer<Inventory>) -> Result<(), SessionError> {
+        let lender = self.lender.clone();
+        self.reply_from_thread(answer, move |_| lender.inventory(&names))
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {

@@ -24,6 +24,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use afield_devices::{Grant, Lender};
 use afield_guests::Guests;
 use afield_intercept::installer::Installer;
 use afield_intercept::{MemoryTask, SupervisorState};
@@ -94,6 +95,9 @@ pub enum SessionError {
     /// The home with this key is not admitted.
     #[error("a home with the key {0} was not admitted")]
     NotAdmitted(Fingerprint),
+    /// The devices that the home asked for are not available.
+    #[error("{0}")]
+    Devices(String),
     /// The sandbox could not be created.
     #[error("cannot create a sandbox for this session: {0}")]
     Sandbox(#[from] SandboxError),
@@ -139,6 +143,15 @@ pub struct SessionOptions {
     pub(crate) fd_channel: Option<FdChannel>,
     /// Body of the thread that accepts the home's reconnections.
     pub arrivals: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl SessionOptions {
+    fn lender(&self) -> Lender {
+        Lender {
+            grant: self.limits.devices.clone(),
+            home: self.key.map(|key| key.to_string()).unwrap_or_default(),
+        }
+    }
 }
 
 impl std::fmt::Debug for SessionOptions {
@@ -198,7 +211,14 @@ fn serve_until_end(
             return Err(error.into());
         }
     };
-    let sandbox = match Sandbox::create(&hello) {
+    let loan = match terms.lender().lend(&hello.devices) {
+        Ok(loan) => loan,
+        Err(why) => {
+            refuse_home(&writer, name, &why)?;
+            return Err(SessionError::Devices(why));
+        }
+    };
+    let sandbox = match Sandbox::create(&hello, loan) {
         Ok(sandbox) => sandbox,
         Err(error) => {
             refuse_home(&writer, name, &error.to_string())?;
@@ -248,6 +268,7 @@ fn serve_sandbox(
     let segments = sandbox.segments.take().ok_or(SandboxError::Died)?;
     let connections = Connections::new(std::mem::take(&mut sandbox.devices))?;
     let store = open_store(&terms);
+    let lender = terms.lender();
     let (memory, tasks) = channel::<MemoryTask>();
     let endpoint = Endpoint::new(
         writer.clone(),
@@ -343,7 +364,7 @@ fn serve_sandbox(
     let spawning = Arc::clone(&supervisor);
     let (compete, memory_bytes) = (limits.competes, limits.memory_bytes);
     start("spawner", move || {
-        let ready = sandbox.wait_until_mounted();
+        let ready = sandbox.wait_until_mounted(&spawning.mount.files);
         let ready = ready.map(|made| spawning.mount.files.mount_points.end(Some(made)));
         if ready.is_ok() {
             watch_init(&spawning.tracer, sandbox.init);
@@ -370,6 +391,7 @@ fn serve_sandbox(
         supervisor,
         spawner,
         loads,
+        lender,
         mounts: Arc::default(),
     };
     let ended = delivery::read(reader, &endpoint, server, notices);
@@ -530,6 +552,7 @@ pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
         // Only the machine owner's programs run here, so use normal priority.
         limits: Limits {
             competes: true,
+            devices: Grant::all(),
             ..Limits::default()
         },
         ..SessionOptions::default()

@@ -87,7 +87,8 @@ impl Spawner {
     /// Carries out one request to create a process, send it descriptors or update the sandbox's mounts.
     pub fn run(&self, task: Task) {
         match task {
-            Task::Start(spawn) => {
+            Task::Start(mut spawn) => {
+                self.sandbox.loan.apply(&mut spawn);
                 let seekable = note_objects(&self.supervisor.mount.files.handles, &spawn.descriptors);
                 self.spawn(&spawn, &seekable, None);
             }

@@ -216,6 +216,7 @@ impl SyscallSupervisor {
                 Err(error) => return Err(errno(&error)),
             },
         };
+        let path = path.filter(|path| !self.is_lent(tid, path));
         let mut arguments = arguments;
         if matches!(by_path, nr::GETXATTR | nr::LGETXATTR) {
             arguments[4] = self.acl_query_inode(tid, &path, arguments[1])?;
@@ -231,6 +232,13 @@ impl SyscallSupervisor {
             ),
             None => Ok(EXECUTE),
         }
+    }
+
+    /// Returns whether a thread's path leads to one of the node's devices or driver files, which the deputy cannot see.
+    fn is_lent(&self, tid: i32, path: &[u8]) -> bool {
+        let grafts = &self.supervisor.mount.files.grafts;
+        let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
+        grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
     }
 
     /// If `getxattr` asks for a POSIX ACL, returns the cached FUSE inode id of `path`; otherwise, or if it is
@@ -429,6 +437,7 @@ impl SyscallSupervisor {
         if NODE_DIRECTORIES
             .iter()
             .any(|own| path.starts_with(own.as_bytes()))
+            || self.is_lent(tid, &path)
         {
             return Ok(Verdict::Answer(Answer::Continue));
         }

@@ -12,6 +12,7 @@ use afield_rpc::stages::ServerTimings;
 use afield_rpc::{CallError, interface};
 use serde::{Deserialize, Serialize};
 
+use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::secure::Fingerprint;
@@ -216,6 +217,10 @@ pub trait Node {
     /// cannot overtake traffic through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
+    /// Lists the node's devices, including the device files whose paths are among `names`.
+    #[at_least_once(timeout = "5s")]
+    #[later]
+    fn devices(&self, names: Vec<String>) -> Inventory;
 }
 
 /// Operations that a node calls on home.

@@ -75,6 +75,8 @@ pub struct Hello {
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
+    /// The node's devices that the session's job needs.
+    pub devices: crate::devices::DeviceRequest,
 }
 
 /// A mount point in home's file tree.

@@ -34,6 +34,7 @@ fn hello(home: u64, epoch: u64) -> Hello {
         epoch,
         mounts: vec![],
         interfaces: vec![HOME_INTERFACE.offer()],
+        devices: Default::default(),
     }
 }
 

@@ -145,6 +145,12 @@ impl Agent {
         force: bool,
         (retry_policy, watcher): (RetryPolicy, &mut Watcher<'_>),
     ) -> Result<Moved, String> {
+        if let Some(why) = self
+            .find_guest(pid)
+            .and_then(|(_, session)| crate::placement::devices::obstacle(&session))
+        {
+            return Err(why);
+        }
         let mut driver = Driver {
             pid,
             force,

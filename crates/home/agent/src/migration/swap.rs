@@ -40,6 +40,9 @@ pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
 pub(crate) fn swap_out(agent: &Agent, pid: u32) -> Result<u64, String> {
     let _reserved = agent.movers.begin(pid, true)?;
     let (deputy, session) = agent.find_guest(pid).ok_or("it has ended")?;
+    if let Some(why) = crate::placement::devices::obstacle(&session) {
+        return Err(why);
+    }
     if let Some(file) = file_of(&deputy) {
         return Ok(file.bytes);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use afield_home_sys::thread::lock;
 use afield_jobs::{Cluster, Freezer, Guest, Holder, JobQueue, THAWING_SIGNALS};
 use afield_link::control::Load;
+use afield_link::devices::Inventory;
 use afield_proto::freeze::{Freeze, Frozen};
 use afield_proto::place::Place;
 use afield_proto::reports::{Process, State};
@@ -102,6 +103,10 @@ impl Cluster for Sessions {
             .0
             .ask_nodes(nodes.to_vec(), environment.to_vec(), NODES_TIME_MAX);
         states.into_iter().map(|state| state.load).collect()
+    }
+
+    fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String> {
+        super::devices::inventory(&self.0, node, names)
     }
 
     fn guests(&self) -> Vec<Guest> {

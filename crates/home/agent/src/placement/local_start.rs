@@ -36,6 +36,7 @@ impl Agent {
         let words = request.spawn.arguments.iter();
         let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word)).collect();
         self.returned.add(Explained {
+            pinned: None,
             pid,
             job: pid,
             command: words.join(" "),

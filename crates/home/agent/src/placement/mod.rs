@@ -1,6 +1,7 @@
 //! Decides where and when jobs run: the job queue, node load, and migrating jobs home that spend most of
 //! their time on round trips.
 
+pub(crate) mod devices;
 pub(crate) mod jobs;
 mod load;
 pub(crate) mod local_start;

@@ -187,6 +187,7 @@ pub(crate) fn in_session(session: &Session, pid: u32) -> Option<Explained> {
         ),
         node: session.name.clone(),
         instead_of: None,
+        pinned: crate::placement::devices::obstacle(session),
         job_ms: ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms),
         ended: ended_ms.is_some(),
         processes,

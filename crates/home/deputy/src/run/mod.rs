@@ -84,6 +84,8 @@ pub enum AlternativeStart {
     AtHome(Duration),
     /// Start again on any machine: the job was lost for the given reason, and [`Job::rerun`] allows it.
     Again(String),
+    /// Queue again: another job has taken a device that the queue assigned to this one.
+    Requeue,
     /// Start on the given node, as the child of a supervisor process that may trace the job in order to
     /// migrate it home.
     Supervised {
@@ -161,6 +163,11 @@ pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result
 pub fn run(job: &Job) -> AlternativeStart {
     process::tune_allocator();
     let Err(error) = start_job(job);
+    if job.view.devices.is_exclusive
+        && matches!(&error, RunError::Refused(why) if why.contains(afield_link::devices::IN_USE))
+    {
+        return AlternativeStart::Requeue;
+    }
     if let RunError::Instead(instead) = error {
         return instead;
     }
@@ -199,7 +206,15 @@ fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
         Some(path) => path.clone().into_vec(),
         // The agent searches through the layers.
         None if job.view.has_own_files() => name.clone(),
-        None => program::find(&name, snapshot.variable(b"PATH"))?,
+        None => match program::find(&name, snapshot.variable(b"PATH")) {
+            // The program may come with a device's driver. The node then replaces a path that does not exist.
+            Err(error) if error.status() == 127 && !job.view.devices.is_empty() => match name.contains(&b'/')
+            {
+                true => name.clone(),
+                false => b"/nonexistent/program".to_vec(),
+            },
+            found => found?,
+        },
     };
     let attempt = Attempt {
         job,

@@ -35,6 +35,7 @@ const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 pub(super) fn fill_nodes(queue: &JobQueue) {
     let mut machines: Vec<Machine<'_>> = Vec::new();
     let mut full = FullNodes::default();
+    let mut assignments = super::devices::Assignments::default();
     let mut closed_since: HashMap<Place, Instant> = HashMap::new();
     loop {
         wait(queue, &queue.nodes, &machines);
@@ -104,8 +105,16 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
         open.sort_by(|(.., one), (.., other)| other.speed.total_cmp(&one.speed));
         let mut guests = queue.cluster.guests();
         guests.retain(|guest| guest.is_running && queue.freezer.job_of(guest.pid).is_none());
+        let mut with_devices: Vec<_> = queue
+            .waiting()
+            .filter(|job| !job.request.devices.is_empty())
+            .collect();
         for (index, name, load) in &open {
             let machine = &mut machines[*index];
+            machine
+                .node
+                .iter()
+                .for_each(|node| assignments.fill(queue, &mut with_devices, node));
             let guests = guests
                 .iter()
                 .filter(|guest| guest.node == *name && !machine.has_given_way(guest.job));

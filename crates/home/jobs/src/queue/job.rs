@@ -78,6 +78,8 @@ impl Job {
     /// Returns whether the job may start or continue on a node, or at home if `place` is `None`.
     pub(super) fn may_run_on(&self, place: Option<&Place>) -> bool {
         match (self.machine.get(), place) {
+            // Such a job does not compete for CPUs.
+            _ if !self.request.devices.is_empty() => false,
             (Some(machine), _) => machine.as_ref() == place,
             (None, Some(place)) => self.nodes.iter().any(|(other, _)| other == place),
             (None, None) => self.request.may_run_at_home || self.nodes.is_empty(),

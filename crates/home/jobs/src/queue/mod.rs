@@ -4,6 +4,7 @@
 //! concurrently: one fills the nodes, the other home (`dispatch`). They share no lock but those of the queues.
 //! Each owns the jobs that it has started, and preempts them (`machine`).
 
+mod devices;
 mod dispatch;
 mod job;
 mod machine;
@@ -195,7 +196,11 @@ impl JobQueue {
                 let reasons: Option<Vec<&str>> = reasons.collect();
                 let trouble = reasons
                     .filter(|_| !job.may_run_on(None))
-                    .map(|reasons| reasons.join("; "));
+                    .map(|reasons| reasons.join("; "))
+                    .or_else(|| {
+                        let devices = &job.request.devices;
+                        (!devices.is_empty()).then(|| format!("waiting for {devices}"))
+                    });
                 if !job.report(Position {
                     before,
                     length: jobs.len() as u32,

@@ -9,6 +9,7 @@
 //! | `memory=SIZE` | limit on the guests' total non-file memory; `K`, `M`, `G` and `T` are powers of 1024 |
 //! | `guests=N` | at most N guests (processes) at a time |
 //! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
+//! | `devices=PATTERN` | devices that jobs may ask for, by default none; repeatable |
 //! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and jobs start only in this window of the node's time; repeatable |
 //!
 //! The first line for a key applies. If that line is invalid, the key is refused, unless the running
@@ -37,12 +38,12 @@ pub(crate) use reload::Admissions;
 const KEY_PREFIX: &str = "SHA256:";
 
 /// The names of the limits in `authorized_homes`.
-const OPTION_NAMES: [&str; 5] = ["cpus", "memory", "guests", "priority", "hours"];
+const OPTION_NAMES: [&str; 6] = ["cpus", "memory", "guests", "priority", "hours", "devices"];
 
 /// The smallest memory limit that is accepted without a unit. No program runs in less.
 const BARE_MEMORY_MIN: u64 = 1 << 20;
 
-/// Resource limits for one home on a node. The default is unlimited.
+/// Resource limits for one home on a node. The default is unlimited, but grants no devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of the node's CPUs that the home's guests may use.
@@ -55,6 +56,8 @@ pub struct Limits {
     pub competes: bool,
     /// Time windows in which sessions and jobs may start. Empty means always.
     pub hours: Vec<Hours>,
+    /// The node's devices that the home's jobs may use.
+    pub devices: afield_devices::Grant,
 }
 
 impl Limits {
@@ -222,6 +225,12 @@ fn options_in(text: &str) -> Vec<String> {
     for item in text.split(',') {
         for (index, word) in item.split_whitespace().enumerate() {
             match (word.split_once('='), options.last_mut()) {
+                // The further items in `devices=/dev/kvm,nvidia.com/gpu=0`.
+                (_, Some(last))
+                    if last.starts_with("devices=") && (name_of(word).contains('/') || word == "gpus") =>
+                {
+                    options.push(format!("devices={word}"))
+                }
                 (Some((name, value)), _) => options.push(format!("{}={value}", name.to_ascii_lowercase())),
                 // The unit in `memory=8 GB`.
                 (None, Some(last)) if index > 0 => *last += &format!(" {word}"),
@@ -260,7 +269,7 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
     for option in options_in(options) {
         let (name, value) = option
             .split_once('=')
-            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, priority=, hours="))?;
+            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, priority=, hours=, devices="))?;
         let value = value.trim_matches('"');
         match name {
             "cpus" => set(&mut limits.cpus, name, count(name, value)?)?,
@@ -273,10 +282,11 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
                     _ => return Err(format!("`priority` must be idle or normal, not `{value}`")),
                 }
             }
+            "devices" => limits.devices.add(value)?,
             "hours" => limits.hours.push(value.parse()?),
             _ => {
                 return Err(format!(
-                    "unknown option `{name}`: expected cpus, memory, guests, priority or hours"
+                    "unknown option `{name}`: expected cpus, memory, guests, priority, hours or devices"
                 ));
             }
         }

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use afield_devices::{Loan, Sources};
 use afield_guests::sys::process::{self, exit_now};
 use afield_guests::sys::{clone, namespaces, signals, sockets};
 use afield_image::Clocks;
@@ -32,11 +33,12 @@ struct Device {
 /// remaining namespaces, then waits to clean up after the session.
 pub(super) fn stage(
     hello: &Hello,
+    loan: &Loan,
     session: u32,
     channel: UnixStream,
     session_end: SessionEnd,
 ) -> Result<(), SandboxError> {
-    match enter(hello, session, &channel) {
+    match enter(hello, loan, session, &channel) {
         Ok(devices) => {
             drop(channel);
             // The name is only informational.
@@ -52,7 +54,12 @@ pub(super) fn stage(
 }
 
 /// Opens the FUSE devices, sets the clocks and forks init. Returns the devices that init mounts.
-fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, SandboxError> {
+fn enter(
+    hello: &Hello,
+    loan: &Loan,
+    session: u32,
+    mut channel: &UnixStream,
+) -> Result<Vec<OwnedFd>, SandboxError> {
     // The session writes the id maps first.
     let mut go = [0; 1];
     channel.read_exact(&mut go).map_err(|_| SandboxError::Died)?;
@@ -83,7 +90,7 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
     let init = clone::fork_with((namespaces | libc::CLONE_PARENT) as u64, 0, None)
         .step("clone into mount, pid, net, ipc and uts namespaces")?;
     if init == 0 {
-        if let Err(error) = run_init(hello, session, ids, devices, channel) {
+        if let Err(error) = run_init(hello, loan, session, ids, devices, channel) {
             write_failure(channel, &error);
         }
         exit_now(1);
@@ -94,6 +101,7 @@ fn enter(hello: &Hello, session: u32, mut channel: &UnixStream) -> Result<Vec<Ow
 /// Body of the init process. Returns when the session is gone, or on error.
 fn run_init(
     hello: &Hello,
+    loan: &Loan,
     session: u32,
     ids: Ids,
     devices: Vec<Device>,
@@ -107,7 +115,8 @@ fn run_init(
     let numbers = segments::open();
     let clocks = ChildClocks::open().step("timens_offsets")?;
     let queues = queue_access::open_directory();
-    become_home_user(hello, ids)?;
+    let sources = Sources::open(loan)?;
+    become_home_user(hello, ids, loan.has_groups())?;
     mounts::prepare(
         devices.iter().map(|device| &device.mounted),
         (hello.uid, hello.gid),
@@ -132,8 +141,12 @@ fn run_init(
         places
             .numbers()
             .chain([channel.as_raw_fd(), clocks.as_raw_fd()])
+            .chain(sources.descriptors())
             .collect(),
     );
+    let _parents = (!loan.is_empty())
+        .then(|| super::devices::install(sources, channel))
+        .transpose()?;
     channel.write_all(b"R").step("report to the session")?;
     places.report(channel)?;
     serve(channel, &places, clocks)

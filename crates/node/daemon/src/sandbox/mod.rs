@@ -13,6 +13,7 @@
 //! maps its user's subordinate IDs (`subordinate`), or else a single user and group.
 
 mod clocks;
+mod devices;
 pub mod ending;
 mod filesystems;
 mod guest;
@@ -25,9 +26,11 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use afield_devices::Loan;
 use afield_guests::sys::{clone, credentials, process, sockets};
 use afield_intercept::segments::Segments;
 use afield_link::wire::{Descriptor, Hello, MountPoint, Spawn};
+use afield_mount::fs::Files;
 use afield_mount::fs::coherent::notifier::NotifierDescriptors;
 use afield_mount::fs::mount_points::MountIds;
 pub use afield_mount::fs::owners::Ids;
@@ -118,6 +121,8 @@ pub struct Sandbox {
     pub init: u32,
     /// The ID mapping, which determines how file owners appear.
     pub ids: Ids,
+    /// The node's devices that are mounted in the sandbox.
+    pub loan: Loan,
 }
 
 impl Sandbox {
@@ -126,11 +131,11 @@ impl Sandbox {
     ///
     /// Returns when init is about to mount; from then on the FUSE devices must be served.
     /// [`Sandbox::wait_until_mounted`] reports whether mounting succeeded.
-    pub fn create(hello: &Hello) -> Result<Self, SandboxError> {
-        Self::start_init(hello).map_err(SandboxError::with_advice)
+    pub fn create(hello: &Hello, loan: Loan) -> Result<Self, SandboxError> {
+        Self::start_init(hello, loan).map_err(SandboxError::with_advice)
     }
 
-    fn start_init(hello: &Hello) -> Result<Self, SandboxError> {
+    fn start_init(hello: &Hello, loan: Loan) -> Result<Self, SandboxError> {
         let session = std::process::id();
         let (ours, theirs) = UnixStream::pair().step("socketpair")?;
         sockets::pass_credentials(&ours).step("SO_PASSCRED")?;
@@ -139,7 +144,7 @@ impl Sandbox {
             .step("clone into a user namespace")?;
         if stage == 0 {
             drop((ours, life, telling));
-            let code = match init::stage(hello, session, theirs, session_end) {
+            let code = match init::stage(hello, &loan, session, theirs, session_end) {
                 Ok(()) => 0,
                 Err(_) => 1,
             };
@@ -204,15 +209,20 @@ impl Sandbox {
             commands,
             init: init as u32,
             ids,
+            loan,
         })
     }
 
     /// Waits until init has mounted everything. The FUSE server must be running.
-    pub fn wait_until_mounted(&mut self) -> Result<MountIds, SandboxError> {
+    pub fn wait_until_mounted(&mut self, files: &Files) -> Result<MountIds, SandboxError> {
         let mut tag = [0; 1];
         self.commands
             .read_exact(&mut tag)
             .map_err(|_| SandboxError::Died)?;
+        if tag[0] == devices::TAG {
+            devices::receive(&mut self.commands, files).map_err(|_| SandboxError::Died)?;
+            return self.wait_until_mounted(files);
+        }
         if tag[0] != b'R' {
             return Err(read_failure(&mut self.commands).with_advice());
         }
@@ -375,10 +385,12 @@ fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, SandboxError> {
 }
 
 /// Switches to home's user inside the user namespace, keeping all capabilities there.
-fn become_home_user(hello: &Hello, ids: Ids) -> Result<(), SandboxError> {
+fn become_home_user(hello: &Hello, ids: Ids, keeps_groups: bool) -> Result<(), SandboxError> {
     credentials::detach_ids_from_capabilities().step("PR_SET_SECUREBITS")?;
     if ids == Ids::Range {
-        credentials::clear_groups().step("setgroups")?;
+        if !keeps_groups {
+            credentials::clear_groups().step("setgroups")?;
+        }
         credentials::set_ids([hello.uid, hello.uid, hello.uid, hello.gid, hello.gid, hello.gid])
             .step("setresuid")?;
     }

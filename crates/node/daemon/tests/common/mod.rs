@@ -30,6 +30,7 @@ pub fn hello() -> Hello {
         epoch: 1,
         mounts: vec![],
         interfaces: vec![HOME_INTERFACE.offer()],
+        devices: Default::default(),
     }
 }
 

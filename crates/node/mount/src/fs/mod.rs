@@ -58,8 +58,8 @@ use afield_abi::fuse::{
 use afield_fuse::request_buffers::RequestBuffer;
 use afield_fuse::write_coalescing;
 pub use afield_fuse::{
-    HANDLE, HIDDEN, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections, owners,
-    revalidator,
+    HANDLE, HIDDEN, PROC, REQUEST_BYTES, RESERVED_BITS, SPECIAL, TRANSFER_BYTES_MAX, connections, grafts,
+    owners, revalidator,
 };
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::fd_channel::FdChannel;
@@ -248,6 +248,8 @@ pub struct Files {
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
     pub mount_points: mount_points::MountPoints,
+    /// The entries for the node's devices and their drivers.
+    pub grafts: grafts::Grafts,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,
     /// Coalesces small consecutive write-behind requests.
@@ -292,6 +294,7 @@ impl Files {
             pending: Mutex::default(),
             home: home::Home::new(ids, owner),
             mount_points: mount_points::MountPoints::default(),
+            grafts: grafts::Grafts::default(),
             write_behind: write_behind::WriteBehind::default(),
             coalescer: write_coalescing::WriteCoalescer::default(),
             mapped: mapped::MappingBarrier::default(),
@@ -318,7 +321,10 @@ impl Files {
 
     /// Writes a complete reply to the kernel.
     pub fn reply(&self, reply: &[u8]) {
-        match self.connections.reply(reply) {
+        match self
+            .connections
+            .reply(self.grafts.edit(reply).as_deref().unwrap_or(reply))
+        {
             Ok(()) => {}
             // The caller was killed, or the mount is gone.
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
@@ -673,6 +679,12 @@ fn answer(shared: &Arc<Shared>, request: Request<'_>) {
 
 fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
     let files = &shared.files;
+    if let Some(body) = files
+        .grafts
+        .answer(request.opcode, &request.header, request.body())
+    {
+        return Ok(Outcome::Reply(data_reply(request.header.unique, &[&body?])));
+    }
     match request.opcode {
         Opcode::Init => initialise(files, &request),
         Opcode::Interrupt => {

@@ -213,6 +213,9 @@ impl<'a> Members<'a> {
 
 /// Fails if the guests of a session cannot be checkpointed.
 fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
+    if let Some(why) = crate::placement::devices::obstacle(session) {
+        return Err(why.into());
+    }
     if !session.confinement.view().is_plain() {
         return Err("it runs with layers or has been on a restricted node, and a restored process would not be confined".into());
     }

@@ -47,6 +47,11 @@ impl Revalidation {
 }
 
 impl Coherence {
+    /// Protects a directory entry from invalidations that would detach a mount on it.
+    pub fn anchor(&self, directory: u64, name: &[u8]) {
+        lock(&self.state).kernel_cache.anchor(directory, name);
+    }
+
     /// Makes the kernel look up a file, and waits until it has received `attributes`.
     pub(super) fn revalidate(&self, revalidator: &mut Revalidator, node: u64, attributes: Attributes) {
         if !lock(&self.state).kernel_cache.is_known(node) {

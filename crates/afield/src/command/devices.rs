@@ -1,0 +1,189 @@
+//! Chooses a node for a job that asks for devices, and lists devices for `afield nodes`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use afield_link::control::Availability;
+use afield_link::devices::{Device, DeviceRequest, Inventory, Occupancy};
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::reports::NodeState;
+use afield_proto::runtime::RuntimeDir;
+use afield_text::printable;
+use serde_json::json;
+
+use super::{nodes, queue, run};
+use crate::config::{Options, Settings, Source, Target};
+use crate::failure::Failure;
+
+/// The times for which nodes are awaited. The second applies if none that has answered has the devices; a first login
+/// over ssh copies afield.
+const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
+
+/// Returns the node for a job with devices, and the request to make there. With a queue `priority`, first waits until
+/// the job can have the devices alone.
+pub fn place(
+    command: &[OsString],
+    priority: Option<i32>,
+    options: &Options,
+) -> Result<(Target, String, DeviceRequest), Failure> {
+    let (mut settings, request) = (Settings::load(options)?, options.view.devices.request());
+    let (target, name) = match settings.target()? {
+        Target::Home => (Target::Node(Place::Embedded), "embedded".to_owned()),
+        target => (target, settings.on.value.clone()),
+    };
+    // Asking a node that a launch command provides would allocate it.
+    let is_provided = |(place, _): &(Place, String)| matches!(place, Place::Shell(_));
+    let mut candidates = target.clone().places(&name);
+    let mut is_fixed = matches!(settings.on.source, Source::Option(_) | Source::Environment(_))
+        || candidates.iter().any(is_provided);
+    if !is_fixed {
+        let mut known = nodes::places(&mut settings, &[])?;
+        known.retain(|node| !is_provided(node));
+        known.sort_by_key(|(_, other)| *other != name);
+        is_fixed = known.is_empty();
+        candidates = if is_fixed { candidates } else { known };
+    }
+    if is_fixed && priority.is_none() {
+        return Ok((target, name, request));
+    }
+    let runtime = settings.runtime();
+    afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
+    if !candidates.iter().any(is_provided) {
+        candidates = suitable(&runtime, &candidates, &request)?;
+    }
+    let Some(priority) = priority else {
+        let (place, name) = candidates.swap_remove(0);
+        return Ok((Target::Node(place), name, request));
+    };
+    let (target, name, names) = queue::wait(command, priority, &settings, (candidates, false), request)?;
+    Ok((
+        target,
+        name,
+        DeviceRequest {
+            names,
+            gpus: None,
+            is_exclusive: true,
+        },
+    ))
+}
+
+/// Returns the nodes that can lend the devices, those on which they are free first. Fails if there is none.
+fn suitable(
+    runtime: &RuntimeDir,
+    nodes: &[(Place, String)],
+    request: &DeviceRequest,
+) -> Result<Vec<(Place, String)>, Failure> {
+    let mut reasons = String::new();
+    for time_max in ASK_TIMES {
+        let states = client::nodes(runtime, nodes.to_vec(), time_max)?;
+        let mut offers = Vec::new();
+        reasons.clear();
+        for (node, state) in nodes.iter().zip(states) {
+            let offer = state.load.and_then(|load| {
+                if load.openness == Availability::Draining {
+                    return Err("it is shutting down".to_owned());
+                }
+                let inventory = client::devices(runtime, node, &request.names)?;
+                let chosen = inventory.select(request)?;
+                let vendor = chosen
+                    .iter()
+                    .filter_map(|device| device.gpu)
+                    .min()
+                    .filter(|_| request.gpus.is_some());
+                Ok((
+                    vendor,
+                    chosen.iter().map(|device| device.occupancy).max(),
+                    load.openness != Availability::Open,
+                ))
+            });
+            match offer {
+                Ok(rank) => offers.push((rank, node.clone())),
+                Err(why) => reasons += &format!("\n  {}: {}", node.1, printable(&why)),
+            }
+        }
+        offers.sort_by_key(|(rank, _)| *rank);
+        if let Some(&((best, ..), _)) = offers.first() {
+            // Another vendor's GPU is no substitute for a busy one.
+            return Ok(offers
+                .into_iter()
+                .filter(|((vendor, ..), _)| *vendor == best)
+                .map(|(_, node)| node)
+                .collect());
+        }
+    }
+    Err(Failure::internal(format!("no node can lend {request}:{reasons}")))
+}
+
+/// Asks the reachable nodes among `states` for their devices. `places` resolves the nodes' names.
+pub fn inventories(runtime: &RuntimeDir, places: &[(Place, String)], states: &[NodeState]) -> Vec<Inventory> {
+    let ask = |state: &NodeState| {
+        let node = places
+            .iter()
+            .find(|(_, name)| *name == state.node && state.load.is_ok())?;
+        client::devices(runtime, node, &[]).ok()
+    };
+    states
+        .iter()
+        .map(|state| ask(state).unwrap_or_default())
+        .collect()
+}
+
+fn state_of(device: &Device) -> &'static str {
+    match device.occupancy {
+        _ if !device.is_granted => "not granted",
+        _ if device.problem.is_some() => "unusable",
+        Occupancy::Free => "free",
+        Occupancy::Shared => "in use",
+        Occupancy::Reserved => "reserved",
+    }
+}
+
+/// Adds a node's devices to its JSON object.
+pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> serde_json::Value {
+    let object = |device: &Device| {
+        json!({
+            "name": device.name,
+            "description": device.description,
+            "gpu": device.gpu.is_some(),
+            "state": state_of(device).replace(' ', "_"),
+            "error": device.problem,
+        })
+    };
+    node["devices"] = inventory.devices.iter().map(object).collect();
+    node["device_warnings"] = json!(inventory.warnings);
+    node
+}
+
+/// Formats the table of the nodes' devices. Device files appear only if they are granted.
+pub fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
+    let (mut rows, mut warnings) = (
+        vec![["NODE", "DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)],
+        String::new(),
+    );
+    for (NodeState { node, .. }, inventory) in states.iter().zip(inventories) {
+        for device in inventory
+            .devices
+            .iter()
+            .filter(|device| device.is_granted || !device.name.starts_with('/'))
+        {
+            let detail = device.problem.as_ref().unwrap_or(&device.description);
+            rows.push([
+                node.clone(),
+                device.name.clone(),
+                state_of(device).to_owned(),
+                detail.clone(),
+            ]);
+        }
+        warnings.extend(
+            inventory
+                .warnings
+                .iter()
+                .map(|warning| format!("\n{node}: {}\n", printable(warning))),
+        );
+    }
+    match rows.len() {
+        1 => warnings,
+        _ => format!("\n{}{warnings}", nodes::align(&rows, 3)),
+    }
+}

@@ -1,0 +1,43 @@
+//! Asks nodes for their devices, and keeps jobs with devices on their nodes.
+
+use std::sync::Arc;
+
+use afield_link::devices::Inventory;
+use afield_proto::place::Place;
+
+use crate::Agent;
+use crate::session::Session;
+
+/// Maximum number of devices, and of hardware units in each, that are accepted from a node.
+const DEVICES_MAX: usize = 1024;
+
+/// Lists the devices of a connected node, including the paths among `names`.
+pub(crate) fn inventory(
+    agent: &Arc<Agent>,
+    (place, name): &(Place, String),
+    names: Vec<String>,
+) -> Result<Inventory, String> {
+    let session = agent
+        .session(place, 0, name, &[], None)
+        .map_err(|error| error.to_string())?;
+    let mut inventory = session.node.devices(names).map_err(|error| error.to_string())?;
+    inventory.devices.truncate(DEVICES_MAX);
+    inventory.warnings.truncate(DEVICES_MAX);
+    inventory
+        .devices
+        .iter_mut()
+        .for_each(|device| device.units.truncate(DEVICES_MAX));
+    Ok(inventory)
+}
+
+/// Returns why a session's guests cannot leave their node, if they have devices. Even those that have not opened one
+/// may have loaded its driver, or open it later.
+pub(crate) fn obstacle(session: &Session) -> Option<String> {
+    let devices = &session.confinement.view().devices;
+    (!devices.is_empty()).then(|| {
+        format!(
+            "its job holds a device of node {} ({devices}), whose state cannot be moved or saved",
+            session.name
+        )
+    })
+}

@@ -1,0 +1,80 @@
+//! Starts the queued jobs that wait for devices. They need no free CPU and are never preempted, since a frozen job
+//! would still occupy its device.
+
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use afield_link::devices::{NAMES_MAX, Occupancy};
+use afield_proto::place::Place;
+use afield_proto::queue::QueueStatus;
+use rustix::event::PollFlags;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use super::JobQueue;
+use super::job::{Job, ready};
+
+/// The devices that the queue has assigned to running jobs. A node reports them as free until the job has connected.
+#[derive(Default)]
+pub(super) struct Assignments(Vec<Assignment>);
+
+struct Assignment {
+    pid: u32,
+    /// A pidfd of the job's first process.
+    process: OwnedFd,
+    place: Place,
+    units: Vec<String>,
+}
+
+impl Assignments {
+    /// Starts those of the `waiting` jobs whose devices are free on a node, in order, and removes them from the list.
+    pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &(Place, String)) {
+        let place = &node.0;
+        let waits_here = |job: &&Arc<Job>| job.nodes.iter().any(|(other, _)| other == place);
+        let jobs: Vec<Arc<Job>> = waiting.iter().filter(waits_here).cloned().collect();
+        // A job queues again if another home has taken its device first.
+        self.0.retain(|held| {
+            ready(&held.process, PollFlags::IN).is_empty() && jobs.iter().all(|job| job.pid != held.pid)
+        });
+        if jobs.is_empty() {
+            return;
+        }
+        let names: BTreeSet<&String> = jobs.iter().flat_map(|job| &job.request.devices.names).collect();
+        let Ok(mut inventory) = queue
+            .cluster
+            .devices(node, names.into_iter().take(NAMES_MAX).cloned().collect())
+        else {
+            return;
+        };
+        for held in self.0.iter().filter(|held| held.place == *place) {
+            inventory.reserve(&held.units);
+        }
+        for job in jobs {
+            let Ok(chosen) = inventory.select(&job.request.devices) else {
+                continue;
+            };
+            let is_free = chosen.iter().all(|device| device.occupancy == Occupancy::Free);
+            let devices = chosen.iter().map(|device| device.name.clone()).collect();
+            let units: Vec<String> = chosen.iter().flat_map(|device| device.units.clone()).collect();
+            // Also if the job has to wait, so that later jobs for fewer devices cannot starve it.
+            inventory.reserve(&units);
+            if is_free && !queue.queues.remove(|other| Arc::ptr_eq(other, &job)).is_empty() {
+                waiting.retain(|other| !Arc::ptr_eq(other, &job));
+                let process =
+                    Pid::from_raw(job.pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+                let node = node.clone();
+                if let (true, Some(process)) = (
+                    job.finish(QueueStatus::BeginWithDevices { node, devices }),
+                    process,
+                ) {
+                    self.0.push(Assignment {
+                        pid: job.pid,
+                        process,
+                        place: place.clone(),
+                        units,
+                    });
+                }
+            }
+        }
+    }
+}

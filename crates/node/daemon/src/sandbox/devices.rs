@@ -1,0 +1,64 @@
+//! The exchange in which the sandbox's init has the FUSE server add entries for a job's devices.
+//!
+//! Init sends [`TAG`] and a series of length-prefixed entries that ends with `None`. The session acknowledges each.
+
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use afield_devices::{InstallError, Sources};
+use afield_guests::descriptors::HIDDEN_DIRECTORY;
+use afield_link::wire;
+use afield_mount::fs::Files;
+use afield_mount::fs::grafts::Graft;
+use afield_mount::fs::handles::HIDDEN_ROOTS;
+
+use super::{SandboxError, Step};
+
+/// The byte with which init begins to add entries for devices.
+pub(super) const TAG: u8 = b'G';
+
+impl From<InstallError> for SandboxError {
+    fn from(error: InstallError) -> Self {
+        Self::Step {
+            step: error.to_string(),
+            source: error.source,
+        }
+    }
+}
+
+/// Runs in init: mounts the devices and their drivers. The result must stay open as long as the sandbox exists.
+pub(super) fn install(sources: Sources<'_>, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, SandboxError> {
+    channel
+        .write_all(&[TAG])
+        .and_then(|()| channel.read_exact(&mut [0]))
+        .step("report to the session")?;
+    let mut send = |graft: Option<Graft>| -> io::Result<()> {
+        let message = wire::encode(&graft).map_err(io::Error::other)?;
+        channel.write_all(&[&(message.len() as u32).to_le_bytes()[..], &message].concat())?;
+        channel.read_exact(&mut [0])
+    };
+    let scratch = Path::new("/").join(HIDDEN_DIRECTORY).join(HIDDEN_ROOTS);
+    let installed = sources.install(&scratch, &mut |graft| send(Some(graft)));
+    send(None).step("report to the session")?;
+    Ok(installed?)
+}
+
+/// Runs in the session after [`TAG`]: passes init's entries to the FUSE server.
+pub(super) fn receive(channel: &mut UnixStream, files: &Files) -> io::Result<()> {
+    files.grafts.begin();
+    loop {
+        channel.write_all(&[0])?;
+        let mut length = [0; 4];
+        channel.read_exact(&mut length)?;
+        let mut message = vec![0; u32::from_le_bytes(length) as usize];
+        channel.read_exact(&mut message)?;
+        let Some(graft) = wire::decode::<Option<Graft>>(&message).map_err(io::Error::other)? else {
+            files.grafts.finish();
+            return channel.write_all(&[0]);
+        };
+        files.coherent.anchor(graft.parent, &graft.name);
+        files.grafts.add(graft);
+    }
+}

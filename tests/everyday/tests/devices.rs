@@ -1,0 +1,60 @@
+//! Lending a node's devices. The steps and the simulated driver are in the directory `devices`; `tests/machines/try`
+//! covers real kernel drivers.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, Place};
+
+const ROOT: &str = "0";
+const NOBODY: &str = "65534";
+
+/// Runs a function of the script `scenarios`, with nodes that run as the user `uid`.
+fn scenario(function: &str, uid: &str) {
+    let mut arena = Arena::new(Mode {
+        place: Place::Embedded,
+        user: false,
+    });
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/devices/scenarios");
+    let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = ["env", &path, "unshare", "--mount", script, function, uid]
+        .map(Into::into)
+        .into();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn programs_load_the_driver_of_an_unprivileged_node() {
+    scenario("driver", NOBODY);
+}
+
+#[test]
+fn programs_load_the_driver_of_a_node_run_by_root() {
+    scenario("driver", ROOT);
+}
+
+#[test]
+fn gpus_are_found_without_a_spec() {
+    scenario("discovery", NOBODY);
+}
+
+#[test]
+fn missing_grants_and_damaged_specs_are_reported() {
+    scenario("grants", ROOT);
+}
+
+#[test]
+fn queued_jobs_get_their_gpus_alone_and_in_order() {
+    scenario("queue", NOBODY);
+}
+
+#[test]
+fn jobs_with_devices_stay_on_their_node() {
+    scenario("moves", NOBODY);
+}
+
+#[test]
+fn ssh_and_embedded_nodes_need_no_grant() {
+    scenario("own_nodes", NOBODY);
+}
