@@ -1,6 +1,7 @@
 //! End-to-end tests of managing nodes and observing jobs.
 
 mod compilers;
+mod devices;
 mod node_costs;
 mod nodes;
 mod reports;
