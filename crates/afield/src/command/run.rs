@@ -152,15 +152,20 @@ fn spread(
     retries: u32,
     agent_arguments: Vec<OsString>,
 ) -> Result<u8, Failure> {
-    let supervised = Spread {
+    let mut supervised = Spread {
         agent_arguments,
         reporting,
         retries,
         ..supervised(settings.spread_nodes()?, settings)
     };
     view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
+    supervised.jail = view::jail(settings, &supervised.nodes)?;
+    let is_jailed = supervised.jail.is_some();
     let lacks_nodes = supervised.nodes.is_empty() && settings.on.value != "home";
     let start = || {
+        if is_jailed {
+            sys::process::set_variable(afield_view::CONFINED_VARIABLE, "1");
+        }
         if lacks_nodes {
             let _ = writeln!(
                 io::stderr(),
@@ -182,6 +187,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,
         home_start: None,
+        jail: None,
         reporting: Reporting::default(),
         retries: 0,
         verbose: settings.verbose.value,

@@ -1,9 +1,12 @@
 //! Builds a job's view from the options of `afield run` and the configuration.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use afield_confine::grant::temporary_directory;
+use afield_confine::grant::{Origin, temporary_directory};
+use afield_confine::jail::Jail;
 use afield_confine::paths::{protection, resolve, visibility};
+use afield_link::secure::Identity;
 use afield_proto::place::Place;
 use afield_view::{Access, CONFINED_VARIABLE, PrivateTmp, View};
 
@@ -140,6 +143,45 @@ pub fn share_temporary<'a>(
         sys::process::set_variable("TMPDIR", &directory.to_string_lossy());
     }
     Ok(())
+}
+
+/// Returns the jail for a job that is spread over `nodes`, if any of them is restricted.
+pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jail>, Failure> {
+    let grants: Vec<_> = nodes
+        .iter()
+        .filter_map(|(place, _)| settings.grant(place))
+        .collect();
+    if grants.is_empty() {
+        return Ok(None);
+    }
+    // Mounts can only hide or grant files that exist.
+    let runtime = settings.runtime();
+    runtime.prepare().map_err(Failure::internal)?;
+    Identity::load_or_make(&settings.key())?;
+    for directory in [&settings.state, &settings.contents_directory.value] {
+        // If this fails, the job cannot create the directory either.
+        let _ = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory);
+    }
+    if let Some(output) = std::env::var_os("CARGO_TARGET_DIR").filter(|path| Path::new(path).is_absolute()) {
+        let _ = std::fs::create_dir_all(output);
+    }
+    let variables = std::env::vars_os();
+    let origin = Origin {
+        environment: variables
+            .map(|(name, value)| [name, value].join(std::ffi::OsStr::new("=")).into_encoded_bytes())
+            .collect(),
+        ..Origin::of_process(std::process::id())
+    };
+    let mut view = View::default();
+    grants
+        .iter()
+        .for_each(|grant| grant.restrict(&mut view, Some(&origin)));
+    let jail = Jail::create(view, runtime.path());
+    jail.map(Some)
+        .map_err(|error| Failure::internal(format!("{}: {}", runtime.path().display(), error_text(&error))))
 }
 
 /// Names this command's configuration file in its environment if the file restricts nodes. The agent, which may have

@@ -342,7 +342,14 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
         session.writer.finish();
     }
     agent.save_access_history();
-    agent.views.remove_directories();
+    // A spread job continues without the agent, and still needs its `TMPDIR`.
+    if lock(&agent.state)
+        .supervisors
+        .values()
+        .all(|supervisor| supervisor.has_gone())
+    {
+        agent.views.remove_directories();
+    }
     afield_layers::remove_private_files();
     // Only now, so that no thaw waits for a node.
     agent.jobs().freezer.thaw_all();
@@ -570,10 +577,7 @@ impl Agent {
         };
         let session = self
             .begin_session(connection, name, embedded, view)
-            .map_err(|source| NodeError::Unreachable {
-                node: name.to_owned(),
-                source,
-            })?;
+            .map_err(NodeError::Home)?;
         *slot = Some(Arc::clone(&session));
         // In this order, the session is always visible in either `slots` or `makings`.
         drop(slot);

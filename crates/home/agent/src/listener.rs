@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use afield_confine::jail::Jail;
 use afield_dial::login::waiters::Client;
 use afield_dial::nodes::NodeError;
 use afield_home_sys::thread::lock;
@@ -22,6 +23,7 @@ use crate::migration::{Destination, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::local_start::program_of;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::placement::returning::MonitoredJob;
+use crate::placement::spread::Supervisor;
 use crate::session::Session;
 use crate::stats::explain::{self, Job};
 use crate::stats::measure;
@@ -67,25 +69,34 @@ impl Agent {
                 std::thread::sleep(Duration::from_millis(10));
                 continue;
             };
-            while lock(&self.state).clients >= CLIENTS_MAX {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            lock(&self.state).clients += 1;
-            let agent = Arc::clone(self);
-            let work = move || {
-                if let Err(error) = agent.serve_client(socket) {
-                    tracing::debug!(%error, "a client was not served");
-                }
-                lock(&agent.state).clients -= 1;
-            };
-            let started = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work);
-            if started.is_err() {
-                lock(&self.state).clients -= 1;
-            }
+            self.start_client(socket, None);
         }
     }
 
-    fn serve_client(self: &Arc<Self>, socket: UnixStream) -> Result<(), ChannelError> {
+    /// Serves a client in a new thread. `jailer` is the supervisor of the jailed job on whose socket it connected.
+    pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
+        while lock(&self.state).clients >= CLIENTS_MAX {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        lock(&self.state).clients += 1;
+        let agent = Arc::clone(self);
+        let work = move || {
+            if let Err(error) = agent.serve_client(socket, jailer) {
+                tracing::debug!(%error, "a client was not served");
+            }
+            lock(&agent.state).clients -= 1;
+        };
+        let started = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(work);
+        if started.is_err() {
+            lock(&self.state).clients -= 1;
+        }
+    }
+
+    fn serve_client(
+        self: &Arc<Self>,
+        socket: UnixStream,
+        jailer: Option<Arc<Supervisor>>,
+    ) -> Result<(), ChannelError> {
         let (pid, uid) = afield_home_sys::process::peer_of(socket.as_fd())?;
         if uid != rustix::process::geteuid().as_raw() {
             return Ok(());
@@ -97,7 +108,9 @@ impl Agent {
         if !greeting.is_compatible() {
             // `Stop` must work across versions.
             let frame = incoming.wait_frame(socket.as_fd())?;
-            if let Ok(Request::Stop { force }) = wire::decode(&frame.payload) {
+            if jailer.is_none()
+                && let Ok(Request::Stop { force }) = wire::decode(&frame.payload)
+            {
                 self.answer_stop(socket, force)?;
             }
             return Ok(());
@@ -107,6 +120,12 @@ impl Agent {
         if let Request::Journal = request {
             journal = Some(afield_rerun::Journal::open(incoming.take_descriptor()?)?);
             request = wire::decode(&incoming.wait_frame(socket.as_fd())?.payload)?;
+        }
+        if let Some(job) = jailer.as_ref().and_then(|jailer| jailer.jailed.as_ref())
+            && !job.admit(pid, &mut request)
+        {
+            let why = "a job with a restricted node can only start programs on its own nodes".to_owned();
+            return channel::send_control(socket.as_fd(), 0, &ToDeputy::Refused(why), None);
         }
         match request {
             // A job has only one.
@@ -130,6 +149,7 @@ impl Agent {
                     journal,
                     socket.into(),
                     incoming,
+                    jailer,
                 );
                 Ok(())
             }
@@ -191,8 +211,16 @@ impl Agent {
                     });
                 channel::send_control(socket.as_fd(), 0, &Answer::Measured(measured), None)
             }
-            Request::Spread { nodes, environment } => {
-                self.spread(pid, (socket, incoming), &nodes, &environment);
+            Request::Spread {
+                nodes,
+                environment,
+                jail,
+            } => {
+                let jail = jail.map(|(view, directory)| Jail {
+                    view: *view,
+                    directory,
+                });
+                self.spread(pid, (socket, incoming), &nodes, &environment, jail);
                 Ok(())
             }
             Request::Nodes {
@@ -357,6 +385,7 @@ impl Agent {
         journal: Option<afield_rerun::Journal>,
         channel: OwnedFd,
         incoming: Incoming,
+        jailer: Option<Arc<Supervisor>>,
     ) {
         let refuse = |why: String| {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::Refused(why), None);
@@ -364,8 +393,10 @@ impl Agent {
         // A nested `afield run`: the caller is already a guest.
         let of_guest = |session: &Arc<Session>| {
             let deputy = session.deputy(pid);
-            !session.is_over() && // A confined guest cannot connect, so this is a deputy that tries again. It must not execute the program.
-!session.confinement.view().confines() && deputy.is_some_and(|deputy| lock(&deputy.status).started)
+            // A confined guest cannot connect, so this is a deputy that tries again. It must not execute the program.
+            !session.is_over()
+                && !session.confinement.view().confines()
+                && deputy.is_some_and(|deputy| lock(&deputy.status).started)
         };
         if let Some(session) = self.sessions().into_iter().find(of_guest) {
             let layers = |view: &View| View {
@@ -384,7 +415,15 @@ impl Agent {
             let _ = channel::send_control(channel.as_fd(), 0, &ToDeputy::ExecDirectly, None);
             return;
         }
-        self.apply_view(pid, &mut request);
+        let jailed = jailer.as_ref().and_then(|jailer| jailer.jailed.as_ref());
+        if jailed.is_none() {
+            self.apply_view(pid, &mut request);
+            if request.view.is_restricted() {
+                // The node can change the job's files from now on, even if it never starts the job.
+                let confine = ToDeputy::Confine(Box::new(request.view.clone()));
+                let _ = channel::send_control(channel.as_fd(), 0, &confine, None);
+            }
+        }
         if self.schedules.covers(pid) {
             // A job under a supervisor could not resume as a whole.
             (request.may_start_at_home, request.may_have_parent) = (false, false);
@@ -417,7 +456,7 @@ impl Agent {
             place,
             *sandbox_id,
             &request.place_name,
-            &spawn.environment,
+            jailed.map_or(&spawn.environment, |job| &job.environment),
             client,
         ) {
             Err(
@@ -437,7 +476,7 @@ impl Agent {
                 let _ = channel::send_control(channel.as_fd(), 0, &below, None);
             }
             Ok(session) => {
-                let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
+                let supervisor = jailer.clone().or_else(|| self.supervisor(request.supervisor?));
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
                 let sent =

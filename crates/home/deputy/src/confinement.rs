@@ -38,6 +38,8 @@ static IS_CONFINED: AtomicBool = AtomicBool::new(false);
 #[derive(Default)]
 struct State {
     view: View,
+    /// The view that this process has last passed to Landlock.
+    enforced: View,
     has_landlock: bool,
     /// The inode numbers of sockets that were bound through `/proc`, with the addresses that the guest gave.
     addresses: Vec<(u64, Vec<u8>)>,
@@ -73,7 +75,17 @@ pub fn is_confined() -> bool {
 /// Returns the view for starting a job from this process, which keeps the grants of restricted nodes from earlier attempts.
 pub(crate) fn effective_view(requested: &View) -> View {
     let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
-    earlier.unwrap_or_else(|| requested.clone())
+    View {
+        // A job that has queued again may have been assigned other devices.
+        devices: requested.devices.clone(),
+        ..earlier.unwrap_or_else(|| requested.clone())
+    }
+}
+
+/// Makes all later attempts to start this process's job use `view`, and none run it natively.
+pub(crate) fn remember(view: View) {
+    lock(&STATE).get_or_insert_default().view = view;
+    IS_CONFINED.store(true, Ordering::Relaxed);
 }
 
 impl Deputy {
@@ -82,7 +94,8 @@ impl Deputy {
         let mut state = lock(&STATE);
         let state = state.get_or_insert_default();
         IS_CONFINED.store(true, Ordering::Relaxed);
-        if state.view != view && view.confines() {
+        if state.enforced != view && view.confines() {
+            state.enforced = view.clone();
             let files: Vec<_> = lock(&self.handles).regular_files().cloned().collect();
             let open: Vec<_> = files.iter().map(AsFd::as_fd).collect();
             let result = afield_confine::kernel::restrict_self(&view, &open, &self.dump_directory);

@@ -63,6 +63,9 @@ pub enum NodeError {
         /// The error from the kernel or resolver.
         source: io::Error,
     },
+    /// The node was reached, but home could not set up its side of the session, such as the job's layers.
+    #[error("{0}")]
+    Home(io::Error),
     /// The embedded node, which runs on the home machine, could not be started.
     #[error("cannot start the embedded node: {0}")]
     Embedded(io::Error),

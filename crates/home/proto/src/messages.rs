@@ -81,6 +81,9 @@ pub enum Request {
         nodes: Vec<(Place, String)>,
         /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
+        /// For a job with restricted nodes: the view that confines it at home, and the directory in which the agent
+        /// creates a socket for the job's processes.
+        jail: Option<(Box<View>, std::path::PathBuf)>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {

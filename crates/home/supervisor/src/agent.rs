@@ -29,6 +29,10 @@ impl Connection {
     pub fn open(spread: &Spread) -> Result<Self, String> {
         let request = Request::Spread {
             nodes: spread.nodes.clone(),
+            jail: spread
+                .jail
+                .clone()
+                .map(|jail| (Box::new(jail.view), jail.directory)),
             environment: environment(),
         };
         Self::ask(spread, &request)

@@ -97,7 +97,10 @@ impl Supervisor {
         if self.is_here(process) && caller::runnable_thread(process).is_none() {
             return self.placing.postponed();
         }
-        if self.is_here(process) && (ties::must_stay(process) || ties::maps_named_object(process)) {
+        // A process cannot move out of the namespaces of a jail.
+        if self.is_here(process)
+            && (self.spread.jail.is_some() || ties::must_stay(process) || ties::maps_named_object(process))
+        {
             return self.placing.relocated(None);
         }
         let order = PlannedMove {

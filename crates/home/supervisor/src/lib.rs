@@ -45,6 +45,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use afield_confine::jail::Jail;
 use afield_deputy::run::Parent;
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals as masks;
@@ -71,6 +72,8 @@ pub struct Spread {
     pub nodes: Vec<(Place, String)>,
     /// Set if the job starts at home although the user named a node for it.
     pub home_start: Option<HomeStart>,
+    /// Confines the job at home. Required if any of the nodes is restricted.
+    pub jail: Option<Jail>,
     /// The `run --verbose` flag.
     pub verbose: bool,
     /// The status line, summary and timeline that the user wants.
@@ -115,6 +118,9 @@ pub enum SpreadError {
     /// The job's first process could not install the seccomp filter.
     #[error("the kernel does not let programs be sent to nodes: {0} (see `afield doctor`)")]
     Filter(String),
+    /// The job has a restricted node, and cannot be confined at home.
+    #[error("{0}")]
+    Jail(String),
 }
 
 /// Reads the recorded resource usage of programs from the file `profiles`, and returns summaries by
@@ -145,15 +151,13 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
             masks::allow_tracer(tracer);
         }
         let outcome = sys::install_filter(pass);
-        let installed = outcome.is_ok();
-        let message = match outcome {
-            Ok(listener) => channel::send_control(theirs.as_fd(), 0, &0, Some(listener.as_fd())),
-            Err(error) => {
-                let errno = error.raw_os_error().unwrap_or(libc::EIO);
-                channel::send_control(theirs.as_fd(), 0, &errno, None)
-            }
+        let report: StartReport = match &outcome {
+            Ok(_) => spread.jail.iter().try_for_each(Jail::enter).map(|()| 0),
+            Err(error) => Ok(error.raw_os_error().unwrap_or(libc::EIO)),
         };
-        match installed && message.is_ok() {
+        let message =
+            channel::send_control(theirs.as_fd(), 0, &report, outcome.ok().as_ref().map(AsFd::as_fd));
+        match report == Ok(0) && message.is_ok() {
             true => execute(),
             false => process::EXIT_OWN_FAILURE,
         }
@@ -165,6 +169,7 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         Err(why) => {
             process::kill_and_reap(child);
             inherited.restore();
+            spread.jail.iter().for_each(Jail::remove);
             return Err(why);
         }
     };
@@ -285,6 +290,10 @@ fn occupy_standard_descriptors() -> io::Result<()> {
     }
 }
 
+/// What a job's first process sends to its supervisor: 0 or the errno from installing the seccomp filter, or else why
+/// it cannot enter its jail.
+type StartReport = Result<i32, String>;
+
 fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, SpreadError> {
     let filter = |why: &dyn std::fmt::Display| SpreadError::Filter(why.to_string());
     let mut incoming = Incoming::default();
@@ -292,11 +301,11 @@ fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, S
         ChannelError::Closed => filter(&"its first process died"),
         error => filter(&error),
     })?;
-    match afield_link::wire::decode::<i32>(&frame.payload) {
+    match afield_link::wire::decode::<StartReport>(&frame.payload).map_err(|error| filter(&error))? {
         Ok(0) => incoming.take_descriptor().map_err(|error| filter(&error)),
         Ok(libc::EBUSY) if is_afield(runtime) => Err(SpreadError::Supervised),
         Ok(errno) => Err(filter(&io::Error::from_raw_os_error(errno))),
-        Err(error) => Err(filter(&error)),
+        Err(why) => Err(SpreadError::Jail(strip_os_error_codes(&why))),
     }
 }
 

@@ -50,7 +50,13 @@ impl Dispatch {
             place_name: name.clone(),
             verbose: spread.verbose,
             retries: spread.retries,
-            runtime: spread.runtime.path().as_os_str().as_bytes().to_vec(),
+            runtime: spread
+                .jail
+                .as_ref()
+                .map_or(spread.runtime.path(), |jail| &jail.directory)
+                .as_os_str()
+                .as_bytes()
+                .to_vec(),
             supervisor: std::process::id(),
             fallback_token,
             copy: None,

@@ -135,6 +135,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         verbose: false,
         reporting: crate::Reporting::default(),
         home_start: None,
+        jail: None,
         runtime: RuntimeDir::at(OsString::from_vec(instruction.runtime)),
         pins: Pins { stay, go },
         profiles: PathBuf::from(OsString::from_vec(instruction.profiles)),

@@ -2,6 +2,7 @@
 //! their time on round trips.
 
 pub(crate) mod devices;
+pub(crate) mod jailed;
 pub(crate) mod jobs;
 mod load;
 pub(crate) mod local_start;

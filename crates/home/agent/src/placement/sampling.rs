@@ -53,7 +53,7 @@ pub(super) fn run(
         });
         let session = agent
             .session_with(
-                &supervisor.views[place],
+                supervisor.view_on(place)?,
                 place,
                 0,
                 name,

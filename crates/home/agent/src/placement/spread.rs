@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use afield_confine::grant::Origin;
+use afield_confine::jail::Jail;
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
@@ -19,6 +20,7 @@ use afield_supervisor::parent;
 use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::jailed::{self, JailedJob};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::session::confinement::ShownDenials;
@@ -42,9 +44,24 @@ pub struct Supervisor {
     /// The view of the job's programs on each of its nodes.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
+    /// Set if the job is confined at home.
+    pub(crate) jailed: Option<JailedJob>,
 }
 
 impl Supervisor {
+    /// Returns the job's view on a node. Fails if the node has a restriction that does not confine the job at home.
+    pub(super) fn view_on(&self, place: &Place) -> Result<&View, String> {
+        let at_home = self
+            .jailed
+            .as_ref()
+            .map_or(0, |job| job.jail.view.restrictions.len());
+        let view = self
+            .views
+            .get(place)
+            .filter(|view| view.restrictions.len() == at_home);
+        view.ok_or_else(|| "it is restricted in the agent's configuration, but was not in this job's; use the same file, or run `afield agent stop`".to_owned())
+    }
+
     /// Sends the supervisor a message without blocking.
     pub(crate) fn send(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
         let mut outgoing = lock(&self.outgoing);
@@ -155,7 +172,7 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::CpuTimes(times.collect()));
     }
 
-    pub(super) fn has_gone(&self) -> bool {
+    pub(crate) fn has_gone(&self) -> bool {
         crate::listener::has_gone(&self.socket)
     }
 
@@ -208,22 +225,31 @@ impl Agent {
         (socket, incoming): (UnixStream, Incoming),
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
+        jail: Option<Jail>,
     ) {
+        let view = jail.as_ref().map(|jail| jail.view.clone()).unwrap_or_default();
+        let jailed = jail.map(|jail| JailedJob {
+            jail,
+            nodes: nodes.to_vec(),
+            environment: environment.to_vec(),
+        });
+        // Without its socket, a jailed job runs all its programs at home.
+        let listener = jailed.as_ref().and_then(|job| {
+            job.listen()
+                .inspect_err(|error| tracing::warn!(pid, "the job's socket: {error}"))
+                .ok()
+        });
         let origin = || {
             Some(Origin {
                 environment: environment.to_vec(),
                 ..Origin::of_process(pid)
             })
         };
-        let view_on = |place: &Place| {
-            (
-                place.clone(),
-                self.view_on(place, &View::default(), environment, origin),
-            )
-        };
+        let view_on = |place: &Place| (place.clone(), self.view_on(place, &view, environment, origin));
         let supervisor = Arc::new(Supervisor {
             views: nodes.iter().map(|(place, _)| view_on(place)).collect(),
             denials: ShownDenials::default(),
+            jailed,
             socket,
             outgoing: Mutex::default(),
         });
@@ -238,8 +264,15 @@ impl Agent {
             let _ = std::thread::Builder::new()
                 .stack_size(crate::listener::STACK_BYTES)
                 .spawn_scoped(scope, copy);
+            if let Some(listener) = &listener {
+                let accept = || jailed::accept(self, &supervisor, &supervisor.socket, listener);
+                if std::thread::Builder::new().spawn_scoped(scope, accept).is_err() {
+                    let _ = supervisor.socket.shutdown(std::net::Shutdown::Both);
+                }
+            }
             super::sampling::run(self, &supervisor, nodes, environment);
         });
+        supervisor.jailed.iter().for_each(|job| job.jail.remove());
         let mut state = lock(&self.state);
         state.starting -= 1;
         state.used_ms = now_ms();

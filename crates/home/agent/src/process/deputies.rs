@@ -250,6 +250,13 @@ impl DeputyEntry {
         payload: &[u8],
         descriptor: Option<OwnedFd>,
     ) -> Result<bool, SendError> {
+        let descriptor = match (descriptor, crate::placement::jailed::jail_of(self)) {
+            (Some(file), Some(jail)) => Some(
+                jail.import(self.pid, file)
+                    .map_err(|errno| SendError::Channel(std::io::Error::from(errno).into()))?,
+            ),
+            (descriptor, _) => descriptor,
+        };
         if id == 0 {
             self.commands_sent.fetch_add(1, Ordering::AcqRel);
         }

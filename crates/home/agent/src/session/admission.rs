@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 
 use afield_abi::syscalls::nr;
-use afield_confine::files::Files;
+use afield_confine::files::{Files, stored_path};
 use afield_confine::processes::Job;
 use afield_confine::requests::{Filter, Verdict, allows_procedure};
 use afield_confine::targets;
@@ -19,6 +19,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::confinement::reporting;
 use super::{Session, SessionError};
+use crate::placement::jailed::jail_of;
 use crate::process::deputies::DeputyEntry;
 
 /// Maximum number of paths in one request. Each takes a descriptor in the agent and in the deputy.
@@ -119,16 +120,29 @@ fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Resu
             std::fs::File::open(format!("/proc/{}/cwd", deputy.pid)).ok()?,
         )))
     };
-    let Some(shown) = entered
-        .or_else(initial)
-        .and_then(|directory| session.files.shown_as(directory))
-    else {
+    // A jailed deputy cannot follow its guest into a directory that the node has created in `/tmp`.
+    let jailed = entered
+        .as_ref()
+        .filter(|_| jail_of(deputy).is_some())
+        .and_then(|directory| {
+            Some((
+                stored_path(directory).ok()?,
+                rustix::fs::fstat(directory).ok()?.st_nlink > 0,
+            ))
+        });
+    let shown = || {
+        session
+            .files
+            .shown_as(entered.or_else(initial)?)
+            .map(|shown| (shown.path, shown.is_linked))
+    };
+    let Some((path, is_linked)) = jailed.or_else(shown) else {
         return Ok(false);
     };
-    let path = [shown.path.as_os_str().as_encoded_bytes(), &[0]].concat();
+    let path = [path.as_os_str().as_encoded_bytes(), &[0]].concat();
     match session.pending.remove(frame.id) {
         None => {}
-        Some(_) if !shown.is_linked => session.fail_call(frame.id, libc::ENOENT)?,
+        Some(_) if !is_linked => session.fail_call(frame.id, libc::ENOENT)?,
         Some(_) if path.len() as u64 > size => session.fail_call(frame.id, libc::ERANGE)?,
         Some(_) => {
             let head = CallReply {
@@ -183,8 +197,11 @@ fn files<'a>(session: &'a Session, deputy: &DeputyEntry) -> Files<'a> {
     }
 }
 
-/// Returns whether `pid` is a guest, on any node, of the same job as `caller`.
+/// Returns whether `pid` is a guest, on any node, of the same job as `caller`, or is in the same jail.
 fn is_in_job(session: &Session, caller: &DeputyEntry, pid: u32) -> bool {
+    if let Some(jail) = jail_of(caller) {
+        return jail.contains(pid);
+    }
     let elsewhere = || {
         session
             .agent

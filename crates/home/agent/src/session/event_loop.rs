@@ -219,7 +219,7 @@ impl Session {
             },
             None => message,
         };
-        match message {
+        match crate::placement::jailed::check_child(deputy, message) {
             FromDeputy::Forked(result) => return self.forked(deputy, id, result, descriptor),
             FromDeputy::Spare(result) => spares::created(self, deputy, id, result, descriptor)?,
             FromDeputy::Activated { pid: child } => {

@@ -343,7 +343,8 @@ impl Session {
             let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
             return Ok(());
         }
-        if self.files.job_begins(pid) {
+        // A jail leaves root its capabilities for files, so its guests can share cached lookups.
+        if crate::placement::jailed::jail_of(&entry).is_none() && self.files.job_begins(pid) {
             self.node.rights_differ()?;
         }
         request.spawn.pid = pid;

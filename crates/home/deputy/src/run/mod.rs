@@ -431,6 +431,7 @@ impl Attempt<'_> {
                 false => before_acceptance(error),
             });
             match message? {
+                ToDeputy::Confine(view) => crate::confinement::remember(*view),
                 ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
                 ToDeputy::Notice(text) => {
                     is_queued = true;

@@ -7,9 +7,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, Timespec, Timestamps,
-};
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 use thiserror::Error;
 
@@ -69,7 +67,13 @@ impl<'a> Location<'a> {
         let path = Path::new(path);
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = fs::openat2(CWD, parent, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+        // The seccomp filter of a jailed job denies `openat2`.
+        let descend = |directory: OwnedFd, name: &OsStr| {
+            fs::openat(directory, name, flags | OFlags::NOFOLLOW, Mode::empty())
+        };
+        let directory = parent
+            .iter()
+            .try_fold(fs::openat(CWD, "/", flags, Mode::empty())?, descend)?;
         Ok(Self { directory, name })
     }
 

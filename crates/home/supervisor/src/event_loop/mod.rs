@@ -140,7 +140,7 @@ pub struct Supervisor {
     signals: Signals,
     pub(crate) agent: Option<Connection>,
     agent_next: Option<Instant>,
-    /// A `/proc` path of the afield binary, valid while the supervisor lives.
+    /// The path by which the job reaches the afield binary, valid while the supervisor lives.
     program: CString,
     context: ProcessContext,
     nodes: Vec<Node>,
@@ -175,6 +175,13 @@ impl Supervisor {
             Supervised::Returned(returning) => (None, None, Some(returning)),
             Supervised::Guest(child, returning) => (Some(child), None, Some(returning)),
         };
+        let program = match &spread.jail {
+            Some(jail) => jail.program(),
+            None => format!("/proc/{}/exe", std::process::id()).into(),
+        };
+        // A jailed child has its own namespaces. It is still afield, because its `execve` awaits this process.
+        let jailed = child.filter(|_| spread.jail.is_some());
+        let context = jailed.and_then(|child| ProcessContext::of(&child.to_string()).ok());
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let order = |node: &(afield_proto::place::Place, String)| {
             let order = Dispatch::new(&spread, node, !pass);
@@ -203,8 +210,8 @@ impl Supervisor {
             signals,
             agent: None,
             agent_next: None,
-            program: CString::new(format!("/proc/{}/exe", std::process::id()))?,
-            context: ProcessContext::of("self")?,
+            program: CString::new(program.as_os_str().as_encoded_bytes())?,
+            context: context.map_or_else(|| ProcessContext::of("self"), Ok)?,
             placing,
             used: HashMap::new(),
             nodes,
@@ -267,7 +274,7 @@ impl Supervisor {
     /// Whether this supervisor also places the programs of build servers (such as Gradle's daemon) that
     /// earlier jobs left running. Only `run --spread` does.
     fn shares_servers(&self) -> bool {
-        self.child_stays && self.spread.home_start.is_none()
+        self.child_stays && self.spread.home_start.is_none() && self.spread.jail.is_none()
     }
 
     fn take_loans(&mut self) {
@@ -321,6 +328,12 @@ impl Supervisor {
     /// Runs until the job's first process exits and returns its wait status. Without a child, runs until no
     /// process needs the supervisor and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
+        let jail = self
+            .spread
+            .jail
+            .clone()
+            .zip(self.child)
+            .map(|(jail, child)| jail.watch(child));
         let status = loop {
             if let Some(status) = self.step()? {
                 break status;
@@ -339,6 +352,9 @@ impl Supervisor {
         self.finish_unsampled();
         self.report
             .finish(status, self.spread.verbose, self.agent.as_mut());
+        for notice in jail.into_iter().flat_map(|finish| finish(status)) {
+            self.print(&notice);
+        }
         // If saving fails, the profiles are simply learned again.
         let _ = self.placing.save();
         self.signals.shutdown();

@@ -1,0 +1,89 @@
+//! Serves a spread job that runs in a [`Jail`] at home because it uses a restricted node.
+//!
+//! The job's processes may run that node's code. They reach the agent only through a socket of their own, on which they
+//! can do nothing but start a program on one of the job's nodes, with the job's view.
+
+use std::io;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use afield_confine::jail::Jail;
+use afield_proto::messages::{FromDeputy, Request};
+use afield_proto::place::Place;
+use afield_proto::runtime::RuntimeDir;
+use rustix::event::{PollFd, PollFlags, poll};
+
+use super::spread::Supervisor;
+use crate::Agent;
+use crate::process::deputies::DeputyEntry;
+
+/// A jail, with the settings that its supervisor sent from outside it.
+#[derive(Debug)]
+pub(crate) struct JailedJob {
+    pub(crate) jail: Jail,
+    pub(crate) nodes: Vec<(Place, String)>,
+    /// The environment for ssh and launch commands, which run outside the jail.
+    pub(crate) environment: Vec<Vec<u8>>,
+}
+
+impl JailedJob {
+    /// Creates the job's socket, replacing that of an earlier agent.
+    pub(super) fn listen(&self) -> io::Result<UnixListener> {
+        let path = RuntimeDir::at(&self.jail.directory).socket();
+        let _ = std::fs::remove_file(&path);
+        UnixListener::bind(path)
+    }
+
+    /// Returns whether the jailed process `pid` may make a request, and overwrites the parts that it must not choose.
+    pub(crate) fn admit(&self, pid: u32, request: &mut Request) -> bool {
+        let Request::Run(run) = request else {
+            return false;
+        };
+        run.place_name = match self.nodes.iter().find(|(place, _)| *place == run.place) {
+            Some((_, name)) => name.clone(),
+            None if run.place == Place::Embedded => "embedded".to_owned(),
+            None => return false,
+        };
+        run.view = self.jail.view.clone();
+        (run.instances, run.may_start_at_home, run.may_have_parent) = (1, false, false);
+        !run.directory && run.parent.is_none() && self.jail.contains(pid)
+    }
+}
+
+/// Accepts the clients of a jailed job until its supervisor closes `connection`.
+pub(super) fn accept(
+    agent: &Arc<Agent>,
+    supervisor: &Arc<Supervisor>,
+    connection: &UnixStream,
+    listener: &UnixListener,
+) {
+    while !supervisor.has_gone() {
+        let mut polls = [
+            PollFd::new(listener, PollFlags::IN),
+            PollFd::new(connection, PollFlags::RDHUP),
+        ];
+        if poll(&mut polls, None).is_ok() && !polls[0].revents().is_empty() {
+            match listener.accept() {
+                Ok((socket, _)) => agent.start_client(socket, Some(Arc::clone(supervisor))),
+                // Descriptors may become available again.
+                Err(_) => std::thread::sleep(Duration::from_millis(10)),
+            }
+        }
+    }
+}
+
+/// Returns the jail in which a deputy runs, if any.
+pub(crate) fn jail_of(deputy: &DeputyEntry) -> Option<&Jail> {
+    Some(&deputy.job_record.supervisor.as_ref()?.jailed.as_ref()?.jail)
+}
+
+/// Turns the report of a fork into a failure if a jailed deputy names a process outside its jail as its child.
+pub(crate) fn check_child(deputy: &DeputyEntry, mut message: FromDeputy) -> FromDeputy {
+    if let FromDeputy::Forked(result) | FromDeputy::Spare(result) = &mut message
+        && jail_of(deputy).is_some_and(|jail| result.is_ok_and(|child| !jail.contains(child)))
+    {
+        *result = Err(libc::EAGAIN);
+    }
+    message
+}
