@@ -437,7 +437,7 @@ pub enum TrustCommand {
         fingerprint: String,
         /// Label for the home
         remark: Vec<String>,
-        /// Limits: cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO,devices=NAME
+        /// cpus=N,memory=SIZE,guests=N,priority=normal,hours=FROM-TO,devices=NAME
         #[arg(long, value_name = "OPTIONS")]
         options: Option<String>,
     },

@@ -40,7 +40,7 @@ impl Bind {
     }
 }
 
-/// What a sandbox needs for one or more devices.
+/// The files, links and settings that a sandbox needs for one or more devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Edits {
     pub device_files: Vec<Bind>,
