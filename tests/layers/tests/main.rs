@@ -2,10 +2,12 @@
 
 mod access;
 mod audit;
+mod configuration;
 mod leaks;
 mod moves;
 mod private_tmp;
 mod restricted;
+mod spread;
 mod storage;
 mod test_node;
 mod transcript;

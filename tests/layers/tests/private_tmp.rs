@@ -87,3 +87,15 @@ fn the_node_frees_deleted_files() {
         : > ready; wait $!"#;
     check("private_tmp", Place::Tcp, script, "99999\n");
 }
+
+#[test]
+fn the_next_job_removes_the_files_of_a_killed_agent() {
+    let script = r#"
+        mkfifo ready; name=left-$$
+        run --private-tmp sh -c ": > /tmp/$name; : > ready; exec sleep 600" & : < ready
+        file=$(echo /tmp/afield-private-*/tmp/$name)
+        run --private-tmp true; test -e $file
+        kill -KILL $(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); wait $! || echo $?
+        run --private-tmp true; test ! -e ${file%/tmp/*}"#;
+    check("private_tmp", Place::Embedded, script, "125\n");
+}

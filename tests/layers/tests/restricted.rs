@@ -21,7 +21,7 @@ finish() { exec 3>&- 4<&-; wait $job; }
 "#;
 
 /// Uses UNIX sockets, passed descriptors, inotify, ACLs, FIFOs and terminals inside the working directory.
-const LOCAL_IPC: &str = r#"
+pub const LOCAL_IPC: &str = r#"
 cat > ipc.py <<'END'
 import ctypes, os, socket, struct
 os.mkdir('d'); os.chdir('d')
@@ -46,13 +46,18 @@ END
 "#;
 
 /// Runs a script at a home without privileges, for which `node` is restricted and `node2` is not.
-fn check(tools: &[&str], script: &str) {
+pub fn check(tools: &[&str], script: &str) {
+    check_as(true, tools, script);
+}
+
+/// Like [`check`], but home runs as root unless `user` is set.
+pub fn check_as(user: bool, tools: &[&str], script: &str) {
     if !tools.iter().chain(&["ip"]).all(|tool| need("restricted", tool)) {
         return;
     }
     let mut arena = Arena::new(Mode {
         place: Place::Tcp,
-        user: true,
+        user,
     });
     arena.start_node();
     arena.start_more_nodes(script.contains("node2").into());
@@ -110,6 +115,7 @@ fn a_node_cannot_widen_the_grant_of_later_jobs() {
         (cd sub; afield run --on node sh -ec "ln -s ~/.ssh ../bin; echo x > $TMPDIR/own; cat $TMPDIR/own; rm $TMPDIR/own \$(mktemp)")
         PATH=$PWD/bin:$PATH fails 'No such file' afield run --on node cat bin/id
         fails 'No such file' afield run --on node cat $TMPDIR/other; rm $TMPDIR/other
+        fails denied afield run --on node mkdir $TMPDIR/afield-tmp-of-another-tree
         fails Read-only afield run --on node touch .git/hooks/pre-commit
         fails Read-only afield run --on node --audit log rm log
         fails busy afield run --on node mv .git old
@@ -126,8 +132,8 @@ fn a_spread_build_needs_only_the_preset() {
         r#"
         echo 'int main(void) { return 0; }' | tee a.c > b.c
         make a b; mkdir native; mv a b native
-        export AFIELD_GO=cc1,as,cat
-        wait_for_node='while cat ~/.ssh/id > /dev/null 2>&1; do :; done'
+        export AFIELD_GO=cc1,as,stat
+        wait_for_node='while stat $AFIELD_RUNTIME_DIR > /dev/null 2>&1; do :; done'
         afield run --spread --on node sh -c "$wait_for_node; make -j2 a b 2> errors"
         cat errors; test ! -s errors; cmp a native/a; cmp b native/b
         afield log | grep 'on node.*cc1'"#,

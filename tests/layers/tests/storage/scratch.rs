@@ -45,6 +45,34 @@ fn changes_are_listed_and_selected() {
 }
 
 #[test]
+fn a_selection_follows_replaced_links_and_renamed_files() {
+    let script = r#"
+        mkdir target; ln -s target link; echo home | tee target/file > old; ln old other
+        job sh -c 'rm link; mkdir link; echo job | tee link/file > target/file; mv old new; echo job > new'
+        changes --keep link/file new; grep . link/file target/file other; test new -ef other
+        changes --keep; echo *"#;
+    let expected = "
+        link/file:job
+        target/file:home
+        other:job
+        link new other target";
+    transcript(EMBEDDED_USER, &[], script, expected);
+}
+
+#[test]
+fn a_layer_in_use_is_reported_as_such() {
+    let script = r#"
+        LAYERS='--scratch-dir layer'; job true
+        exec 3< layer/format; flock 3; { job true || :; } 2>&1 3<&- | cut -d';' -f1"#;
+    transcript(
+        EMBEDDED_USER,
+        &[],
+        script,
+        "afield: the scratch layer in ./layer is in use",
+    );
+}
+
+#[test]
 fn conflicts_are_refused() {
     let script = r#"
         mkdir directory swapped elsewhere; echo base | tee edited removed vanished > fine

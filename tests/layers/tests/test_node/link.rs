@@ -18,7 +18,7 @@ use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{
     self, Buffer, CallHeader, HandleHeader, HandleOp, Hello, NODE_HANDLE, Spawn, SpawnError, Welcome,
 };
-use afield_rpc::endpoint::{Endpoint, Remote};
+use afield_rpc::endpoint::{Endpoint, Execution, Remote};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -35,13 +35,15 @@ pub struct TestNode {
     hello: Hello,
     /// The pid of the job's deputy.
     pub pid: u32,
+    /// The request that started the job.
+    pub spawn: Option<Spawn>,
     /// All that home has sent, including prefetched replies and invalidations.
     pub received: Vec<u8>,
     last_id: u64,
 }
 
 impl TestNode {
-    /// Accepts a home, and reports that its first job has started.
+    /// Accepts a home.
     pub fn accept(listener: &TcpListener, identity: &Identity) -> Self {
         set_socket_timeout(listener, Timeout::Recv, Some(TIMEOUT)).unwrap();
         let (mut socket, _) = listener.accept().unwrap();
@@ -81,36 +83,43 @@ impl TestNode {
             &hello.interfaces,
         )
         .unwrap();
-        let mut node = Self {
+        Self {
             reader,
             writer,
             home: HomeClient::new(calls.remote(0)),
             calls,
             hello,
             pid: 0,
+            spawn: None,
             received: Vec::new(),
             last_id: 0,
-        };
-        while node.pid == 0 {
-            node.receive();
         }
-        node
     }
 
-    pub fn receive(&mut self) -> Frame {
+    /// Waits until home asks to start a program, and returns the unanswered call.
+    pub fn next_start(&mut self) -> Execution {
+        loop {
+            if let ("start", call) = self.next_call() {
+                self.pid = self.spawn.insert(call.arguments::<Spawn, String>().unwrap()).pid;
+                return call;
+            }
+        }
+    }
+
+    /// Waits for home's next remote call, and returns it with its name.
+    pub fn next_call(&mut self) -> (&'static str, Execution) {
+        loop {
+            if let (_, Some(call)) = self.receive() {
+                return (NODE_INTERFACE.operations[usize::from(call.operation)].name, call);
+            }
+        }
+    }
+
+    fn receive(&mut self) -> (Frame, Option<Execution>) {
         let frame = self.reader.read_frame().unwrap();
         self.received.extend(&frame.payload);
-        if frame.kind == Kind::Control
-            && let Some(mut call) = self.calls.receive(&frame.payload).unwrap()
-            && NODE_INTERFACE.operations[usize::from(call.operation)].name == "start"
-        {
-            self.pid = call.arguments::<Spawn, String>().unwrap().pid;
-            call.answer::<Result<(), SpawnError>, String>()
-                .unwrap()
-                .send(&Ok(()))
-                .unwrap();
-        }
-        frame
+        let call = (frame.kind == Kind::Control).then(|| self.calls.receive(&frame.payload).unwrap());
+        (frame, call.flatten())
     }
 
     /// Sends a request, and returns its reply if one is `expected`.
@@ -120,7 +129,7 @@ impl TestNode {
         self.writer.write_frame(kind, id, parts).unwrap();
         let expected = expected.ok_or(libc::ENOMSG)?;
         loop {
-            let frame = self.receive();
+            let (frame, _) = self.receive();
             if (frame.kind, frame.id) == (expected, id) {
                 return Ok(frame.payload);
             }
@@ -230,6 +239,10 @@ impl TestNode {
             op.is_answered().then_some(Kind::HandleReply),
         )?)
     }
+}
+
+pub fn answer_start(mut call: Execution, result: Result<(), SpawnError>) {
+    call.answer::<_, String>().unwrap().send(&result).unwrap();
 }
 
 fn result_of(reply: &[u8]) -> Reply<u64> {

@@ -3,6 +3,7 @@
 //! The requests are aimed only at files, sockets and a process that the test creates. Home runs without privileges.
 
 mod link;
+mod moves;
 
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
@@ -22,11 +23,11 @@ use afield_link::frame::Kind;
 use afield_link::message::{self, Outgoing, PassedDescriptor, ReceiveRequest};
 use afield_link::promotion::ObjectSpec;
 use afield_link::secure::Identity;
-use afield_link::wire::HandleOp;
+use afield_link::wire::{HandleOp, SpawnError};
 use rustix::process::{Pid, Signal, kill_process};
 use zerocopy::IntoBytes;
 
-use link::{Reply, TestNode};
+use link::{Reply, TestNode, answer_start};
 
 /// The contents of the hidden files, and the name of one of them.
 const SECRET: &str = "not-for-the-node";
@@ -48,6 +49,12 @@ struct Scene {
 
 impl Scene {
     fn new(restrict: bool) -> Self {
+        let mut scene = Self::before_start(restrict, &["./script"]);
+        answer_start(scene.node.next_start(), Ok(()));
+        scene
+    }
+
+    fn before_start(restrict: bool, command: &[&str]) -> Self {
         let arena = Arena::new(Mode {
             place: Place::Embedded,
             user: true,
@@ -91,7 +98,7 @@ impl Scene {
         });
         let job = arena.start(&Job {
             timeout: Duration::from_secs(120),
-            ..arena.afield(&["run", "--on", "node", "./script"])
+            ..arena.afield(&[&["run", "--on", "node"], command].concat())
         });
         Self {
             node: TestNode::accept(&listener, &identity),
@@ -386,7 +393,7 @@ fn send_every_operation(s: &mut Scene) {
 fn send_every_call(s: &mut Scene) {
     let (pid, path) = (s.bystander.pid() as u64, s.path("home/private/file"));
     let handle = s.node.call(nr::INOTIFY_INIT, &[], &[]).unwrap();
-    // `sync` is allowed, and would flush the whole machine.
+    // `sync` has its own test, because it can take long.
     for row in syscalls::rows().filter(|row| row.number != nr::SYNC) {
         let mut arguments = [pid, libc::SIGKILL as u64, 1, 0, 0, 0];
         let shape = row.shape(&arguments);
@@ -464,6 +471,13 @@ fn no_kind_of_request_reaches_outside_the_grant() {
     send_every_call(&mut scene);
     call_every_procedure(&mut scene);
     scene.node.writer.write_frame(Kind::Cancel, 1, &[]).unwrap();
+    for pid in [scene.node.pid.into(), scene.bystander.pid() as u64] {
+        scene
+            .node
+            .writer
+            .write_frame(Kind::Memory, pid, &[&[0xff; 4096]])
+            .unwrap();
+    }
     scene.node.call(nr::GETPPID, &[], &[]).unwrap();
     assert_eq!(scene.outside(), before);
     assert!(!scene.has_received_secret());
@@ -473,7 +487,11 @@ fn no_kind_of_request_reaches_outside_the_grant() {
 
 #[test]
 fn requests_for_mailboxes_end_the_session() {
-    let requests: [fn(&TestNode); 2] = [
+    let requests: [fn(&TestNode); FORBIDDEN_PROCEDURES.len() + 1] = [
+        |node| node.home.give_up(1).unwrap(),
+        |node| node.home.returned(1, Vec::new()).unwrap(),
+        |node| node.home.mark(1, 1).unwrap(),
+        |node| node.home.part(1).unwrap(),
         |node| node.home.lent(1).unwrap(),
         |node| node.writer.write_frame(Kind::DirectMessages, 0, &[]).unwrap(),
     ];
@@ -482,4 +500,55 @@ fn requests_for_mailboxes_end_the_session() {
         request(&scene.node);
         assert!(scene.finish(125).contains("protocol violation"));
     }
+}
+
+#[test]
+#[ignore = "long run"]
+fn syncing_is_allowed_and_changes_nothing() {
+    let mut scene = Scene::new(true);
+    let before = scene.outside();
+    scene.node.call(nr::SYNC, &[], &[]).unwrap();
+    for path in ["home", "home/shared", "work"] {
+        let _ = scene.file(Opcode::SyncFileSystem, path, &[&[0; 8]]);
+    }
+    assert_eq!(scene.outside(), before);
+    assert!(!scene.has_received_secret());
+    scene
+        .node
+        .home
+        .exit(scene.node.pid, 0, Default::default())
+        .unwrap();
+    scene.finish(0);
+}
+
+/// A request from the pid of a running guest usually comes from a nested `afield run`, which executes its program.
+#[test]
+fn a_deputy_that_starts_again_does_not_execute_the_program() {
+    let mut scene = Scene::before_start(true, &["./script"]);
+    let first = scene.node.next_start();
+
+    answer_start(
+        first,
+        Err(SpawnError {
+            step: "execve".into(),
+            errno: libc::ENOEXEC,
+        }),
+    );
+    answer_start(scene.node.next_start(), Ok(()));
+    assert_eq!(scene.node.spawn.as_ref().unwrap().program, b"/bin/sh");
+    scene
+        .node
+        .home
+        .exit(scene.node.pid, 7 << 8, Default::default())
+        .unwrap();
+    scene.finish(7);
+}
+
+/// The node could have changed the program before it left.
+#[test]
+fn a_job_that_the_node_never_started_keeps_the_grant() {
+    let mut scene = Scene::before_start(true, &["--retry=1", "cat", "link/file"]);
+    let _unanswered = scene.node.next_start();
+    scene.node.home.farewell("done".to_owned()).unwrap();
+    assert!(scene.finish(1).contains("may not read"));
 }

@@ -1,0 +1,81 @@
+//! A spread job with a restricted node is confined at home too.
+
+use crate::restricted::{LOCAL_IPC, check, check_as};
+
+/// Defines `spread SCRIPT`, which runs a script at home once programs named `remote` start on the node. Only the
+/// jail at home has a runtime directory.
+const SPREAD: &str = r#"
+cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep
+spread() {
+    afield run --spread --on ${ON:-node} sh -ec "while ./remote -c 'test -e $AFIELD_RUNTIME_DIR'; do :; done; $1"
+}
+"#;
+
+#[test]
+fn a_program_that_the_node_wrote_has_only_its_grant() {
+    let program = include_str!("../programs/outside_grant.py");
+    let script = r#"
+        mkdir -p sub .git/hooks ~/shared; echo data | tee sub/key ~/input > ~/shared/file
+        grant "read = ['~/shared']"; grant "hide = ['$PWD/sub/key']"
+        read pid port < <(exec python3 source.py serve); trap 'kill $pid' EXIT
+        planted() { spread "./remote -c 'cat source.py > planted.py'; python3 planted.py $pid $port" < ~/input; }
+        test $(planted) = none
+        test $(python3 source.py $pid $port < ~/input) = all
+        grant 'network = true'; grant 'signals = true'
+        test $(planted) = signal,network"#;
+    for user in [true, false] {
+        check_as(
+            user,
+            &["python3"],
+            &format!("{SPREAD}cat > source.py <<'END'\n{program}END\n{script}"),
+        );
+    }
+}
+
+#[test]
+fn neither_the_agent_nor_a_deputy_leads_out() {
+    let script = r#"
+        cp $(command -v afield) .; mkdir sub; mkfifo ready go
+        job_agent='unset AFIELD_CONFINED; export AFIELD_RUNTIME_DIR=$AFIELD_RUNTIME_DIR/job-$PPID'
+        fails 'No such file' spread "$job_agent; ./afield run --on embedded cat ~/.ssh/id"
+        printf '[node.own]\ncommand = ["touch", "%s"]\n' ~/escaped > own.toml
+        fails 'only start programs' spread "$job_agent; ./afield --config own.toml run --on own true"
+        fails 'afield: ' spread "$job_agent; ./afield agent stop --force"
+        afield agent status; test ! -e ~/escaped
+        spread './remote -c "cd sub; : > ../ready; : < ../go" & : < ready
+            test -e /proc/$!/cwd/../remote; test ! -e /proc/$!/cwd/../../home/.ssh/id; : > go; wait $!'
+        fails 'is a directory' spread true 7< ~"#;
+    check(&[], &format!("{SPREAD}{script}"));
+}
+
+#[test]
+fn the_grant_applies_on_the_jobs_other_nodes() {
+    let script = r#"
+        afield run --spread --on node2 cat ~/.ssh/id
+        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node drain
+        ON=node,node2 fails 'may not read' spread './remote -c "cat ~/.ssh/id"'"#;
+    check(&[], &format!("{SPREAD}{script}"));
+}
+
+#[test]
+fn a_node_that_only_the_agent_restricts_is_not_used() {
+    let script = r#"
+        afield run --on node true; : > other.toml
+        afield --config other.toml run --spread --on node sh -c 'until test -s errors; do ./remote -c :; done' 2> errors
+        grep "restricted in the agent's configuration" errors"#;
+    check(&[], &format!("{SPREAD}{script}"));
+}
+
+#[test]
+fn programs_work_and_lost_temporary_files_are_reported() {
+    let script = r#"
+        spread 'python3 ipc.py; rm -r d; ./remote -c "python3 ipc.py"
+            f=$(mktemp); ./remote -c "echo shared > $f"; grep shared $f; rm $f
+            sleep 600 & ./remote -c "kill $!"; wait
+            ./remote -c "d=\$(mktemp -dp /tmp); cd \$d; test \$(/bin/pwd) = \$d && rmdir \$d"'
+        spread 'echo x > /tmp/result' 2>&1 | grep '"result" in /tmp is discarded'
+        fails 'rights of node node at home' spread 'cat ~/.ssh/id'
+        test -z "$(ls $AFIELD_RUNTIME_DIR | grep job-)"
+        afield agent stop; test -z "$(ls $TMPDIR)""#;
+    check(&["python3"], &format!("{SPREAD}{LOCAL_IPC}{script}"));
+}
