@@ -71,9 +71,10 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
         wanted.push(settings.on.value.clone());
     }
     let mut places: Vec<(Place, String)> = Vec::new();
+    let mut loaded = None;
     for name in wanted {
         settings.on.value.clone_from(&name);
-        match settings.target() {
+        match settings.target_among(&name, &mut loaded) {
             Ok(Target::Node(Place::Embedded)) | Ok(Target::Home) if names.is_empty() => {}
             // Skip nodes that are configured but have no trusted key.
             Err(ConfigError::Untrusted { .. }) if names.is_empty() => {}

@@ -75,7 +75,12 @@ impl Agent {
 
     /// Serves a client in a new thread. `jailer` is the supervisor of the jailed job on whose socket it connected.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
-        while lock(&self.state).clients >= CLIENTS_MAX {
+        // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
+        let is_full = || {
+            let state = lock(&self.state);
+            state.clients >= CLIENTS_MAX + state.supervisors.len()
+        };
+        while is_full() {
             std::thread::sleep(Duration::from_millis(1));
         }
         lock(&self.state).clients += 1;

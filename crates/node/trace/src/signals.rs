@@ -315,7 +315,7 @@ impl Tracer {
 
     /// Returns how long the tracer may sleep before it must poll; `None` means indefinitely.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
-        let frozen = self.frozen.then_some(super::hold::FROZEN_POLL_INTERVAL);
+        let frozen = (self.frozen && !self.threads.is_empty()).then_some(super::hold::FROZEN_POLL_INTERVAL);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
         let still = (self.awaits_quiescence() || self.awaits_attached())
             .then_some(super::quiesce::QUIESCE_POLL_INTERVAL);
