@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
@@ -24,8 +24,11 @@ const LAYERS: [(&str, &str); 7] = [
 
 const WORKLOADS: [(&str, &str); 2] = [
     ("untar", "tar -xf tree.tar -C out"),
-    ("compile", "cc -O2 -c long.c -o out/long.o"),
+    ("compile", "cc -O1 -c long.c -o out/long.o"),
 ];
+
+/// Time after which a workload starts no further round, so that the benchmark takes less than two minutes.
+const WORKLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Medians for one workload and layer. Times are in milliseconds.
 #[derive(Debug, Serialize)]
@@ -53,12 +56,18 @@ impl Files<'_> {
         let mut rows = Vec::new();
         for (name, work) in WORKLOADS {
             self.time_job("", work)?;
-            for (layer, flags) in LAYERS {
-                self.time_job(flags, work)?;
-                let runs = repeat(options.runs, || {
-                    let (without, with) = (self.time_job("", work)?, self.time_job(flags, work)?);
-                    Ok(vec![without, with, with / without, self.time_job(flags, "true")?])
-                })?;
+            let (began, mut by_layer) = (Instant::now(), vec![Vec::new(); LAYERS.len()]);
+            // All layers of a round are compared with the same run without layers.
+            for _ in (0..options.runs).take_while(|_| began.elapsed() < WORKLOAD_TIME_MAX) {
+                let without = self.time_job("", work)?;
+                for ((_, flags), runs) in LAYERS.into_iter().zip(&mut by_layer) {
+                    runs.extend(repeat(1, || {
+                        let (start, with) = (self.time_job(flags, "true")?, self.time_job(flags, work)?);
+                        Ok(vec![without, with, with / without, start])
+                    })?);
+                }
+            }
+            for ((layer, _), runs) in LAYERS.into_iter().zip(by_layer) {
                 let [without_ms, with_ms, ratio, start_ms] =
                     [0, 1, 2, 3].map(|column| median(runs.iter().map(|run| run[column]).collect()));
                 if !options.json {
