@@ -137,6 +137,15 @@ impl Asked for RecordedCalls {
         self.add(RecordedCall::Other("load".to_owned()))
     }
 
+    fn devices(
+        &self,
+        names: Vec<String>,
+        answer: Answer<afield_link::devices::Inventory>,
+    ) -> Result<(), String> {
+        drop(answer);
+        self.add(RecordedCall::Other(format!("devices {names:?}")))
+    }
+
     fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), String> {
         drop(answer);
         self.add(RecordedCall::Other("uses".to_owned()))
