@@ -130,7 +130,9 @@ fn write_plainly(path: &Path, mebibytes: u32) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Returns the pause, the duration of a checkpoint, of a plain write and of a restore, and the slowdown.
+/// Checkpoints and restores a process of `mebibytes` MiB on the machine `on`. Returns its downtime, the
+/// checkpoint's duration, the time to write a plain file of that size, the restore's duration, and the
+/// slowdown from periodic checkpoints.
 fn measure(far: &Cluster, on: &str, mebibytes: u32) -> io::Result<[f64; 5]> {
     let [file, program] = ["checkpoint", "workload"].map(|name| far.runtime().path().with_file_name(name));
     // afield refuses to save its own executable, but not a copy.

@@ -24,8 +24,8 @@ const NUMBERS: u64 = 1 << 20;
 /// Idle time after which home returns a cached lock to the lock servers.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Requests to the thread that caches a distributed lock at home: `turn` asks for a fencing token, and
-/// `watch` for a notification if the lock is lost.
+/// The message bodies that a program sends to the thread that holds a distributed lock for this home. `turn`
+/// requests a fencing token, and `watch` a notification if the lock is lost.
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 

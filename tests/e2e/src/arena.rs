@@ -189,7 +189,7 @@ impl Arena {
         self.admit(&format!("priority=normal {home} the home\n"));
     }
 
-    /// Makes `key` at `address` home's only trusted node.
+    /// Rewrites home's `trusted_nodes` to list only the node at `address`, with the fingerprint `key`.
     pub fn trust(&self, address: &str, key: &str) {
         self.put(
             &self.config().join("afield"),

@@ -61,7 +61,7 @@ pub fn rounds<T>(short: T, long: T) -> T {
     if *IS_LONG { long } else { short }
 }
 
-/// Where a case executes.
+/// Whether a test case runs natively, on a node on home's machine, or on a node reached over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// Without afield (`AFIELD_E2E_NATIVE`).

@@ -131,7 +131,7 @@ impl Collector {
     }
 }
 
-/// A command that has been started.
+/// A child process that a test has started and whose output is being collected.
 pub struct Running {
     child: Child,
     stdout: Collector,

@@ -423,7 +423,7 @@ impl Pair {
         })
     }
 
-    /// Types `keys` on both terminals.
+    /// Types `keys` on both the native and the afield terminal.
     pub fn keys(&self, keys: &str) {
         self.native.keys(keys);
         self.afield.keys(keys);
@@ -434,14 +434,14 @@ impl Pair {
         self.afield.resize(rows, columns);
     }
 
-    /// Waits until a process is blocked reading from each terminal.
+    /// Waits until the native and afield terminals each have a process blocked reading from them.
     #[track_caller]
     pub fn until_reading(&self) {
         self.native.until_reading();
         self.afield.until_reading();
     }
 
-    /// Waits until both instances of `program` are blocked in `select` or `poll`.
+    /// Waits until `program` is blocked in `select` or `poll`, both natively and under afield.
     #[track_caller]
     pub fn until_ready(&self, program: &str) {
         let runs = |process: &Process| process.comm == program && !process.is_afield();
@@ -473,13 +473,13 @@ impl Pair {
         looks
     }
 
-    /// Waits until both terminals contain `text` and are identical.
+    /// Waits until the native and afield terminals contain `text` and are identical.
     #[track_caller]
     pub fn until(&self, text: &str) {
         self.until_that(&format!("{text:?}"), |terminal| terminal.text().contains(text));
     }
 
-    /// Waits until both terminals have `row` as the cursor row and are identical.
+    /// Waits until the native and afield terminals are identical and the cursor's line reads `row`.
     #[track_caller]
     pub fn until_row(&self, row: &str) {
         self.until_that(&format!("a row {row:?}"), |terminal| {
@@ -487,14 +487,14 @@ impl Pair {
         });
     }
 
-    /// Waits until both terminals contain `text`, ignoring other differences.
+    /// Waits until the native and afield terminals contain `text`, ignoring other differences.
     #[track_caller]
     pub fn until_both(&self, text: &str) {
         self.native.until(text);
         self.afield.until(text);
     }
 
-    /// Waits until both terminals satisfy `holds` and are identical.
+    /// Waits until the native and afield terminals satisfy `holds` and are identical.
     #[track_caller]
     pub fn until_that(&self, what: &str, holds: impl Fn(&Terminal) -> bool) {
         let deadline = Instant::now() + BOUND;
@@ -543,13 +543,15 @@ impl Pair {
         self.until(text);
     }
 
-    /// Waits for both jobs to exit. Panics if their statuses differ or they leave anything behind.
+    /// Waits for the native job and the afield job to exit. Panics if their statuses differ or they leave
+    /// anything behind.
     #[track_caller]
     pub fn end(self) -> Ended {
         self.finish(Terminal::wait)
     }
 
-    /// Hangs up both terminals, then behaves like [`Pair::end`].
+    /// Hangs up the native and afield terminals, then waits for both jobs and compares them as [`Pair::end`]
+    /// does.
     #[track_caller]
     pub fn hang_up(self) -> Ended {
         self.finish(Terminal::hang_up)

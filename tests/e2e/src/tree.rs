@@ -46,7 +46,8 @@ pub(crate) enum Content {
 const SHOWN: u64 = 4096;
 
 impl Tree {
-    /// Reads everything below `top`, and `top` itself as the empty path.
+    /// Snapshots the directory tree at `top`, with `top` itself as the empty path. Modification times within
+    /// `window` are omitted.
     pub(crate) fn read(top: &Path, window: (SystemTime, SystemTime)) -> Self {
         let mut tree = Self::default();
         let mut files = HashMap::new();

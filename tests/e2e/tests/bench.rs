@@ -7,7 +7,7 @@ use std::time::Duration;
 use afield_e2e::{Arena, Mode, Place, need, skip};
 use serde_json::Value;
 
-/// Runs the benchmark with `options` and expects native and sshfs baselines.
+/// Runs `afield bench files` with `options` and checks that it also measures native and sshfs access.
 fn compares(name: &str, options: &[&str]) {
     let mode = Mode {
         place: Place::Embedded,

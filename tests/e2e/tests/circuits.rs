@@ -302,8 +302,8 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// A mailbox client learns that its server is gone when home loses the server's node, although the client's
-/// node can still reach it.
+/// An `afield mail` client learns that its server is gone when home loses the server's node, although the
+/// client's node can still reach it.
 #[test]
 #[ignore = "long run"]
 fn caller_is_notified_of_server_partition() {

@@ -35,7 +35,7 @@ fn posix_conformance_with_scratch() {
     check("posix", &posix("--scratch"), MODE);
 }
 
-/// Runs `fsx` on a file that the scratch layer has to copy, and on an encrypted one.
+/// Runs `fsx` on an existing file that `--scratch` must copy on write, and on an encrypted one.
 #[test]
 #[ignore = "long run"]
 fn files_changed_at_random_with_layers() {

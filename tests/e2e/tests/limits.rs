@@ -213,7 +213,8 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     arena.expect_clean();
 }
 
-/// Root of an unprivileged user namespace may not call `setgroups`, which must not stop its file service.
+/// Home still serves files when it runs as root of an unprivileged user namespace, where `setgroups` is
+/// forbidden.
 #[test]
 fn a_guest_drops_capabilities_in_a_rootless_home() {
     let Some(mut arena) = arena(true) else { return };

@@ -14,7 +14,8 @@ fn python(script: &str) -> Case {
         .seconds(120)
 }
 
-/// Builds a case in which `guest.py` connects to `peer.py`, which runs natively at home in both runs.
+/// Builds a case from two Python fragments joined by the TCP connection `c`. `guest` is under test; `peer`
+/// always runs natively at home.
 fn against_peer(peer: &str, guest: &str) -> Case {
     Case::home("python3 peer.py & while ! [ -s port ]; do sleep 0.01; done; $AF python3 guest.py $(cat port); s=$?; wait; echo $s; rm port")
         .setup(&format!("cat > peer.py <<'END'\nimport os, socket, struct, time\nl = socket.create_server((\"127.0.0.1\", 0))\nopen(\"p\", \"w\").write(str(l.getsockname()[1])); os.rename(\"p\", \"port\"); c, _ = l.accept()\n{peer}\nEND\ncat > guest.py <<'END'\nimport os, select, signal, socket, sys, time\nc = socket.create_connection((\"127.0.0.1\", int(sys.argv[1])))\n{guest}\nEND\n"))

@@ -50,7 +50,8 @@ fn handing_by(program: &'static str, (giver, taker): (&str, &str), kind: &str) -
     .with_program(program)
 }
 
-/// Builds a case in which two processes share memory.
+/// Builds a case in which two processes share memory. `giver` and `taker` are command prefixes: `$AF` to run
+/// on the node, empty to run at home.
 fn shared_memory_case(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("common", (giver, taker), kind)
 }

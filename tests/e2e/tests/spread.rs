@@ -253,8 +253,8 @@ cd .."#;
     compare(mode, &build);
 }
 
-/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield. They
-/// append to a file first, so they cannot run again.
+/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield. Each
+/// appends to a file first, so that afield cannot rerun it if the node is lost.
 fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
     // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.

@@ -113,8 +113,8 @@ done
 exec 4>&-; wait $!; echo $?; rm to from guest.py
 "#;
 
-/// Builds a case in which a guest writes to a mapped file and notifies home through `way`; home then reads
-/// the file immediately.
+/// Builds a case in which a guest writes to a mapped file and notifies home by the method `way`. Home waits
+/// for that with the shell command `hears`, then reads the file immediately.
 fn mapped_write_case(way: &str, hears: &str) -> Case {
     let script = format!(
         "head -c 8200 /dev/zero > mapped; : > log; mkfifo to; got=0; trap 'got=1' USR1; \

@@ -106,7 +106,8 @@ extra=$(($(cost many.c) - $(cost none.c)))
     );
 }
 
-/// A compiler's closes skip `FLUSH`, through which other programs release their record locks.
+/// Closing a file releases a compiler's record locks, although compilers skip the FUSE `FLUSH` request that
+/// does this for other programs.
 #[test]
 fn a_compiler_releases_record_locks_on_close() {
     check(
@@ -141,7 +142,8 @@ there ./cc1 a b
     );
 }
 
-/// Each job inherits 100 open files, which makes state that is left behind measurable after a few jobs.
+/// The node's session process does not leak memory for finished jobs. Each job inherits 100 open files, so
+/// that a leak is measurable after a few jobs.
 #[test]
 fn finished_jobs_do_not_grow_the_session() {
     check(

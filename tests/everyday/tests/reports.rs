@@ -1,4 +1,4 @@
-//! The status line, summaries, timelines, the event log and `afield top`.
+//! Tests of the status line, summaries, timelines, the event log and `afield top`.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 const BOUND: Duration = Duration::from_secs(120);
 
-/// The start of the status line.
+/// The text with which afield's status line on the terminal begins.
 const STATUS: &str = "afield 0:";
 
 /// Shell functions. `sent NAME COMMAND…` repeats a command until program `NAME` has started on a node, which

@@ -1,4 +1,4 @@
-//! Read-only, hidden and allowed paths, and real programs under combinations of layers.
+//! Tests `--read-only`, `--hide` and `--allow`, and real programs under combinations of file access options.
 
 use crate::transcript::transcripts;
 

@@ -1,4 +1,4 @@
-//! The record of used files that `--audit` writes.
+//! Tests of the log of file accesses that `--audit` writes.
 
 use crate::transcript::transcripts;
 

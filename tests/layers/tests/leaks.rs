@@ -1,4 +1,4 @@
-//! Checks what the file service tells a node about hidden files without being asked for them.
+//! Checks that home's file server does not reveal hidden files in data that it sends to a node unrequested.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;

@@ -1,4 +1,5 @@
-//! End-to-end tests of file-system layers and restrictions.
+//! End-to-end tests of options that restrict, log or redirect a job's file accesses, such as `--hide` and
+//! `--scratch`.
 
 mod access;
 mod audit;

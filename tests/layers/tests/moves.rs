@@ -1,4 +1,4 @@
-//! Jobs whose layers redirect files, with processes on two nodes.
+//! Tests `--scratch`, `--encrypt` and `--private-tmp` for jobs with processes on two nodes.
 
 use afield_e2e::Place;
 

@@ -1,4 +1,5 @@
-//! Restricted nodes, and what confined jobs can do outside the file service.
+//! Tests nodes configured with `restrict = true`, and what confined jobs can do other than through home's
+//! file server.
 
 use std::time::Duration;
 

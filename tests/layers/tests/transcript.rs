@@ -30,7 +30,8 @@ pub fn check(name: &str, place: Place, script: &str, expected: &str) {
     arena.expect_clean();
 }
 
-/// Turns `name: script => output;` into the test `name::tcp`, and `name::embedded` for the long run.
+/// Turns `name: script => output;` into tests that compare the script's output with `output`: `name::tcp`,
+/// and `name::embedded`, which runs only with `--include-ignored`.
 macro_rules! transcripts {
     ($($(#[$attribute:meta])* $name:ident: $script:expr => $expected:expr;)*) => { $(
         mod $name {

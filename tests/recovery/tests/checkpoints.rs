@@ -1,4 +1,4 @@
-//! Checkpoints and restoring them. The steps and programs are in the directory `checkpoints`.
+//! Tests checkpointing and restoring jobs. The scripts and test programs are in the directory `checkpoints`.
 
 use std::fs;
 use std::time::Duration;
@@ -37,7 +37,8 @@ fn scenario(words: &str, user: bool) {
     arena.run(&job).expect_exit(0);
 }
 
-/// Defines each scenario for an unprivileged user and, in the long run, for root, who needs no namespaces.
+/// Generates two tests per checkpoint scenario: as an unprivileged user and, with `--include-ignored`, as
+/// root, who needs no namespaces.
 macro_rules! scenarios {
     ($($(#[$attribute:meta])* $name:ident: $words:literal;)*) => { $(
         mod $name {

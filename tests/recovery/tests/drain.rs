@@ -1,4 +1,5 @@
-//! Drains, freezing, preemption and memory pressure. The scenarios are functions in `scheduling.sh`.
+//! Tests draining nodes, freezing and preempting jobs, and memory pressure. The scenarios are functions in
+//! `scheduling.sh`.
 
 use std::time::Duration;
 

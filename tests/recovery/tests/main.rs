@@ -1,4 +1,4 @@
-//! End-to-end tests of work that outlives its node.
+//! End-to-end tests of how jobs survive the loss or shutdown of a node: checkpoints, draining and reruns.
 
 mod checkpoints;
 mod drain;

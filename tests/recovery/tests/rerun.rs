@@ -12,7 +12,7 @@ const BOUND: Duration = Duration::from_secs(120);
 /// Shell functions for the program under test. `pause` waits until the test has injected its fault.
 const PRELUDE: &str = "pause() { echo $$ > paused; until [ -e go ]; do sleep 0.05; done; }";
 
-/// A way to lose a node.
+/// The failure that a test injects so that home loses contact with a node's guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     KillSession,
@@ -82,7 +82,8 @@ fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i
     )
 }
 
-/// Injects a fault. Returns the pid of the session if it was stopped.
+/// Kills or stops the node's process `session`, or kills home's agent daemon, as `fault` selects. Returns
+/// `session` if it was stopped.
 fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     match fault {
         Fault::KillSession => signal(session, Signal::KILL),
@@ -92,8 +93,8 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     (fault == Fault::Silence).then_some(session)
 }
 
-/// Writes the scripts `program` and `spread`. The latter runs its argument under `--spread`, once `program`
-/// is sent to a node.
+/// Writes the scripts `program` and `spread`. The latter starts a `--spread` job, probes until `program` gets
+/// placed on a node, then runs its first argument.
 fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
@@ -111,7 +112,7 @@ fn until_paused(arena: &Arena) -> (i32, i32) {
     )
 }
 
-/// Runs `command`, and loses the node of `program` while that pauses.
+/// Runs `command`, waits until the script `program` pauses on a node, and makes that node fail with `fault`.
 fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     install(arena, program);
     let job = arena.start(&script(arena, &format!("trap 'touch done' EXIT; {command}")));
@@ -127,7 +128,8 @@ fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     outcome
 }
 
-/// Every step of this program has another result if it is simply repeated.
+/// A program that is rerun after its node is lost takes effect only once, although none of its steps is
+/// idempotent.
 fn effects_happen_once(fault: Fault, nodes: u16) {
     let mut arena = cluster(nodes);
     arena.prepare("echo 1 > counter; echo x > edited; echo old > removed; seq 2 > file");

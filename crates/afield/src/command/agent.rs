@@ -74,7 +74,8 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
     }
 }
 
-/// Returns the agent's source of restricted nodes' grants, which reloads the configuration on each call.
+/// Returns the callback through which the agent learns what a restricted node may access. It reloads the
+/// configuration on each call.
 fn grants(options: &Options) -> afield_agent::Grants {
     let options = options.clone();
     let were_restricted = Mutex::new(HashSet::new());

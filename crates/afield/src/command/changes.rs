@@ -1,4 +1,5 @@
-//! `afield changes`, which lists, applies or drops what jobs have stored in a scratch layer.
+//! `afield changes`: lists, applies or discards the file changes that `--scratch` jobs have made in their
+//! copy-on-write overlay.
 
 use std::io::{self, Write};
 use std::path::{Component, Path, PathBuf};
@@ -49,7 +50,8 @@ fn report(text: &str) -> u8 {
     0
 }
 
-/// Resolves home's symbolic links in `path`, except those that a job has removed or replaced.
+/// Makes `path` absolute and resolves its symbolic links, except those that the pending `--scratch` changes
+/// in `store` remove or replace.
 fn canonical(path: &Path, store: Option<&Store>) -> PathBuf {
     let mut resolved = PathBuf::new();
     let is_replaced = |path: &Path| store.is_some_and(|store| store.journal().is_hidden(path));
@@ -116,7 +118,8 @@ fn object(change: &Change) -> serde_json::Value {
     })
 }
 
-/// Adds the affected paths and the remedy to an error about the store in `directory`.
+/// Turns an error in handling the `--scratch` changes stored in `directory` into a message that lists the
+/// affected paths and suggests a remedy.
 fn explain(error: Error, directory: &Path) -> Failure {
     let (mut lines, remedy): (Vec<_>, _) = match &error {
         Error::Conflicts(conflicts) => (

@@ -46,7 +46,8 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// If `pid` stands for a restored process, redirects the calling command to that process and its agent.
+/// If `pid` is a restored process or the `afield restore` command that waits for one, updates `pid` and
+/// `options` to address that process and its agent.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
     let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
     *pid = inner;
@@ -124,7 +125,8 @@ pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Fai
     Ok(0)
 }
 
-/// Returns the schedule for this process's job, whose command is `name`, if it has periodic checkpoints.
+/// Returns the interval, file and other settings for a job's periodic checkpoints, or `None` without
+/// `--checkpoint-every`. The command `name` is used in the default file name.
 fn schedule(
     periodic: &Periodic,
     name: &str,
@@ -248,7 +250,8 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
     )))
 }
 
-/// Resumes the job whose first deputy this process was from its last checkpoint. Returns only on failure.
+/// Restores a job's last periodic checkpoint after its node or home's daemon has failed. Runs in the former
+/// deputy of the job's first process. Returns only on failure.
 pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failure> {
     let why = choice
         .reason
@@ -297,8 +300,8 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     Err(failed(&format!("{error}; its checkpoint is {}", file.display())))
 }
 
-/// Lists the known nodes that answer, most free CPUs first. If there are any, the embedded node follows as a
-/// last resort.
+/// Lists the reachable nodes on which a job can resume from its checkpoint, most free CPUs first. If there
+/// are any, appends a node on the home machine itself as a last resort.
 fn usable_nodes(
     runtime: &RuntimeDir,
     first: Option<&(Place, String)>,

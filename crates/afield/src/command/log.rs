@@ -26,7 +26,7 @@ const HEADER: &str = "  TIME UTC      EVENT       PID DETAILS\n";
 /// An entry of an agent's event log.
 #[derive(Debug, Clone, Default)]
 pub struct Event {
-    /// Logical time in the agent's log.
+    /// The event's Lamport timestamp, which orders it within one daemon's log.
     time: u64,
     wall_ms: u64,
     pub kind: String,
@@ -46,7 +46,8 @@ impl Event {
         }
     }
 
-    /// Returns the machine on which the event leaves its process, if it concerns the life of a process.
+    /// Returns the machine on which the process is after this event. Returns `None` unless the event is a
+    /// placement, start, exec, move or exit.
     pub fn machine(&self) -> Option<&str> {
         let location = self.text.split(": ").next()?;
         match self.kind.as_str() {
@@ -97,7 +98,7 @@ impl Event {
 /// Reads the logs of all agents of a runtime directory, each event once.
 struct Reader {
     runtime: RuntimeDir,
-    /// The logical time up to which events are skipped.
+    /// Only events whose Lamport timestamp is greater than this are read.
     after: u64,
     /// The connection to each agent and the time of the last event read from it, by the agent's directory.
     agents: HashMap<PathBuf, (Hub, u64)>,

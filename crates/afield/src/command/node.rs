@@ -104,8 +104,8 @@ pub fn listen(
     Ok(0)
 }
 
-/// Takes the lock that ties the agent for shared locks, mail and names to this process: the agent exits when
-/// the lock is released, even by `SIGKILL`.
+/// Takes a shared `flock` that keeps the lock, mailbox and name server of `afield node --share` running. The
+/// server exits once no process holds it, even if the holder died of `SIGKILL`.
 fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
     hub.prepare()?;
     let path = hub.owners_lock();

@@ -123,7 +123,8 @@ fn keys(choice: &NodeAdd) -> Vec<(&'static str, String)> {
     keys
 }
 
-/// Redeems an invitation and trusts the node that issued it.
+/// Pairs this home with a node: presents the invitation code that the node printed, and saves the node's key
+/// as trusted under `name`.
 fn accept(invitation: &Invitation, name: &str, restrict: bool, settings: &Settings) -> Result<(), Failure> {
     let identity = Identity::load_or_make(&settings.key())?;
     let user = std::env::var("LOGNAME").or_else(|_| std::env::var("USER"));

@@ -19,11 +19,13 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(3);
 /// Maximum time to wait for a new agent.
 const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Number of losses allowed in addition to `--retry`, which does not count those before the program starts.
+/// Number of attempts allowed beyond the `--retry` count. They cover nodes that are lost before the program
+/// starts, which `--retry` does not count.
 const FAILED_STARTS_MAX: u32 = 8;
 
-/// Does what the deputy of `job` can no longer do once it is confined: reads the configuration, and provides
-/// for restarting the agent. Returns the nodes on which the job may run again.
+/// Returns the nodes on which `job` may run again, and starts a helper that restarts the agent if the job
+/// will be confined. Call before the job starts, since a confined deputy can neither read the configuration
+/// nor execute programs.
 pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
     if job.rerun.is_none() {
         return Ok(Vec::new());
@@ -99,8 +101,10 @@ fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
     rank(&job.runtime, Some(&job.place), candidates)
 }
 
-/// Queries `candidates` through a running agent, and orders those that accept jobs by their free CPUs. Of the
-/// nodes that a command provides, only the job's `last` is included.
+/// Returns the `candidates` that accept jobs, most free CPUs first. Home's daemon must be running.
+///
+/// Nodes launched by a command such as `srun` are omitted, since a query would allocate them. If the job's
+/// `last` node is one of them, it is appended instead.
 pub fn rank(
     runtime: &RuntimeDir,
     last: Option<&Place>,

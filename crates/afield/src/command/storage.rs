@@ -1,4 +1,4 @@
-//! Prepares the scratch and encryption layers of a job's view.
+//! Prepares a job's copy-on-write (`--scratch`) and encryption layers.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -20,7 +20,8 @@ use crate::config::Settings;
 use crate::config::views::ConfiguredPath;
 use crate::failure::{Failure, error_text};
 
-/// The usual installation prefixes, in which `make install` can be tried without root.
+/// The default directories in which a `--scratch` job may change other users' files in its copy-on-write
+/// overlay, so that `make install` can be tried without root.
 const WRITABLE_DEFAULT: [&str; 2] = ["/usr/local", "/opt"];
 
 /// Expands `~`, which a shell leaves in `--scratch=~/x`, and makes the path absolute.
@@ -37,7 +38,8 @@ fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns the directory that stores the scratch layer, given the value of `--scratch-dir`.
+/// Returns the directory that stores the copy-on-write changes of `--scratch` jobs: `option` (from
+/// `--scratch-dir`), else the configured one, else the default.
 pub fn store(option: Option<&Path>, settings: &Settings) -> PathBuf {
     let configured = settings.layers.scratch_dir.as_ref().map(|path| &*path.0);
     resolve(&expand(
@@ -46,7 +48,8 @@ pub fn store(option: Option<&Path>, settings: &Settings) -> PathBuf {
     .path
 }
 
-/// Adds the layers that the options and the configuration ask for. [`prepare`] must follow.
+/// Adds the `--scratch` (copy-on-write) and `--encrypt` settings from the options and the configuration to
+/// `view`. Call [`prepare`] afterwards to create the storage and obtain the keys.
 pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
     let layers = &settings.layers;
     let mut roots = combine(&options.scratch, &layers.scratch);
@@ -103,7 +106,8 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
     Ok(())
 }
 
-/// Creates the view's scratch store, and obtains the keys of its encrypted directories.
+/// Creates the directory that stores a job's copy-on-write changes (`--scratch`), and obtains the keys of its
+/// `--encrypt` directories.
 pub fn prepare(view: &mut View, options: &StorageOptions, settings: &Settings) -> Result<(), Failure> {
     if let Some(Scratch { store, .. }) = &view.scratch {
         Store::create(store).map_err(|error| Failure::internal(format!("--scratch: {error}")))?;

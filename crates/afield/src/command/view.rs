@@ -1,4 +1,5 @@
-//! Builds a job's view from the options of `afield run` and the configuration.
+//! Builds a job's isolation settings (`--read-only`, `--hide`, `--scratch` and so on) from the options of
+//! `afield run` and the configuration.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use crate::config::{Options, Settings};
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
-/// Returns the view of a new job, or the reason why it cannot be enforced.
+/// Builds a new job's isolation settings from options such as `--hide` and from the configuration. Fails if
+/// they cannot be enforced.
 pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failure> {
     let layers = &settings.layers;
     let read_only = paths("--read-only", &options.read_only, &layers.read_only)?;
@@ -116,8 +118,9 @@ fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Resu
         .collect()
 }
 
-/// Returns whether `afield run` was started inside a confined job. It cannot reach the agent from there, so its command
-/// runs in the same job. Fails if the options ask for more.
+/// Returns whether this `afield run` was started by a job with access limits, such as `--hide`. It then
+/// cannot reach home's daemon, so its command runs as part of that job. Fails if it also has `--on` or
+/// isolation options of its own.
 pub fn is_nested(options: &Options) -> Result<bool, Failure> {
     let is_nested = std::env::var_os(CONFINED_VARIABLE).is_some();
     if is_nested && (options.on.is_some() || options.view != ViewOptions::default()) {
@@ -184,8 +187,8 @@ pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jai
         .map_err(|error| Failure::internal(format!("{}: {}", runtime.path().display(), error_text(&error))))
 }
 
-/// Names this command's configuration file in its environment if the file restricts nodes. The agent, which may have
-/// been started with another file, finds it there.
+/// Makes `AFIELD_CONFIG` name this command's configuration file if that file limits a node's access. Home's
+/// daemon may have been started with another file, and finds the limits through this variable.
 pub fn export_restrictions(options: &Options) {
     let is_relative = std::env::var_os("AFIELD_CONFIG").is_some_and(|path| Path::new(&path).is_relative());
     if (options.config.is_some() || is_relative)

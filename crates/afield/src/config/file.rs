@@ -197,7 +197,8 @@ impl File {
 }
 
 impl Node {
-    /// Returns what the node may do if it is restricted.
+    /// Returns the file, network and signal access configured for a node with `restrict = true`, or `None`
+    /// for any other node. Fails if those keys are given without `restrict`.
     fn rights(&self) -> Result<Option<NodeRights>, Invalid> {
         // Without this check, `network = false` alone would look like a restriction and have no effect.
         let unset = || {

@@ -197,13 +197,15 @@ pub struct Settings {
     pub contents_bytes_max: Setting<u64>,
     /// Directory of a node's on-disk cache of homes' files.
     pub contents_directory: Setting<PathBuf>,
-    /// Limits for drains, the job queue and home's memory.
+    /// The `[scheduling]` settings: the time allowed for evacuating a node, the job queue's time slice, and
+    /// the memory that home keeps free.
     pub scheduling: scheduling::Scheduling,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
-    /// The rights of the restricted nodes, by name.
+    /// The file, network and signal access at home that each node with `restrict = true` is allowed, by node
+    /// name.
     pub restricted: BTreeMap<String, views::NodeRights>,
-    /// The layers of every job.
+    /// The `[layers]` table: isolation options, such as `hide` and `scratch`, that apply to every job.
     pub layers: views::Layers,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.
     folder: PathBuf,

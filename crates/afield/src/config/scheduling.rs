@@ -24,7 +24,7 @@ pub struct Table {
 pub struct Scheduling {
     /// Time that a node gives its guests to leave after `SIGTERM`.
     pub drain_seconds: Setting<u64>,
-    /// Time after which a queued job gives way to others of its priority; 0 means never.
+    /// Time after which a queued job is preempted by waiting jobs of the same priority; 0 means never.
     pub slice_seconds: Setting<u64>,
     /// Memory that home keeps free when it takes guests from nodes under memory pressure; 0 means automatic.
     pub reserve_bytes: Setting<u64>,

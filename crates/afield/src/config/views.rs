@@ -1,4 +1,5 @@
-//! The `[layers]` table, and the grants of restricted nodes.
+//! The configuration of job isolation: the `[layers]` table, with options such as `hide` for all jobs, and
+//! what nodes with `restrict = true` may access at home.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -46,7 +47,7 @@ pub struct Layers {
     pub password_command: Option<String>,
 }
 
-/// The keys of a `[node.NAME]` table that say what a restricted node may do beyond the preset.
+/// The keys of a `[node.NAME]` table that say what a restricted node may do beyond the built-in defaults.
 #[derive(Debug, Serialize)]
 pub struct NodeRights {
     pub read: Vec<ConfiguredPath>,
@@ -87,7 +88,8 @@ impl Settings {
         Self::resolve(&options, &|name| variable(environment, name).map(Into::into))
     }
 
-    /// Returns the grant of the node at `place` if it is restricted, under whichever name.
+    /// Returns the access allowed to the node at `place`, if the configuration restricts that node under any
+    /// of its names.
     pub fn grant(&self, place: &Place) -> Option<Grant> {
         let mut loaded = None;
         let (name, rights) = self.restricted.iter().find(|(name, _)| {

@@ -11,7 +11,8 @@ use super::Files;
 use crate::figure::median;
 use crate::{Bench, Failure, repeat};
 
-/// The options that select each layer. The workloads write to the directory `out`.
+/// The name and `afield run` options of each file-system feature to benchmark. The workloads write to the
+/// directory `out`.
 const LAYERS: [(&str, &str); 7] = [
     ("read-only", "--read-only tree"),
     ("hide", "--hide walk"),
@@ -30,7 +31,8 @@ const WORKLOADS: [(&str, &str); 2] = [
 /// Time after which a workload starts no further round, so that the benchmark takes less than two minutes.
 const WORKLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Medians for one workload and layer. Times are in milliseconds.
+/// The median times of one workload with and without one file-system option, such as `--encrypt`, in
+/// milliseconds.
 #[derive(Debug, Serialize)]
 struct Row {
     name: &'static str,
@@ -38,12 +40,14 @@ struct Row {
     without_ms: f64,
     with_ms: f64,
     ratio: f64,
-    /// The part of `with_ms` that a job which does nothing also takes, such as starting a session.
+    /// The run time of `true` with the same option. This is the fixed startup cost in `with_ms`, such as
+    /// connecting to the node.
     start_ms: f64,
 }
 
 impl Files<'_> {
-    /// Measures every layer and prints the results.
+    /// Measures the overhead of each file-system option of `afield run`, such as `--scratch` and `--encrypt`,
+    /// and prints the results.
     pub fn bench_layers(&self, options: &Bench) -> Result<(), Failure> {
         let print = |line: String| writeln!(io::stdout(), "{line}").map_err(Failure::workload_command);
         fs::write(self.tree.place().join("password"), "benchmark\n").map_err(Failure::workload_command)?;

@@ -121,7 +121,8 @@ pub(super) struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    /// Builds the project with each contender on each link, and adds a figure per link to `report`.
+    /// Builds the project with each of `contenders` (afield, distcc and so on) over each simulated network in
+    /// `lines`. Adds one result per network to `report`.
     pub fn measure(
         &self,
         lines: &[LinkProfile],
@@ -244,7 +245,8 @@ impl Setup<'_> {
     }
 }
 
-/// Returns the median duration of a contender's builds, without the cold one.
+/// Returns the median duration of the builds made with `contender`, such as afield or distcc. Excludes
+/// afield's first build, which starts with empty caches.
 fn median_seconds(builds: &[Build], contender: Contender) -> Option<f64> {
     let own = builds
         .iter()

@@ -44,7 +44,8 @@ pub struct Calls {
     nodes_busy: f64,
 }
 
-/// Measures both curves, and adds a figure per number of nodes to `report`.
+/// Measures the throughput of CPU-bound work and of forwarded system calls on increasing numbers of nodes,
+/// and adds the results to `report`.
 pub(super) fn measure(
     line: Option<LinkProfile>,
     options: &Bench,

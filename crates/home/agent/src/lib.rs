@@ -103,7 +103,7 @@ pub struct Options {
     pub state: PathBuf,
     /// Nodes to which guests can migrate when their node shuts down.
     pub nodes: KnownNodes,
-    /// What restricted nodes may ask of home.
+    /// The callback that reads from the configuration what each restricted node may access at home.
     pub grants: Grants,
     /// Path of the file that records programs' resource usage.
     pub profiles: PathBuf,
@@ -145,7 +145,8 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
-    /// A session with a view has begun, which must be ended when it is no longer used.
+    /// A session with file-system layers or restrictions has begun. The agent must check periodically whether
+    /// it is unused, and then end it.
     ViewInUse,
     /// Starts a node on the home machine, connected through this socket, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
@@ -162,8 +163,8 @@ enum Event {
 /// Holds the session with one node. The lock is held while the session is being established.
 type Slot = Arc<Mutex<Option<Arc<Session>>>>;
 
-/// All sessions, keyed by node and by index among that node's sessions. Each entry has its own lock, held
-/// while the session is being established.
+/// All connections to nodes, keyed by node and by an index that stands for a sandbox and its isolation
+/// settings. Each entry has its own lock, held while connecting.
 type Slots = Mutex<HashMap<(Place, u32), Slot>>;
 
 /// The agent's global state.
@@ -490,8 +491,9 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the session with a node that jobs without layers use. If the node is restricted, the session grants
-    /// nothing, and serves only to query the node.
+    /// Returns the connection to a node for jobs without isolation options such as `--hide`, opening it if
+    /// needed. For a node with `restrict = true`, it allows no access to the user's files and serves only for
+    /// status queries.
     fn session(
         self: &Arc<Self>,
         place: &Place,

@@ -56,7 +56,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Executes a management request, and returns the nodes that are in use with their names.
+    /// Executes a client's request to list nodes, reload the configuration or disconnect idle nodes. Returns
+    /// the address and name of each node still in use.
     pub(crate) fn manage(&self, request: Management) -> Result<Vec<(Place, String)>, String> {
         match request {
             Management::List => {}

@@ -1,7 +1,7 @@
-//! Takes jobs away from a lost node, so that their deputies can start them again elsewhere.
+//! Abandons the guests on an unreachable node, so that their deputies can restart the jobs elsewhere.
 //!
-//! A job that can recover is evicted after a few seconds without contact. All others keep waiting, so the
-//! session continues, and its [fence](afield_rerun::fence) refuses the evicted guests' late requests.
+//! A restartable job is abandoned after a few seconds without contact. Other jobs wait for the node to
+//! reconnect. If it does, a [fence](afield_rerun::fence) rejects the abandoned guests' late requests.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -30,28 +30,34 @@ use crate::stats::explain::Job;
 /// manages them individually, and the build should not hang.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Time for which a program that has closed an inherited descriptor is assumed to be exiting.
+/// How long an inherited descriptor stays open at home after a restartable guest closes it, before home
+/// checks that the guest still runs. The close may only be part of its exit.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
-/// Time for which a node must outlive a program that was killed there before the death counts as its own.
+/// Time to wait after a program dies of `SIGKILL` on a node. If the node is still alive then, the death is
+/// reported instead of being treated as a node failure.
 const KILL_TIME: Duration = Duration::from_secs(1);
 
 /// The agent's state for running one job again after the loss of its node.
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
-    /// The handle of the job's initial standard error.
+    /// The id of the open file that the job inherited as standard error. A guest may still write to it after
+    /// its distributed lock has expired.
     pub stderr: OnceLock<u64>,
     /// The pids of the job's processes, including exited ones, whose open files others may have inherited.
     pids: Mutex<HashSet<u32>>,
-    /// When the first deputy was found to hold descriptors that its guest has closed.
+    /// When home noticed that the job's first process had closed inherited descriptors, which its deputy
+    /// still keeps open in case of a restart.
     closed: Mutex<Option<Instant>>,
-    /// The death of the first process by `SIGKILL` on its node, and when to check that the node is still there.
+    /// The delayed report that the job's first process died of `SIGKILL`, and the time at which to check
+    /// whether its node died too.
     killed: Mutex<Option<(Exit, Instant)>>,
 }
 
 impl JobRecovery {
-    /// Starts recording the job's effects in the journal that its deputy has sent.
+    /// Starts logging the job's file changes, so that they can be undone before a restart. `journal` is the
+    /// log shared with the job's deputy; with `None`, nothing is logged.
     pub fn record_in(&self, journal: Option<Journal>) {
         if let Some(journal) = journal {
             let _ = self.recorder.set(Arc::new(Recorder::new(journal)));
@@ -64,18 +70,21 @@ impl JobRecovery {
     }
 }
 
-/// A session's state for undoing and fencing the changes of lost guests.
+/// A session's state for undoing the file changes of lost guests, and for rejecting their late requests.
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
-    /// The guests whose deputies were killed recently. The node may not have learned of it.
+    /// The guests whose deputies were killed recently, each with the time. The node may not have been
+    /// notified yet.
     orphans: Mutex<Vec<(u32, Instant)>>,
-    /// The recorder of each guest that has one. Entries expire with their job.
+    /// The undo-log writer of each guest whose file changes are recorded, by pid. Entries expire with their
+    /// job.
     recorders: Arc<Mutex<HashMap<u32, Weak<Recorder>>>>,
 }
 
 impl Recovery {
-    /// Adds the layer that writes the guests' undo logs.
+    /// Adds handlers to the file server's `chain` that log guests' file changes, so that they can be undone
+    /// after a node fails.
     pub fn record(&self, mut chain: Chain) -> Chain {
         let recorders = Arc::clone(&self.recorders);
         let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
@@ -84,7 +93,8 @@ impl Recovery {
         chain
     }
 
-    /// Registers a guest that has started on the session's node or moved there.
+    /// Lets a guest that has started on this node or migrated to it change home's files. If its job can be
+    /// restarted, the changes are logged so that they can be undone.
     pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
         self.fence.admit(deputy.pid, deputy.forked_by);
         let job = &deputy.job_record.recovery;
@@ -134,7 +144,8 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
     jobs.into_values()
 }
 
-/// Evicts the jobs that should not wait for a node without contact. Call periodically.
+/// If the session's node is unreachable, removes the jobs that should continue elsewhere or fail rather than
+/// wait for it. Call periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     fence_orphans(session);
     let Some(silent) = reachability::silence(session) else {
@@ -157,7 +168,8 @@ pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// Evicts the recoverable jobs of a session that has ended, unless the user has stopped the agent.
+/// After the connection to a node has ended for good, abandons the guests of restartable jobs, so that their
+/// deputies restart them elsewhere. No job restarts if the user has stopped home's daemon (`is_stopped`).
 pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     for job in jobs(session) {
         match job.recovery.journal() {
@@ -239,7 +251,8 @@ fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     deputies
 }
 
-/// Notifies detached deputies of their loss, and has the node kill their guests if it comes back.
+/// Notifies deputies that were removed from `session` that their guests are lost. Has the node kill those
+/// guests if it reconnects.
 fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
     for deputy in deputies {
         // If the message does not fit into the socket, the deputy sees the end of the channel instead.
@@ -251,7 +264,8 @@ fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Resul
         .try_for_each(|deputy| session.handle_deputy_death(deputy))
 }
 
-/// Calls `answered` with the node's guests, after all that the node sent earlier has been handled.
+/// Asks the node for its guests' pids. `answered` gets them, or `None` on failure, after all earlier messages
+/// from the node have been handled. Returns whether the request was sent.
 fn ask_guests(
     session: &Arc<Session>,
     answered: impl FnOnce(&Session, Option<Vec<u32>>) + Send + 'static,
@@ -265,7 +279,8 @@ fn ask_guests(
     asked.is_ok()
 }
 
-/// Lifts the fence once a node that has come back has no guests without a deputy.
+/// Checks that a reconnected node has killed the guests that home abandoned during the outage. If so, accepts
+/// requests from their pids again.
 fn confirm_evictions(session: &Arc<Session>) {
     let evicted = session.recovery.fence.evicted();
     if !evicted.is_empty() {
@@ -277,8 +292,8 @@ fn confirm_evictions(session: &Arc<Session>) {
     }
 }
 
-/// Has a job's first deputy close the descriptors that it retains for a rerun, if the guest has outlived
-/// closing them.
+/// Asks a job's first deputy to close the inherited descriptors that its guest has closed, once the node
+/// confirms that the guest is still running. Until then they stay open, in case the program has to run again.
 fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
         return;
@@ -302,8 +317,8 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
     }
 }
 
-/// Holds back the exit of a recoverable program that was killed on its node, and returns whether it did. A
-/// node that is shut down or killed as a whole may still report that.
+/// Delays reporting that a restartable program died of `SIGKILL` on its node, and returns whether it did. The
+/// cause may be a shutdown of the whole node, in which case the program should run again.
 pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
     let first = session
         .deputy(exit.pid)
@@ -316,7 +331,8 @@ pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
     })
 }
 
-/// Completes an exit that was held back, once the node has proved to be alive.
+/// Sends the delayed report that a job's first process died of `SIGKILL`. The node must first answer a
+/// request, which shows that the whole node did not die with the process.
 fn confirm_kill(session: &Arc<Session>, job: &Job) {
     let exit = match &mut *lock(&job.recovery.killed) {
         Some((exit, due)) if *due <= Instant::now() => {
@@ -334,8 +350,8 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
     });
 }
 
-/// Notes that the deputy of the guest `pid` was killed. That has freed its locks, so the guest is fenced if
-/// its node turns out to be cut off.
+/// Records that the deputy of guest `pid` was killed, which released the guest's file locks. If the node
+/// proves unreachable, the guest may still be running, so its later file changes are rejected.
 pub(crate) fn deputy_killed(session: &Session, pid: u32) {
     lock(&session.recovery.orphans).push((pid, Instant::now()));
     fence_orphans(session);
@@ -356,8 +372,8 @@ fn fence_orphans(session: &Session) {
     orphans.retain(|(_, killed)| killed.elapsed() <= silent);
 }
 
-/// Rules out a rerun, because a guest is about to be restored into its deputy's process at home. Returns
-/// `false` if the guest is gone, in which case the deputy may be starting the program again.
+/// Records that a guest is about to migrate home, after which its job cannot be restarted transparently if a
+/// node fails. Returns `false` if the guest is already gone: its deputy may then be restarting the program.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {
@@ -371,14 +387,15 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
     is_present()
 }
 
-/// Returns why the job `pid` should not start on a session's node now.
+/// Returns an error message if the node may still run an abandoned guest with this pid. A new job with that
+/// pid must not start there, since their messages would be confused.
 pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
     // The late messages of the lost guest would be taken for those of the new one.
     let is_evicted = !session.is_over() && session.recovery.fence.evicted().contains(&pid);
     is_evicted.then(|| format!("node {} has not ended the lost run yet", session.name))
 }
 
-/// Executes a FUSE request unless the fence refuses it.
+/// Executes a FUSE request. Rejects changes by guests that home has abandoned or whose lock has expired.
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
     session
         .recovery
@@ -388,7 +405,8 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         })
 }
 
-/// Returns whether an operation on a deputy's open file is a write that the fence refuses.
+/// Returns whether to reject an operation because it modifies a file and the guest is fenced off, for example
+/// after a distributed lock that it held has expired.
 pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) -> bool {
     let (pid, handle, fence) = (header.pid.get(), header.handle.get(), &session.recovery.fence);
     // A process that has lost a lock must be able to say so, and to reach the lock service.
@@ -403,7 +421,7 @@ pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) ->
         && !session.deputy(pid).is_some_and(is_exempt)
 }
 
-/// Fences a guest whose lock has expired, and its descendants on the same node.
+/// Bars a guest whose lock has expired, and its descendants on the same node, from changing home's files.
 pub(crate) fn lock_lost(session: &Session, holder: u32) {
     let mut pids = HashSet::from([holder]);
     let deputies = session.all_deputies();

@@ -1,7 +1,8 @@
-//! Gives each view its own session, and adds the grants of restricted nodes to jobs' views.
+//! Selects the session for a job's view, which is its set of file-system layers and access restrictions.
 //!
-//! A process has the view of its session. Restrictions accumulate: a process that has been on a restricted node may
-//! contain that node's code, so it keeps the node's grant wherever it moves.
+//! Each view has its own session, and a process has the view of its session. Restrictions accumulate: a
+//! process that has been on a restricted node may contain that node's code, so that node's restrictions
+//! follow it wherever it moves.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -18,17 +19,19 @@ use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use crate::Agent;
 use crate::session::SessionError;
 
-/// Time after which an unused session with a view ends, which revokes its node's access.
+/// Idle time after which home closes a node connection that has access limits or options such as `--scratch`.
+/// Closing it revokes the node's access.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Interval between checks for sessions that end with their job.
+/// Interval between checks of whether a job has ended, if its node connection holds an encryption key, a lock
+/// or private files and so must close with the job.
 const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Reads a node's grant from the configuration that a client's environment selects, or else from the agent's own.
-/// Returns `None` for an unrestricted node.
+/// A function that reads what a node may access at home, or returns `None` if the node has no limits. It uses
+/// the configuration file that the given client environment selects, or else the daemon's own.
 type GrantLoader = dyn Fn(&Place, Option<&[Vec<u8>]>) -> Result<Option<Grant>, String> + Send + Sync;
 
-/// A callback that reads the grants of restricted nodes on demand.
+/// A callback that reads from the configuration what a node with `restrict = true` may access at home.
 #[derive(Clone)]
 pub struct Grants(pub Arc<GrantLoader>);
 
@@ -38,11 +41,13 @@ impl fmt::Debug for Grants {
     }
 }
 
-/// The views that have sessions, and the nodes that are known to be restricted.
+/// Tracks the distinct isolation settings (`--hide`, `--scratch` and so on) that jobs are using, and the
+/// access limits of untrusted nodes. Only jobs with equal settings share a connection to a node.
 #[derive(Default)]
 pub(crate) struct Views {
     in_use: Mutex<InUse>,
-    /// The last grant read for each node. It applies to requests without a client, and while a configuration is invalid.
+    /// The access limits last read from the configuration for each untrusted node. Used when no client
+    /// supplies a configuration, and while a configuration is invalid.
     grants: Mutex<HashMap<Place, Grant>>,
     pub(crate) temporary: Arc<TemporaryNames>,
     /// The directories that jobs on restricted nodes have used as `TMPDIR`.
@@ -51,7 +56,8 @@ pub(crate) struct Views {
 
 #[derive(Default)]
 struct InUse {
-    /// Each view's number, and when it was last used. The plain view has number 0 and is not listed.
+    /// Maps each distinct set of isolation settings (`--hide`, `--scratch` and so on) to its id and the time
+    /// of its last use. The empty set has id 0 and is not listed.
     views: HashMap<View, (u32, Instant)>,
     last_number: u32,
 }
@@ -64,7 +70,8 @@ impl Views {
         }
     }
 
-    /// Returns the index, among one node's sessions, of the session for a view and one of its sandboxes.
+    /// Returns the index that selects one of home's connections to a node. Each combination of isolation
+    /// settings (`view`) and sandbox number has its own connection.
     pub(crate) fn session_index(&self, view: &View, sandbox: u32) -> u32 {
         let sandbox = sandbox.min(SANDBOXES_MAX - 1);
         if view.is_plain() {
@@ -81,8 +88,8 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns the grant of a node that the client's or the agent's configuration restricts. `environment` is the
-    /// client's, or empty.
+    /// Returns the access allowed to a node that the client's or the agent's configuration restricts.
+    /// `environment` is the client's, or empty.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;
@@ -101,7 +108,9 @@ impl Agent {
         known.get(place).cloned()
     }
 
-    /// Returns the view that a process with `view` gets on a node. `origin` is called if the node is restricted.
+    /// Returns the layers and restrictions that a process has on a node: `view`, plus the node's own
+    /// restriction. `origin` supplies the job's working directory and environment, and is called only for a
+    /// restricted node.
     pub(crate) fn view_on(
         &self,
         place: &Place,
@@ -118,12 +127,14 @@ impl Agent {
         view
     }
 
-    /// Returns whether a process with `view` would lose rights by moving to a node.
+    /// Returns whether the node at `place` is configured with access limits that a process's isolation
+    /// settings `view` do not include yet.
     pub(crate) fn would_restrict(&self, view: &View, place: &Place) -> bool {
         self.view_on(place, view, &[], || None) != *view
     }
 
-    /// Completes the view in the request of a new job, and keeps a job with a view from starting natively.
+    /// Adds the target node's configured access limits to a request to start a job. A job with such limits,
+    /// or with options such as `--scratch`, is also barred from starting natively at home.
     pub(crate) fn apply_view(&self, pid: u32, request: &mut RunRequest) {
         let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
         let environment = &request.spawn.environment;
@@ -155,8 +166,9 @@ impl Agent {
         }
     }
 
-    /// Ends the sessions of views that are no longer used, and the unused sessions that predate a node's restriction.
-    /// Returns the time until the next check, if one is needed soon.
+    /// Closes idle node connections that served isolated jobs (`--hide`, `--scratch` and so on), or whose
+    /// node has since been given `restrict = true`. Returns the time until the next check, if one is needed
+    /// soon.
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {
         self.views.temporary.prune();
         let restricted: Vec<Place> = lock(&self.views.grants).keys().cloned().collect();
@@ -196,7 +208,8 @@ impl Agent {
     }
 }
 
-/// Returns whether a view's session holds something that must not outlive its jobs: a key, a lock or private files.
+/// Returns whether a session with these layers must end with its jobs, because it holds an encryption key, a
+/// lock or private files.
 fn ends_with_job(view: &View) -> bool {
     view.exclusive.is_some() || view.scratch.is_some() || !view.encrypt.is_empty()
 }

@@ -23,7 +23,8 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 const MAGIC: [u8; 8] = *b"AFIELDCK";
 const VERSION: u32 = 1;
 
-/// The stream whose last record is the state.
+/// The stream number that tags the checkpoint file's JSON metadata records, as opposed to memory and file
+/// contents. The last such record is the valid one.
 const STATE: u64 = 0;
 
 /// Maximum size of a record, before or after compression.
@@ -107,7 +108,7 @@ fn in_file<T>(path: &Path, result: Result<T, Cause>) -> Result<T, FileError> {
 pub struct Writer {
     file: File,
     path: PathBuf,
-    /// The name from which the first commit renames the file.
+    /// The file's temporary name, which the first commit replaces with the final one.
     temporary: Option<PathBuf>,
     /// Whether the file was created with `O_TMPFILE`, so that a crash leaves nothing behind.
     is_anonymous: bool,
@@ -171,7 +172,8 @@ impl Writer {
         self.deferrable_bytes = DEFERRED_BYTES_MAX;
     }
 
-    /// Adds a record to a stream. Stream 0 is reserved for the state.
+    /// Appends `data` to the checkpoint file as one record. `stream` identifies the process or file whose
+    /// contents it holds; 0 is reserved for the JSON metadata.
     pub fn append(&mut self, stream: u64, data: &[u8]) -> Result<(), FileError> {
         self.records += 1;
         if data.len() < self.deferrable_bytes {
@@ -212,8 +214,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Atomically and durably makes `state` and all records so far the checkpoint. More records and commits
-    /// may follow.
+    /// Completes a checkpoint: appends the metadata `state`, and commits it with all earlier data, atomically
+    /// and durably. Further checkpoints may be appended to the same file.
     pub fn commit(&mut self, state: &impl Serialize) -> Result<(), FileError> {
         let state = in_file(&self.path, serde_json::to_vec(state).map_err(Cause::from))?;
         self.append(STATE, &state)?;
@@ -350,7 +352,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Decodes the state of the last commit.
+    /// Deserializes the JSON metadata of the latest complete checkpoint in the file.
     pub fn state<T: DeserializeOwned>(&self) -> Result<T, FileError> {
         let decode = || {
             let (mut text, last) = (Vec::new(), self.records.last());

@@ -21,14 +21,15 @@ use crate::tree;
 /// Maximum number of appended files that are recorded for one job between two checkpoints.
 const APPENDED_MAX: usize = 1 << 16;
 
-/// The logs of this agent's jobs, by the pid of each job's first process. The file services of all sessions
-/// write to them.
+/// The log of appended files for each job with periodic checkpoints, by the pid of its first process. It is
+/// global because the file servers for all nodes write to it.
 static LOGS: Mutex<BTreeMap<u32, Weak<EffectLog>>> = Mutex::new(BTreeMap::new());
 
 /// When a file was opened for appending, in microseconds since the Unix epoch, with its path and length.
 type Append = (u64, Vec<u8>, u64);
 
-/// A job's appends and reads since the checkpoint from which it resumes.
+/// The I/O that a job has done since its last checkpoint and that matters when it resumes: appending to
+/// files, and reading standard input.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The files that the job has opened for appending, each with its earlier length.
@@ -37,7 +38,8 @@ pub struct Effects {
     pub(crate) has_read_input: bool,
 }
 
-/// The contents of a job's resume file.
+/// The data that lets a job resume from its last checkpoint even if the agent dies: the checkpoint schedule,
+/// and the files that the job has appended to.
 #[derive(Debug)]
 pub struct ResumeFile {
     pub schedule: Schedule,
@@ -45,7 +47,8 @@ pub struct ResumeFile {
 }
 
 impl ResumeFile {
-    /// Reads and removes a resume file.
+    /// Reads and deletes the file in which home's daemon has recorded a job's periodic checkpoint settings
+    /// and the files that the job appended to.
     pub fn take(path: &Path) -> io::Result<Self> {
         let text = fs::read_to_string(path)?;
         fs::remove_file(path)?;
@@ -57,7 +60,8 @@ impl ResumeFile {
         })
     }
 
-    /// Returns the effects that followed the checkpoint taken at `taken_us`.
+    /// Returns the files that the job has opened for appending since the checkpoint taken at `taken_us`, with
+    /// their earlier lengths. `has_read_input` says whether it may also have consumed standard input.
     pub fn effects(&self, taken_us: u64, has_read_input: bool) -> Effects {
         let mut seen = HashSet::new();
         let first = self
@@ -71,7 +75,7 @@ impl ResumeFile {
     }
 }
 
-/// Writes a job's resume file.
+/// Writes the file that lets a job resume from its last checkpoint even if the agent dies.
 #[derive(Debug)]
 pub struct EffectLog {
     path: PathBuf,
@@ -81,15 +85,17 @@ pub struct EffectLog {
 
 #[derive(Debug, Default)]
 struct LogState {
-    /// The resume file, once the job has a checkpoint.
+    /// The open log that lets the job resume even if the agent dies. `None` until the job's first checkpoint.
     file: Option<File>,
     appends: Vec<Append>,
-    /// The paths recorded since the job was last stopped for a checkpoint.
+    /// The files whose opening for appending has been recorded since the job was last stopped for a
+    /// checkpoint.
     recent: HashSet<Vec<u8>>,
 }
 
 impl EffectLog {
-    /// Starts recording for process `pid` and its descendants, until the log is dropped or replaced.
+    /// Starts logging the files that process `pid` and its descendants open for appending, so that a restore
+    /// can truncate them again. Logging ends when the result is dropped or another log begins for `pid`.
     pub fn begin(pid: u32, path: PathBuf, schedule: Schedule) -> Arc<Self> {
         let log = Arc::new(Self {
             path,
@@ -102,12 +108,14 @@ impl EffectLog {
         log
     }
 
-    /// Begins a new interval. Call while the job is stopped for a checkpoint.
+    /// Forgets which appended files were recorded since the previous checkpoint, so that their lengths are
+    /// recorded again. Call while the job is stopped for a checkpoint.
     pub fn mark(&self) {
         lock(&self.state).recent.clear();
     }
 
-    /// Replaces the resume file, once the checkpoint taken at `taken_us` is on disk.
+    /// Rewrites the file that lets the job resume after a failure. Call once the checkpoint taken at
+    /// `taken_us` is on disk.
     pub fn publish(&self, taken_us: u64) -> io::Result<()> {
         let (mut state, temporary) = (lock(&self.state), self.path.with_extension("new"));
         state.appends.retain(|(time, ..)| *time >= taken_us);
@@ -122,8 +130,8 @@ impl EffectLog {
         Ok(())
     }
 
-    /// Cleans up after a job that has ended. If the resume file is gone already, the job has lost its node
-    /// without resuming, and its checkpoint stays for the user.
+    /// Deletes this log when its job has ended, and the checkpoint too unless that is to be kept. If the log
+    /// is already gone, the job lost its node and did not resume, so the checkpoint is left for the user.
     pub fn finish(&self) {
         if fs::remove_file(&self.path).is_ok() && !self.schedule.is_kept {
             let _ = fs::remove_file(&self.schedule.file);
@@ -145,7 +153,8 @@ fn write_line(mut file: &File, value: &impl serde::Serialize) -> io::Result<()> 
     file.write_all((serde_json::to_string(value)? + "\n").as_bytes())
 }
 
-/// A layer of the file service that enters files in a job's [`EffectLog`] when it opens them for appending.
+/// A handler in home's file server that logs a file's length in the job's [`EffectLog`] when the job opens it
+/// with `O_APPEND`, so that a restore can truncate it again.
 #[derive(Debug)]
 pub struct AppendLayer;
 
@@ -186,7 +195,8 @@ impl Layer for AppendLayer {
 pub struct ReadWatch(OwnedFd);
 
 impl ReadWatch {
-    /// Returns `None` if the kernel does not report reads from pipes.
+    /// Starts watching `pipe` for reads, using inotify. Returns `None` if the kernel does not report reads
+    /// from pipes.
     pub(crate) fn new(pipe: &OwnedFd) -> Option<Self> {
         let instance = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).ok()?;
         let watch = |pipe: &OwnedFd| {

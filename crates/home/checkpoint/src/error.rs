@@ -19,7 +19,7 @@ pub enum Error {
     System { what: String, source: io::Error },
     #[error("the checkpoint's state is inconsistent")]
     Inconsistent,
-    /// An explanation for the user.
+    /// The checkpoint or restore is not possible. Holds the reason, worded for the user.
     #[error("{0}")]
     Refused(String),
 }

@@ -10,7 +10,7 @@ use zerocopy::IntoBytes;
 
 use crate::error::{Context, Error};
 
-/// A kernel object with one or two ends.
+/// A saved pipe, socket pair, eventfd, timerfd or signalfd.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Object {
     /// The status flags of each end that is open. A pipe's read end comes first.
@@ -28,7 +28,9 @@ pub(crate) enum Contents {
 }
 
 impl Object {
-    /// Decodes the `spec` of an [`Inherited::NodeLocal`](wire::Inherited::NodeLocal).
+    /// Decodes a pipe, socket pair or similar object from its migration format, the `spec` of an
+    /// [`Inherited::NodeLocal`](wire::Inherited::NodeLocal). Returns `None` if it is malformed, a memfd or an
+    /// epoll instance.
     pub fn from_wire(spec: &[u8]) -> Option<Self> {
         let (head, rest) = wire::split::<ObjectSpec>(spec, "object").ok()?;
         let value = head.value.get();
@@ -75,13 +77,15 @@ impl Object {
         Ok((head, rest.map_err(|_| Error::Inconsistent)?))
     }
 
-    /// Encodes the object for a node that recreates it.
+    /// Encodes this pipe, socket pair or similar object in the migration format, from which a node recreates
+    /// it.
     pub fn to_wire(&self) -> Result<Vec<u8>, Error> {
         self.encode()
             .map(|(head, rest)| [head.as_bytes(), &rest].concat())
     }
 
-    /// Recreates the object in the local kernel.
+    /// Recreates this pipe, socket pair or similar object on this machine, and returns a descriptor for each
+    /// open end.
     pub fn create(&self) -> Result<[Option<OwnedFd>; 2], Error> {
         let (head, rest) = self.encode()?;
         let created = recreate::make(&head, &rest).ok().flatten();

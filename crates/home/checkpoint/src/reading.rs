@@ -1,4 +1,5 @@
-//! An opened checkpoint: its memory, and its processes in the form that a node restores.
+//! Reads process memory from a checkpoint file, and converts the saved processes to the migration format for
+//! a restore on a node.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -68,8 +69,9 @@ impl Checkpoint {
         self.reader.read(stream, records.stopped.., sink)
     }
 
-    /// Describes `process` for a node that restores it as `pid`. `descriptors` are those that its new deputy
-    /// holds. `locate` returns the path and the inode number by which the node opens a file, given its index.
+    /// Converts a saved process to the migration format, so that a node can restore it as `pid`.
+    /// `descriptors` are those that its new deputy holds. `locate` maps an index in the checkpoint's file
+    /// table to the path and inode number by which the node opens the file.
     pub fn guest(
         &self,
         (process, pid): (&Process, u32),

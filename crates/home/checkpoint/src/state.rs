@@ -22,9 +22,10 @@ use crate::sockets::Socket;
 pub struct State {
     /// When the processes were stopped, in microseconds since the Unix epoch.
     pub taken_us: u64,
-    /// The pid of the process whose exit status is that of the restoring command.
+    /// The pid of the process whose checkpoint was requested, or of its topmost saved ancestor. `afield
+    /// restore` exits with this process's status.
     pub root: u32,
-    /// Parents precede their children.
+    /// The saved processes. Parents precede their children.
     pub processes: Vec<Process>,
     /// Explanations for the user of what a restore will not bring back.
     pub losses: Vec<String>,
@@ -59,18 +60,20 @@ pub struct Process {
     pub(crate) closed_on_exec: Vec<u32>,
     /// POSIX record locks, each with the descriptor through which to take it.
     pub(crate) locks: Vec<(u32, Lock)>,
-    /// For each of the image's files, its index in `State::files`; `None` for shared memory.
+    /// For each file that the process has mapped, its index in `State::files`; `None` for shared memory.
     pub(crate) mapped: Vec<Option<usize>>,
     pub(crate) memory: MemoryRecords,
     pub(crate) image: Image,
 }
 
-/// Locates a process's memory among the records of the stream that has its pid as number.
+/// Locates one process's memory in the checkpoint file, by record index. Only records tagged with the
+/// process's pid belong to it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct MemoryRecords {
-    /// Records before this index are obsolete.
+    /// The index of the first valid record of the process's memory. Earlier records are obsolete.
     pub first: u64,
-    /// Records before this index precede the final stop, and may contain pages that were freed since.
+    /// The index in the checkpoint file of the first memory record written after the process stopped. Earlier
+    /// records were copied while it ran, and may contain pages that it has since freed.
     pub stopped: u64,
 }
 
@@ -85,20 +88,24 @@ pub(crate) struct Zombie {
 /// The object behind a saved descriptor. Indices refer to the tables in [`State`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    /// An open file description at home, which several processes may share.
+    /// An open file description in home's kernel, which several processes may share. Holds its index in
+    /// `State::descriptions`.
     Description(usize),
     /// A file that is reopened on the machine that runs the process.
     File { file: usize, flags: u32, offset: i64 },
-    /// An end of a pipe or similar object that only this process has.
+    /// One end of a pipe, socket pair or similar object that no other process has open. `object` is its index
+    /// in `State::objects`, and `end` is 0 or 1.
     Private { object: usize, end: u8 },
-    /// A descriptor whose description for a migration depends on no machine, such as an epoll instance.
+    /// A descriptor that any machine can recreate, such as an epoll instance. It is stored in the format that
+    /// migrations use.
     Portable(Inherited),
 }
 
 /// An open file description in home's kernel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Description {
-    /// Device and inode number, by which a deputy that has survived its node recognizes the file.
+    /// The file's device and inode number. A deputy that restores its job after a node failure uses them to
+    /// find the files that it still has open.
     pub identity: (u64, u64),
     pub flags: u32,
     /// `flock` and open file description locks.
@@ -113,7 +120,7 @@ pub(crate) enum Kind {
         file: usize,
         offset: i64,
     },
-    /// An end of an object that is saved with its contents.
+    /// One end of a pipe, socket pair or similar kernel object whose contents are in the checkpoint.
     End {
         object: usize,
         end: u8,
@@ -145,9 +152,10 @@ pub(crate) struct SavedFile {
     /// The BLAKE3 hash of the last 4 KiB of an appended file, by which it is recognized before it is cut back.
     #[serde(default)]
     pub tail: Option<String>,
-    /// The stream that holds a copy of the file.
+    /// The number of the record stream in the checkpoint that holds a copy of this file's contents, if any.
     pub copy: Option<u64>,
-    /// Pid and start time of the eldest unsaved ancestor whose standard output or error was this file too.
+    /// Pid and start time of the topmost ancestor of the saved processes whose standard output or error was
+    /// also this file. Used to recognize an enclosing script's log, which a restore must not truncate.
     pub sharer: Option<(u32, u64)>,
 }
 
@@ -173,8 +181,8 @@ impl SavedFile {
 }
 
 impl State {
-    /// Returns which of standard input, output and error the open file `description` was to the eldest
-    /// process that used it so. If it was several, as a terminal is, `preferred` decides.
+    /// Returns the standard descriptor (0, 1 or 2) that refers to the open file `description`, in the first
+    /// saved process that has one. If several do, as for a terminal, `preferred` wins.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
         self.processes.iter().find_map(|process| {
             let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);

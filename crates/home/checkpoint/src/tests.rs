@@ -91,7 +91,8 @@ fn locks_keep_their_ranges() {
     }
 }
 
-/// Users have files like this one. If the test fails, make the code read the sample; never replace the sample.
+/// Checkpoints in format version 1 must stay readable. If this test fails, make the code read the sample;
+/// never replace the sample.
 #[test]
 fn the_sample_of_version_1_opens() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/samples/version-1.checkpoint");

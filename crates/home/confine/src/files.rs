@@ -1,4 +1,5 @@
-//! Resolves the files that a deputy uses directly, through the layers of the file service.
+//! Looks up the files named in a guest's forwarded calls through home's file server, so that options such as
+//! `--hide` and `--scratch` also apply to the deputy.
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -13,7 +14,8 @@ use rustix::io::Errno;
 
 use crate::targets::{Purpose, Target};
 
-/// Gives one guest's deputy the files that the guest's view allows.
+/// Translates one guest's paths and inode numbers into `O_PATH` descriptors for its deputy, applying the
+/// job's access rules and options such as `--scratch`.
 pub struct Files<'a> {
     pub service: &'a FileService,
     pub guard: &'a Guard,
@@ -92,7 +94,8 @@ impl Files<'_> {
         self.guard.check(path, wanted).map_err(Errno::from_raw_os_error)
     }
 
-    /// Returns an `O_PATH` descriptor of a file. If a layer copies the file, makes the file service watch the copy.
+    /// Returns an `O_PATH` descriptor of a file. If this causes a copy-up, as with `--scratch`, makes the
+    /// file server watch the copy for changes.
     fn expose(&self, file: &File, intent: Intent) -> Result<OwnedFd> {
         let layers = self.service.layers_for(self.pid);
         let inode = self.service.inode_id_of(layers.expose(file, Intent::Inspect)?);
@@ -143,7 +146,8 @@ impl Files<'_> {
         )
     }
 
-    /// Returns the directory and the name at home under which a file for `path` must be created.
+    /// Checks that the guest may create `path`, and returns the real directory and name at home for the new
+    /// file. With `--scratch` or `--encrypt`, they may differ from those in `path`.
     fn new_entry(&self, path: &Path) -> Result<(OwnedFd, Option<Vec<u8>>)> {
         let layers = self.service.layers_for(self.pid);
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::EXIST)?;

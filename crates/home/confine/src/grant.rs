@@ -1,4 +1,5 @@
-//! The grant of a restricted node: the preset for builds, plus the keys in its section of the configuration.
+//! Computes what a restricted node may access at home: built-in defaults for builds, plus the settings in the
+//! node's section of the configuration.
 
 use std::ffi::OsStr;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,7 +12,8 @@ use afield_view::{Access, Restriction, Rules, View};
 
 use crate::paths::{SYSTEM, protection, resolve};
 
-/// The entries of `/dev` that a restricted node may see. It cannot open the terminals in `pts`.
+/// The entries of home's `/dev` that are visible to an untrusted node (`restrict = true`). It cannot open the
+/// terminals in `pts`.
 pub(crate) const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";
 
 /// The temporary directories that all programs share.
@@ -37,17 +39,17 @@ const TOOLCHAINS: [(&str, Option<&str>, &str); 8] = [
     ("CONDA_PREFIX", None, "."),
 ];
 
-/// What the configuration lets a restricted node do in addition to the preset.
+/// The access that the configuration gives a restricted node in addition to the built-in defaults.
 #[derive(Debug, Clone, Default)]
 pub struct Grant {
-    /// The name of the node's section.
+    /// The name of the node's section in the configuration file.
     pub node: String,
     pub read: Vec<PathBuf>,
     pub write: Vec<PathBuf>,
     pub hide: Vec<PathBuf>,
     pub network: bool,
     pub signals: bool,
-    /// Rules that protect afield's own sockets, keys and configuration from any grant.
+    /// Rules that deny access to afield's own sockets, keys and configuration, whatever else is allowed.
     pub protected: Rules,
 }
 
@@ -77,7 +79,8 @@ impl Origin {
         }
     }
 
-    /// Returns the job's `TMPDIR` if it comes from [`temporary_directory`], and creates it if necessary.
+    /// Returns the job's `TMPDIR` if it is one that [`temporary_directory`] chose for sharing with untrusted
+    /// nodes. Creates the directory if it is missing.
     pub fn own_temporary(&self) -> Option<PathBuf> {
         create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
     }
@@ -88,7 +91,8 @@ impl Origin {
             .filter(|path| path.is_absolute())
     }
 
-    /// Returns the directories that the preset never grants as a whole, nor any of their ancestors.
+    /// Returns the home and temporary directories. By default, a restricted node never gets access to the
+    /// whole of such a directory or of its ancestors.
     fn shared_directories(&self) -> Vec<PathBuf> {
         let homes = self.path("HOME").into_iter().chain(std::env::home_dir());
         let others = TEMPORARY.into_iter().chain(["/run/user"]).map(PathBuf::from);
@@ -136,8 +140,8 @@ impl Origin {
 }
 
 impl Grant {
-    /// Adds this node's restriction to a job's view, unless it is already there. Without an `origin`, the node gets
-    /// only what it needs to set up an empty sandbox.
+    /// Adds this node's restriction to a job's access rules in `view`, unless it is already there. Without an
+    /// `origin`, the node gets only what it needs to set up an empty sandbox.
     pub fn restrict(&self, view: &mut View, origin: Option<&Origin>) {
         if view
             .restrictions
@@ -286,9 +290,9 @@ fn is_own_temporary(path: &Path) -> bool {
         .is_some_and(|name| name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()))
 }
 
-/// Creates the `TMPDIR` for jobs that use restricted nodes in this process's working tree. The preset grants all of
-/// it, because a compiler on a node must write the files that its driver creates at home.
-/// The agent in `runtime` removes it at exit if it is empty.
+/// Creates the `TMPDIR` for jobs that use restricted nodes in this process's working tree. Restricted nodes
+/// may access the whole directory, because a compiler on a node must write the files that its driver creates
+/// at home. The agent in `runtime` removes it at exit if it is empty.
 pub fn temporary_directory(runtime: &Path) -> io::Result<PathBuf> {
     let origin = Origin::of_process(std::process::id());
     let mut path = origin

@@ -12,9 +12,11 @@ use landlock::{
     RulesetCreatedAttr, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
-/// Confines this process and its future children to a view, and keeps them from executing programs. `open` are the
-/// regular files that it holds and may reopen, and `runtime` is the agent's directory. Returns whether the kernel
-/// supports Landlock.
+/// Uses Landlock to limit this process and its future children to the paths that `view` allows, and to forbid
+/// executing programs. Returns whether the kernel supports Landlock.
+///
+/// `open` lists the regular files that the process holds and may reopen. `runtime` is the directory of home's
+/// daemon.
 pub fn restrict_self(view: &View, open: &[BorrowedFd<'_>], runtime: &Path) -> Result<bool, RulesetError> {
     let of_job = view.rules.iter().map(|rules| (rules, &[][..]));
     let of_nodes = view

@@ -1,4 +1,5 @@
-//! Builds the views of jobs and restricted nodes, and enforces them on requests that bypass the file service.
+//! Determines what confined jobs and restricted nodes may access at home, and enforces that on requests that
+//! bypass the file service, such as forwarded system calls.
 
 pub mod files;
 pub mod grant;

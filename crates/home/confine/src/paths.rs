@@ -1,4 +1,5 @@
-//! Turns the paths that a user names into rules, which must not contain symbolic links.
+//! Turns the paths given to options such as `--hide` into file access rules. Symbolic links are resolved
+//! first, since a rule's path must not contain any.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -11,7 +12,7 @@ pub(crate) const SYSTEM: &str = "/usr /bin /sbin /lib /lib32 /lib64 /libx32 /etc
 /// Linux's limit on symbolic links in one path.
 const LINKS_MAX: usize = 40;
 
-/// A path without symbolic links, with the links that led to it.
+/// The result of resolving a path: its canonical form, and the symbolic links that were followed.
 #[derive(Debug)]
 pub struct Resolved {
     pub path: PathBuf,
@@ -48,7 +49,8 @@ impl Resolved {
         }
     }
 
-    /// Gives at least `access` to the tree, and makes the links to it visible.
+    /// Makes `rules` allow at least `access` to this path and everything below it, and allow following the
+    /// symbolic links that led to it.
     pub(crate) fn grant(&self, rules: &mut Rules, access: Access) {
         rules.raise(&self.path, access);
         self.links
@@ -57,7 +59,8 @@ impl Resolved {
     }
 }
 
-/// Returns the rules of `--hide` and `--allow`, for a job that starts in `directory`.
+/// Builds file access rules from the paths given to `--hide` and `--allow`. With `--allow`, other paths are
+/// hidden, except system directories and the path to the working `directory`.
 pub fn visibility(hide: &[PathBuf], allow: &[PathBuf], directory: &Path) -> Rules {
     let mut rules = Rules::everywhere(Access::Write);
     if !allow.is_empty() {

@@ -1,4 +1,5 @@
-//! Tells the processes of a job from the user's other processes.
+//! Determines which processes at home belong to a job, so that an untrusted guest can be kept from signalling
+//! or changing the user's other processes.
 
 use afield_home_sys::proc::stat_field;
 
@@ -6,7 +7,8 @@ use afield_home_sys::proc::stat_field;
 const PARENT: usize = 4;
 const GROUP: usize = 5;
 
-/// The job of a guest that makes a request.
+/// Decides which processes belong to the same job as a guest, in order to check its calls that name a pid,
+/// such as `kill`.
 pub struct Job<'a> {
     /// The pid of the guest that makes the request.
     pub caller: u32,
@@ -16,9 +18,10 @@ pub struct Job<'a> {
 
 /// The processes that a job may reach with a signal to a process group or to all processes.
 pub(crate) enum Recipients {
-    /// This whole process group, which has only processes of the job.
+    /// Signal this whole process group, which contains only processes of the job.
     Group(i32),
-    /// Only these, because the signal is also addressed to others.
+    /// Signal only these processes of the job, because the requested target also includes processes outside
+    /// it.
     Some(Vec<u32>),
     /// There is no such process group.
     None,
@@ -41,7 +44,8 @@ impl Job<'_> {
         number(pid, PARENT).map(self.has_deputy).ok_or(libc::ESRCH)
     }
 
-    /// Resolves a `kill` target of 0 or less.
+    /// Returns which of the job's processes `kill` may signal for a `target` of 0 (the caller's group), -1
+    /// (all processes) or a negated process group id.
     pub(crate) fn recipients(&self, target: i32) -> Recipients {
         let group = match target {
             0 => number(self.caller, GROUP).unwrap_or(self.caller),

@@ -1,4 +1,5 @@
-//! Finds a job's first program among the files that its layers show, which `afield run` cannot see.
+//! Searches `PATH` for the command of a job that uses `--scratch` or `--encrypt`. `afield run` cannot do that
+//! itself, because it sees neither the copy-on-write changes nor the decrypted files.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

@@ -74,7 +74,8 @@ const F_OWNER_PGRP: i32 = 2;
 const SO_PASSPIDFD: i32 = 76;
 const IOPRIO_WHO_PROCESS: i32 = 1;
 
-/// Returns whether a restricted node may call the procedure of `afield.home` with this name.
+/// Returns whether an untrusted node (`restrict = true`) may call the method `name` of home's RPC interface,
+/// `afield.home`.
 pub fn allows_procedure(name: &str) -> bool {
     PROCEDURES.split(' ').any(|allowed| allowed == name)
 }
@@ -88,14 +89,16 @@ pub enum Verdict {
     Done,
 }
 
-/// Checks the requests of one guest. Errors are errno values.
+/// Checks one guest's forwarded system calls and descriptor operations against its job's access rules. A
+/// denial is returned as an errno.
 pub struct Filter<'a> {
     pub guard: &'a Guard,
     pub job: Job<'a>,
 }
 
 impl Filter<'_> {
-    /// Checks a forwarded system call, and may narrow its arguments.
+    /// Checks whether a confined job may make a forwarded system call. May rewrite the arguments in `payload`
+    /// to limit the call's effect.
     pub fn call(&self, payload: &mut [u8]) -> Result<Verdict, i32> {
         let (header, rest) = CallHeader::mut_from_prefix(payload).map_err(|_| libc::EINVAL)?;
         let buffers = wire::decode_buffers(header.buffers.get(), rest).map_err(|_| libc::EINVAL)?;
@@ -215,7 +218,8 @@ impl Filter<'_> {
         Ok(Verdict::Forward)
     }
 
-    /// Checks an operation on a descriptor that the deputy holds, and may narrow its arguments.
+    /// Checks whether a confined job may perform an operation on a descriptor that the deputy holds. May
+    /// rewrite the arguments in `payload` to limit its effect.
     pub fn operation(&self, payload: &mut [u8]) -> Result<Verdict, i32> {
         let (header, data) = HandleHeader::mut_from_prefix(payload).map_err(|_| libc::EINVAL)?;
         let command = header.argument.get() as u32;
@@ -304,7 +308,7 @@ impl Filter<'_> {
         self.guard.view().restrictions.iter().all(|grant| grant.signals)
     }
 
-    /// Checks a request that could signal any of the user's processes.
+    /// Fails with `EPERM` unless the job may signal processes outside itself.
     fn outsiders(&self) -> Result<(), i32> {
         self.guard
             .permits(|grant| grant.signals, || Denial::Signal)
@@ -312,7 +316,7 @@ impl Filter<'_> {
             .ok_or(libc::EPERM)
     }
 
-    /// Checks the process that a request would signal.
+    /// Checks whether a confined job may send a signal to `pid`.
     fn recipient(&self, pid: i32) -> Result<(), i32> {
         if self.may_signal_outsiders() || self.job.contains(pid)? {
             Ok(())
@@ -321,7 +325,8 @@ impl Filter<'_> {
         }
     }
 
-    /// Checks the process, group or user whose limits or scheduling a call reads or changes.
+    /// Checks whether a confined job may read or change the limits or scheduling of the given process, group
+    /// or user.
     fn subject(&self, is_process: bool, pid: i32) -> Result<(), i32> {
         if !self.guard.view().is_restricted() || is_process && self.job.contains(pid)? {
             return Ok(());

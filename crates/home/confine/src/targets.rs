@@ -14,22 +14,23 @@ use zerocopy::{FromBytes, IntoBytes};
 /// The start of a `struct sockaddr_un`.
 pub const UNIX_FAMILY: [u8; 2] = (libc::AF_UNIX as u16).to_ne_bytes();
 
-/// What a request does with a path.
+/// The operation for which a request uses a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     ReadAttribute,
     ChangeAttribute,
     Watch,
-    /// Opens the file with these flags, to pass it over a socket.
+    /// The path names a file to open with these flags and pass with `SCM_RIGHTS`.
     Open(u32),
-    /// Connects or sends to a UNIX socket.
+    /// The path is the address of a UNIX socket to connect or send to.
     Connect,
-    /// Binds the UNIX socket with this handle.
+    /// The path is the address for `bind` on a UNIX socket. Holds the socket's id in the deputy's table of
+    /// open files.
     Bind(u64),
     MakeDevice,
 }
 
-/// A path in a request.
+/// A path argument of a forwarded request, and how the request uses it.
 #[derive(Debug, Clone, Copy)]
 pub struct Target<'a> {
     pub path: &'a [u8],
@@ -38,11 +39,13 @@ pub struct Target<'a> {
     pub purpose: Purpose,
 }
 
-/// Returns the path to use instead of a given one, or an errno.
+/// A callback that maps a path argument of a forwarded request to the path that the deputy should use, or
+/// rejects it with an errno.
 pub type Replace<'a> = dyn FnMut(Target<'_>) -> Result<Vec<u8>, i32> + 'a;
 
-/// Replaces the paths in a forwarded call or descriptor operation, and makes it follow the replacements if they are
-/// links. Returns the new payload, or `None` if there is no path.
+/// Passes each path in a forwarded call or descriptor operation through `replace`. The request is also
+/// changed to follow symbolic links, since a new path may be one. Returns the new payload, or `None` if the
+/// request has no path.
 pub fn rewrite(kind: Kind, payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
     match kind {
         Kind::Call => rewrite_call(payload, replace),

@@ -1,4 +1,5 @@
-//! Landlock alone keeps a process within a view. It confines the whole process, so this file has a single test.
+//! Tests that Landlock alone enforces a job's access rules. Landlock confines the whole process, so this file
+//! has a single test.
 
 use std::fs;
 use std::io::ErrorKind::PermissionDenied;

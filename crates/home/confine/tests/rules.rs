@@ -1,4 +1,4 @@
-//! The access that options and grants give to paths.
+//! Tests of the file access that command-line options and restricted nodes' settings allow.
 
 use std::path::PathBuf;
 
@@ -93,7 +93,8 @@ fn a_session_without_a_job_grants_no_files() {
     );
 }
 
-/// A move is refused unless the target's view includes the source's.
+/// One set of isolation settings includes another only if it has all of the other's per-node access limits. A
+/// migration that would drop a limit is refused.
 #[test]
 fn a_view_includes_only_views_with_fewer_grants() {
     let restricted = |nodes: &[&str]| {

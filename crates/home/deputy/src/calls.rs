@@ -70,8 +70,9 @@ impl Deputy {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
 
-    /// Post-processes a call's result. A new descriptor is registered under `handle`, and 0 is returned.
-    /// After `connect`, the socket `handle` is reported to the agent.
+    /// Returns the result to send for a forwarded call. If the call created a descriptor, stores it under the
+    /// id `handle` and returns 0. After `connect`, reports the socket `handle` to home's daemon for
+    /// read-ahead.
     fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
         match call.take_descriptor() {
             Some(file) => {

@@ -1,7 +1,7 @@
-//! The deputy's part in enforcing its job's view.
+//! The deputy's part in enforcing its job's access rules, such as `--hide`.
 //!
-//! The agent decides which requests reach a deputy. The deputy applies them to the files that the agent has resolved,
-//! never widens the access mode of a descriptor, and runs under Landlock.
+//! Home's daemon filters the guest's requests and opens the paths in them. The deputy uses those descriptors
+//! instead of the paths, never widens a descriptor's access mode, and runs under Landlock.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -28,8 +28,8 @@ use crate::{Deputy, move_to_high_fd};
 /// Maximum number of socket addresses that a deputy remembers for `getsockname`.
 const ADDRESSES_MAX: usize = 1024;
 
-/// Like Landlock's rules, this state belongs to the process and is inherited by its children. Only the main thread
-/// locks it, so it is never locked during a fork.
+/// The deputy's confinement state, or `None` if it is not confined. Children inherit it, like Landlock's
+/// rules. Only the main thread locks it, so it is never locked during a fork.
 static STATE: Mutex<Option<State>> = Mutex::new(None);
 
 /// Whether `STATE` is set, for use by worker threads.
@@ -41,14 +41,16 @@ struct State {
     /// The view that this process has last passed to Landlock.
     enforced: View,
     has_landlock: bool,
-    /// The inode numbers of sockets that were bound through `/proc`, with the addresses that the guest gave.
+    /// The inode number of each UNIX socket that the deputy bound through a substitute path in `/proc`, with
+    /// the guest's original address for `getsockname` to report.
     addresses: Vec<(u64, Vec<u8>)>,
 }
 
 /// An `O_PATH` descriptor of a file, or of a directory together with the name to create in it.
 type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
 
-/// The files that the agent has resolved for unanswered requests, by request id.
+/// `O_PATH` descriptors for the path arguments of pending requests, by request id. Home's daemon has opened
+/// them after checking the job's access rules.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
 
@@ -67,12 +69,14 @@ impl ResolvedPaths {
     }
 }
 
-/// Returns whether this process has served a guest with a view. If so, it must not execute the job's program.
+/// Returns whether this deputy has served a guest with access limits or options such as `--scratch`. If so,
+/// it must not execute the job's program natively.
 pub fn is_confined() -> bool {
     IS_CONFINED.load(Ordering::Relaxed)
 }
 
-/// Returns the view for starting a job from this process, which keeps the grants of restricted nodes from earlier attempts.
+/// Returns the isolation settings with which to start a job: `requested` or, if this deputy was confined in
+/// an earlier attempt, those of that attempt. Access limits of the nodes used then thus still apply.
 pub(crate) fn effective_view(requested: &View) -> View {
     let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
     View {
@@ -89,7 +93,7 @@ pub(crate) fn remember(view: View) {
 }
 
 impl Deputy {
-    /// Confines this process to `view` for the rest of its life.
+    /// Permanently applies the job's access rules in `view` to this deputy, using Landlock if available.
     pub(crate) fn confine(&self, view: View) {
         let mut state = lock(&STATE);
         let state = state.get_or_insert_default();
@@ -106,8 +110,8 @@ impl Deputy {
         state.view = view;
     }
 
-    /// Replaces the paths in a request by those of the files that the agent has resolved. Fails the request and
-    /// returns `false` if one is missing.
+    /// Rewrites a request's path arguments to refer to the files that home's daemon has looked up and checked
+    /// for it. If one is missing, replies with an error and returns `false`.
     pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
         let mut state = lock(&STATE);
         let (Some(state), Kind::Call | Kind::Handle) = (&mut *state, frame.kind) else {
@@ -173,7 +177,8 @@ fn leads_to(path: &[u8], directory: &OwnedFd, name: &[u8]) -> bool {
         && fs::stat(path.with_file_name(".")).map(identity) == fs::fstat(directory).map(identity)
 }
 
-/// Executes `getsockname`, reporting the address that the guest has bound rather than its substitute.
+/// Executes `getsockname`. If the deputy bound the socket through a path in `/proc`, reports the address that
+/// the guest passed to `bind` instead.
 pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     let (result, socket, state) = (
         call.execute(&Flag::default()),
@@ -197,8 +202,8 @@ pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     result
 }
 
-/// Returns whether an operation stays within the access mode of its descriptor. The kernel checks reopening and
-/// changes of attributes only against the user's permissions.
+/// Returns `false` if a guest with access limits tries to exceed a descriptor's access mode, by reopening the
+/// file or changing its attributes. The kernel checks those operations only against the user's permissions.
 pub(crate) fn is_within_mode(op: HandleOp, operation: &Operation) -> bool {
     if !matches!(op, HandleOp::Reopen | HandleOp::SetAttributes) || !is_confined() {
         return true;

@@ -96,7 +96,7 @@ use workers::Workers;
 /// Job information from `afield run`, used for messages to the user.
 #[derive(Debug)]
 pub struct RootJob {
-    /// The command's name.
+    /// The name of the job's command, for messages.
     pub name: String,
     /// The handle of the job's standard error, if the deputy holds it.
     pub stderr: Option<u64>,

@@ -34,8 +34,9 @@ impl LockFiles {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
 
-    /// Re-keys the locked files after a migration, given `(old, new)` inode ids. Returns the descriptors left
-    /// without an entry: the guest accesses those files through the deputy's handles, or not at all.
+    /// Updates the FUSE inode numbers of the record-locked files after a migration, given `(old, new)` pairs.
+    /// Removes and returns the descriptors left without an entry: the guest uses those files through the
+    /// deputy, or not at all.
     pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
         let mut unknown = Vec::new();
         for ((node, access), file) in std::mem::take(&mut self.files) {

@@ -16,7 +16,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Loss {
     pub(crate) deputy: Arc<Deputy>,
-    /// What was lost, worded for the user.
+    /// The message that tells the user whether the node or the agent was lost.
     pub(crate) why: String,
 }
 

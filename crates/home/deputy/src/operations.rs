@@ -35,7 +35,8 @@ pub(crate) struct Operation {
     pub(crate) op: HandleOp,
     number: u64,
     pub(crate) handle: Handle,
-    /// Number of bytes at the start of a write that a lost run of the program has already written.
+    /// Number of leading bytes of this write to skip, because the program already wrote them before its node
+    /// failed and it was restarted.
     pub(crate) delivered: usize,
     /// The file offset, or -1 to use the shared file position.
     offset: i64,
@@ -58,7 +59,7 @@ pub(crate) struct Outcome {
     pub(crate) result: Result<i64, i32>,
     /// Data to send with the reply.
     pub(crate) data: Vec<u8>,
-    /// Reply flags from [`reply_flags`].
+    /// The [`reply_flags`] bits to send with the result, for example to make the node raise `SIGPIPE`.
     pub(crate) notes: u32,
 }
 
@@ -433,7 +434,8 @@ impl Deputy {
         }
     }
 
-    /// Reads from a stream into shared memory.
+    /// Reads from a pipe or socket into the memory shared with a node on the home machine, and replies. Uses
+    /// a worker thread if the read would block.
     fn begin_shared_read(self: &Arc<Self>, operation: Operation) {
         let counted = |result: Result<usize, i32>| Outcome::plain(result.map(|count| count as i64));
         let read = |operation: &Operation, flag: Option<&Flag>| {

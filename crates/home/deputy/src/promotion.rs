@@ -51,7 +51,8 @@ impl Deputy {
         Ok(Ok(0))
     }
 
-    /// Creates an `epoll` instance that watches the given handles.
+    /// Recreates a guest's epoll instance at home. `watched` lists the deputy's open files to add to it, with
+    /// their events and user data.
     fn create_epoll(&self, making: &ObjectSpec, watched: &[EpollEntry]) -> Result<CreatedEnds, Errno> {
         let instance = epoll::create(CreateFlags::CLOEXEC)?;
         for watched in watched {

@@ -1,4 +1,5 @@
-//! Hands a job with periodic checkpoints to the resume command when it has lost its node or the agent.
+//! Makes a deputy re-execute afield to restore its job's last periodic checkpoint, after the node or home's
+//! daemon has failed.
 
 use std::ffi::CString;
 use std::os::fd::AsRawFd;
@@ -12,8 +13,8 @@ use afield_proto::runtime::RuntimeDir;
 use crate::loss::Loss;
 
 impl Loss {
-    /// Executes afield in this process to resume the job from its last checkpoint, with the deputy's files
-    /// open. Returns if the job has no checkpoint, or if the user has stopped the agent.
+    /// Re-executes afield in this deputy, keeping its files open, to restore the job's last periodic
+    /// checkpoint. Returns if there is no checkpoint, or if the user has stopped home's daemon.
     pub(crate) fn resume_from_checkpoint(&self) {
         let deputy = &self.deputy;
         let runtime = RuntimeDir::at(&**deputy.dump_directory);

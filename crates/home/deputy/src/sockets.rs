@@ -31,7 +31,7 @@ const WAITFORONE: u32 = libc::MSG_WAITFORONE as u32;
 /// The result of one attempt to advance a send or receive.
 enum Step<T> {
     Done(T),
-    /// The remainder would block.
+    /// Sending or receiving the remaining data would block.
     WouldBlock,
 }
 

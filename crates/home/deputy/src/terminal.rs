@@ -148,7 +148,8 @@ impl Deputy {
         self.print_to_user(why);
     }
 
-    /// Waits for the lost job's other deputies, and restores the terminal's initial modes.
+    /// After a job's guests are lost, waits briefly for child deputies to exit, then restores the terminal
+    /// modes saved at the job's start.
     pub(crate) fn release_terminal(&self) {
         self.await_children();
         self.restore_terminal();

@@ -51,7 +51,8 @@ impl Deputy {
         }
     }
 
-    /// Prints a message about an outage to standard error, unless that is the terminal, which has its own.
+    /// Prints a message about a node's outage to standard error, unless that is the job's terminal, which is
+    /// notified separately.
     pub(crate) fn print_outage(&self, text: &str) {
         let stderr = self.stderr().and_then(|stderr| lock(&self.handles).get(stderr));
         // Blocking on a full pipe would keep the job from leaving its node.

@@ -197,11 +197,11 @@ struct Wait {
 enum WaitOutcome {
     /// No child has changed state yet.
     Nothing,
-    /// A return value that can be sent unchanged.
+    /// The wait call's return value, which can be sent to the guest unchanged.
     Result(i64),
     /// The return value and the pid of a child that was reaped.
     Ended(i64, u32),
-    /// The call returned a child that is hidden from the guest.
+    /// The wait call returned a child of the deputy that the guest's program does not know about.
     Hidden,
 }
 

@@ -21,7 +21,7 @@ pub struct Incarnation {
     pub epoch: u64,
 }
 
-/// Name of the epoch file in the agent's runtime directory.
+/// Name of the file in the runtime directory that counts the starts of home's daemon.
 const FILE: &str = "incarnation";
 
 /// Path of the kernel's boot id, which changes on every boot.

@@ -1,4 +1,5 @@
-//! The interface through which the coordination service reaches the daemon that hosts it.
+//! The interface through which the lock and mailbox service uses home's per-user daemon, in which it runs,
+//! and that daemon's connections to nodes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use crate::Journal;
 
 /// The per-user daemon that hosts the coordination service.
 pub trait Agent: Send + Sync {
-    /// Returns the directory for the service's sockets.
+    /// Returns the directory in which the lock and mailbox service creates its Unix sockets.
     fn runtime(&self) -> &Path;
     /// Returns the path of the private key with which home authenticates to nodes.
     fn key_file(&self) -> &Path;

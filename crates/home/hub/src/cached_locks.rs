@@ -27,9 +27,11 @@ struct Authority {
 }
 
 impl CachedLocks {
-    /// Starts a thread that caches a distributed lock at home, unless one is running. The request, sent by
-    /// [`afield_client::TokenLock`], is `travel HERE name=THERE nodes=ADDRESS/KEY,...`, with the lock's names
-    /// at home and on the nodes.
+    /// Starts a thread that acquires a distributed lock from nodes and holds it for this home's programs
+    /// until another home wants it, unless that thread is already running.
+    ///
+    /// The request, sent by [`afield_client::TokenLock`], is `travel HERE name=THERE nodes=ADDRESS/KEY,...`,
+    /// with the lock's names at home and on the nodes.
     pub fn start_caching(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();

@@ -73,8 +73,9 @@ pub enum CircuitEvent {
     MessageRead(u32),
     /// The node has returned the mailbox connection, with its state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
-    /// A sequence number for home to relay to the peer node, which holds back later direct messages until it
-    /// arrives. This keeps them from overtaking traffic through home.
+    /// A numbered barrier for home to relay to the other end of a node-to-node connection. That node delays
+    /// the sender's later direct messages until the barrier arrives, so that they cannot overtake traffic
+    /// through home.
     Mark(u64),
     /// The node-to-node connection was lost.
     PeerLost,
@@ -90,8 +91,8 @@ type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
-    /// Number of sequence numbers queued for relaying to the node, which uses them to order node-to-node
-    /// messages. Only these are limited; there are just a few other messages per mailbox.
+    /// Number of queued barriers, which keep node-to-node messages from overtaking traffic through home. Only
+    /// barriers are limited, since there are just a few other messages per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -126,8 +127,8 @@ fn send(session: &Weak<dyn Session>, order: NodeCall) {
 enum Stage {
     /// Home has asked the node of the mailbox's writer to take over the writer's connection.
     Beginning,
-    /// The node of the mailbox's writer now serves the writer's connection in place of home. The reader's
-    /// connection is handed over next, once no message is in flight.
+    /// Since this time, the mailbox's writer has been served by its own node instead of by home. The reader's
+    /// connection is handed to its node next, once no message is in flight.
     Front(Instant),
     /// Home has asked the node of the mailbox's reader to take over the reader's connection.
     Back(Instant),
@@ -189,9 +190,9 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Relays the sequence number `mark` to a node, which holds back its peer node's direct messages until
-    /// that number arrives. If the peer sends numbers faster than they can be relayed, some are dropped, and
-    /// the peer's messages are lost with them.
+    /// Relays barrier number `mark` to a node, which may then deliver the messages that another node sent it
+    /// directly after that barrier. If too many barriers are queued, this one is dropped, and those messages
+    /// are lost with it.
     fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);

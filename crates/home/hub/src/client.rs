@@ -1,4 +1,4 @@
-//! A client connection to the coordination service.
+//! A program's socket connection to home's service for locks, mailboxes and service names.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -24,7 +24,8 @@ const SEND_BUFFER_BYTES: usize = 2 << 20;
 /// interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The client speaks the full coordination protocol.
+    /// The client is connected to the main socket, where each packet is a request such as `lock` or `send`
+    /// rather than a bare mailbox message.
     Protocol,
     /// Each packet is a message to a mailbox.
     Sender,

@@ -87,7 +87,7 @@ impl Journal {
         }
     }
 
-    /// Removes and returns all entries, oldest first.
+    /// Removes and returns all queued log events and node messages, oldest first.
     pub(super) fn take(&self) -> Vec<JournalEntry> {
         let mut queue = lock(&self.queue);
         if !queue.entries.is_empty() {

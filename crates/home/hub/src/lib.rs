@@ -84,7 +84,7 @@ pub struct CoordinationUsage {
     pub count: AtomicUsize,
 }
 
-/// State of the coordination thread.
+/// State of the thread at home that provides locks, mailboxes and service names to programs.
 pub struct Service {
     agent: Weak<dyn Agent>,
     hub: Hub,
@@ -96,9 +96,11 @@ pub struct Service {
     tokens: Tokens,
     cached_locks: CachedLocks,
     clients: HashMap<u64, Client>,
-    /// The guests that have lost a lock, by pid, each with the session that refuses its changes.
+    /// The guests that may not change home's files because a lock that they held has expired. Maps each pid
+    /// to the node session that enforces this.
     fenced: HashMap<u32, Weak<dyn Session>>,
-    /// Clients to read again, because they may have requests that were deferred.
+    /// Clients to serve again without waiting for an epoll event, because the reading of their requests was
+    /// paused and some may be left.
     ready_clients: Vec<u64>,
     circuits: Circuits,
     /// Clients that have just read a mailbox message.
@@ -377,8 +379,8 @@ impl Service {
         }
     }
 
-    /// Performs the I/O that a request needs, such as reserving fencing tokens, before the lock and mailbox
-    /// state machine sees it. Returns the reply if that already settles the request.
+    /// Does the I/O for a client's request, such as reserving fencing tokens on disk or creating a mailbox's
+    /// sockets. Returns the reply, or `None` if the request must go on to the lock and mailbox state machine.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,
@@ -415,8 +417,8 @@ impl Service {
         }
     }
 
-    /// Handles a `travel` request, which asks home to acquire a distributed lock and keep it for local
-    /// programs until another home wants it.
+    /// Starts acquiring a lock that several homes share, to hold it for this home's programs until another
+    /// home wants it. `line` is the client's `travel` request; returns the reply.
     fn cache_lock(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();

@@ -21,10 +21,12 @@ const BATCH_MAX: u64 = 1 << 20;
 /// exhaust it.
 const AHEAD_MAX: u64 = 1 << 48;
 
-/// Fixed width of the counter in the file, so that a single write replaces it.
+/// Number of digits in the file that stores the fencing token counter. The width is fixed, so that a single
+/// write replaces the value.
 const DIGITS: usize = 20;
 
-/// A file-backed allocator of fencing tokens.
+/// Allocates fencing tokens, the increasing numbers that accompany lock grants. The counter is stored in a
+/// file, so that no token is reused after a restart.
 #[derive(Debug)]
 pub(super) struct Tokens {
     path: PathBuf,
@@ -32,7 +34,8 @@ pub(super) struct Tokens {
 }
 
 impl Tokens {
-    /// Creates an allocator whose file is in the directory `state`.
+    /// Creates an allocator of fencing tokens for locks, which stores its counter in the file `fencing` in
+    /// the directory `state`.
     pub fn new(state: &Path) -> Self {
         Self {
             path: state.join("fencing"),
@@ -40,12 +43,13 @@ impl Tokens {
         }
     }
 
-    /// Reserves a range of tokens that will never be handed out again.
+    /// Reserves a range of fencing tokens for lock grants. The counter on disk is advanced, so that they are
+    /// never handed out again.
     pub fn reserve(&mut self) -> io::Result<Range<u64>> {
         self.reserve_above(0)
     }
 
-    /// Reserves a range of tokens that are all greater than `least`.
+    /// Reserves a range of unused fencing tokens for lock grants, all greater than `least`.
     pub fn reserve_above(&mut self, least: u64) -> io::Result<Range<u64>> {
         let reserved = self.reserve_count(self.count, least).map_err(|error| {
             let path = self.path.display();

@@ -22,7 +22,7 @@ pub use swap_file::SwapFile;
 #[derive(Debug, Clone)]
 pub struct Guest {
     pub pid: u32,
-    /// Pid of the first process of its job.
+    /// Pid of the first process of the guest's job.
     pub job: u32,
     /// The node's name as the user gave it.
     pub node: String,

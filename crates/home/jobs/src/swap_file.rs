@@ -7,7 +7,8 @@ use std::path::Path;
 
 use afield_checkpoint::{Reader, Writer};
 
-/// The stream of the checkpoint file in which the chunks are stored.
+/// The ID under which a frozen process's memory is stored in its swap file. The file has the checkpoint
+/// format, which can hold several numbered sequences of chunks.
 const STREAM: u64 = 1;
 
 /// A callback that receives chunks of memory.
@@ -21,7 +22,8 @@ pub struct SwapFile {
 }
 
 impl SwapFile {
-    /// Stores the chunks that `read` supplies in `directory`, and verifies the file.
+    /// Writes a frozen process's memory, which `read` supplies in chunks, to a new file in `directory`. The
+    /// file is then verified and unlinked.
     pub fn write(
         directory: &Path,
         pid: u32,
@@ -45,7 +47,8 @@ impl SwapFile {
         })
     }
 
-    /// Passes the chunks to `sink`, in the order in which they were stored.
+    /// Reads the process's saved memory back and passes it to `sink` chunk by chunk, in the order in which it
+    /// was written.
     pub fn read(&self, sink: &mut Sink<'_>) -> Result<(), String> {
         self.reader.read(STREAM, .., sink)
     }

@@ -24,7 +24,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 use rustix::io::Errno;
 use serde::Serialize;
 
-/// Number of held-back lookups at which all of them are written.
+/// Maximum number of lookups buffered before they are written to the audit log.
 const PENDING_MAX: usize = 1 << 16;
 
 /// Number of paths that are remembered to suppress duplicates. Beyond it, lines may repeat.
@@ -81,9 +81,9 @@ struct Line<'a> {
 #[derive(Debug)]
 struct Log {
     output: std::fs::File,
-    /// The uses that have been written for each path, one bit for each `Use`.
+    /// The kinds of access already logged for each path, with one bit for each `Use`.
     seen: HashMap<PathBuf, u8>,
-    /// Lookups that have not been written yet.
+    /// Lookups that have not been written to the audit log yet.
     pending: BTreeMap<PathBuf, Event>,
     /// The `argv[0]` of each process.
     programs: HashMap<u32, String>,
@@ -134,7 +134,7 @@ impl Log {
         }
     }
 
-    /// Writes the held-back lookups that `select` accepts.
+    /// Writes to the audit log the buffered lookups that `select` accepts.
     fn flush(&mut self, select: impl Fn(&Event) -> bool) -> io::Result<()> {
         let selected = self.pending.iter().filter(|(_, event)| select(event));
         let paths: Vec<_> = selected.map(|(path, _)| path.clone()).collect();

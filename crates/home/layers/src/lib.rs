@@ -1,7 +1,8 @@
-//! The layers of home's file service.
+//! Stackable file-system layers between guests and home's files: auditing, hidden and read-only paths, a
+//! private `/tmp`, encryption and copy-on-write.
 //!
 //! Each module has one implementation of [`Layer`](afield_export::chain::Layer), and a function `register`
-//! that adds it to a chain at its level if the view asks for it.
+//! that inserts it into the stack if the job's settings enable it.
 
 mod audit;
 mod encrypt;
@@ -21,7 +22,8 @@ use rustix::io::Errno;
 
 pub use private_tmp::remove_private_files;
 
-/// Builds the chain for a session with the view of `guard`. It is empty if the view has no file layers.
+/// Builds the stack of file-system layers, such as read-only paths or encryption, that the job's settings in
+/// `guard` enable. The stack is empty if they enable none.
 pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
     let mut chain = shared_layers(guard.view())?;
     hide::register(&mut chain, guard);
@@ -29,7 +31,8 @@ pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
     Ok(chain)
 }
 
-/// Returns the layers that keep state. All sessions with one view share them, so that a job can use several
+/// Returns the stateful file-system layers that the settings in `view` enable: auditing, private `/tmp`,
+/// encryption and copy-on-write. Sessions with the same settings share them, so that a job can use several
 /// nodes.
 fn shared_layers(view: &View) -> io::Result<Chain> {
     static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
@@ -55,8 +58,8 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     Ok(chain)
 }
 
-/// Checks that a request may have `wanted` access to `path`. A denial is reported only if a guest made the
-/// request.
+/// Fails unless the job's access rules allow `wanted` access to `path`. A denial is reported only for a
+/// guest's request; home's own operations, such as prefetching, fail silently.
 fn check(guard: &Guard, next: Next<'_>, path: &Path, wanted: Access) -> Result<()> {
     match next.pid() {
         0 if guard.access(path) >= wanted => Ok(()),

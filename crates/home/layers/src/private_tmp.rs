@@ -20,7 +20,8 @@ use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
 
-/// The private directories that this process has created and not yet removed, each with the path of its store.
+/// The private `/tmp` directories that this process has created for jobs and not yet removed, each with the
+/// path of the directory at home that contains it.
 static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -43,7 +44,7 @@ pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
     Ok(())
 }
 
-/// A file in the private directory, or that directory itself.
+/// A file in the job's private `/tmp`, or that directory itself.
 #[derive(Debug)]
 struct Private {
     stored: File,
@@ -63,7 +64,8 @@ impl Object for Private {
     }
 }
 
-/// Marks a file that was found or created in `directory` as private, if the directory is.
+/// Returns `stored`, a file found or created in `directory`, tagged as part of the job's private `/tmp` if
+/// the directory is part of it.
 fn inherit(directory: &File, stored: File) -> File {
     match directory.is_private() {
         true => Arc::new(Private {
@@ -74,7 +76,8 @@ fn inherit(directory: &File, stored: File) -> File {
     }
 }
 
-/// Refuses to link or rename between private and other files, since the data of the former may not be at home.
+/// Refuses to link or rename a file between the job's private `/tmp` and other directories, because a private
+/// file's data may exist only on the node.
 fn same_side(one: &File, other: &File) -> Result<()> {
     match one.is_private() == other.is_private() {
         true => Ok(()),
@@ -85,10 +88,12 @@ fn same_side(one: &File, other: &File) -> Result<()> {
 #[derive(Debug)]
 struct Redirect {
     settings: PrivateTmp,
-    /// The job's directory. It has the mode of `/tmp`; its parent, the store, keeps other users out.
+    /// The directory that the job sees as `/tmp`. It has the mode of `/tmp`, and its parent keeps other users
+    /// out.
     root: File,
     root_path: PathBuf,
-    /// A lock on the store, which shows other agents that it is in use.
+    /// An `flock` on the directory that contains the job's private `/tmp`. It keeps other afield daemons from
+    /// removing that directory as abandoned.
     _lock: OwnedFd,
 }
 
@@ -127,7 +132,8 @@ impl Redirect {
         )
     }
 
-    /// Returns home's entry if `entry` is one of those that remain visible in the private directory.
+    /// If `entry` is a name that the job's private `/tmp` shares with home's real `/tmp`, returns the entry
+    /// in the real one.
     fn shared<'a>(&self, entry: &'a Entry<'_>) -> Option<Entry<'a>> {
         let covered = entry.directory.downcast::<Private>()?.covered.as_ref()?;
         let is_shared = self
@@ -152,7 +158,8 @@ fn remove_stores(select: impl Fn(&Path) -> bool) {
     }
 }
 
-/// Removes the stores that this user's killed agents have left in `directory`.
+/// Removes the private `/tmp` directories that this user's afield daemons left in `directory` when they were
+/// killed.
 fn remove_abandoned(directory: &Path) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         // A store is locked before it gets its entry `tmp`.

@@ -39,8 +39,9 @@ fn is_directory(stat: &Statx) -> bool {
 }
 
 impl ReadOnly {
-    /// Presents the read-only names of a file as another inode than its writable names. Otherwise the name
-    /// that was looked up first would decide for all.
+    /// Gives a hard-linked file a different mount ID when it is reached through a read-only path, so that it
+    /// counts as a separate inode. Otherwise the first name looked up would determine the access through all
+    /// names.
     fn separate(&self, mut stat: Statx, path: impl FnOnce() -> Result<PathBuf>) -> Result<Statx> {
         if stat.stx_nlink > 1 && !is_directory(&stat) && self.guard.access(&path()?) < Access::Write {
             stat.stx_mnt_id |= SEPARATE_MOUNT;
@@ -48,7 +49,7 @@ impl ReadOnly {
         Ok(stat)
     }
 
-    /// Refuses to let a restricted node leave a program that lends the user's privileges to others.
+    /// Fails with `EPERM` if a restricted node tries to make a file privileged, for example set-user-ID.
     fn refuse_privilege(&self, is_privileged: bool) -> Result<()> {
         match is_privileged && !self.guard.view().restrictions.is_empty() {
             true => Err(Errno::PERM),
@@ -56,7 +57,8 @@ impl ReadOnly {
         }
     }
 
-    /// Checks an entry that is about to lead to other files than before, as must all paths below it.
+    /// Checks that an entry may be renamed or replaced. This affects all paths below it, so none of them may
+    /// be protected.
     fn check_tree(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
         self.guard
             .check_rename(&next.entry_path(entry)?)

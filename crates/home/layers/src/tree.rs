@@ -1,5 +1,5 @@
-//! Tracks the files that a layer wraps, whose paths the kernel cannot report because they are stored
-//! elsewhere.
+//! Tracks the guest-visible paths of encrypted and copy-on-write files. The kernel cannot report them,
+//! because these files are stored under other paths.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -24,7 +24,8 @@ pub(crate) fn component(name: &CStr) -> &OsStr {
     OsStr::from_bytes(name.to_bytes())
 }
 
-/// The directory and name by which a file was last reached. It is empty for the top of a tree.
+/// The parent directory and name under which a file was last reached, from which its guest-visible path is
+/// built. Empty for the root of an encrypted or copy-on-write directory tree.
 #[derive(Debug)]
 pub(crate) struct Location<T: Located>(Mutex<Option<(Arc<T>, CString)>>);
 
@@ -52,7 +53,7 @@ impl<T: Located> Drop for Location<T> {
 pub(crate) trait Located: Object + Sized {
     fn location(&self) -> &Location<Self>;
 
-    /// Returns `file` as this type, if it has it.
+    /// Downcasts `file` to this type. Returns `None` if it has another type.
     fn of(file: &File) -> Option<Arc<Self>> {
         (Arc::clone(file) as Arc<dyn Any + Send + Sync>).downcast().ok()
     }
@@ -76,7 +77,8 @@ pub(crate) trait Located: Object + Sized {
     }
 }
 
-/// A layer's files that are in use, so that all lookups of one inode return the same object.
+/// The encrypted or copy-on-write files that are in use, by mount and inode, so that all lookups of one inode
+/// return the same object.
 #[derive(Debug)]
 pub(crate) struct Table<T>(Mutex<HashMap<Key, Weak<T>>>);
 
@@ -85,7 +87,8 @@ impl<T: Located> Table<T> {
         Self(Mutex::default())
     }
 
-    /// Returns the object for `key` if it is in use, and otherwise registers `new` for it.
+    /// Returns the existing file object for the mount and inode in `key`. If none is in use, registers and
+    /// returns `new`.
     pub fn share(&self, key: Key, new: T) -> Arc<T> {
         let mut files = lock(&self.0);
         if let Some(known) = files.get(&key).and_then(Weak::upgrade) {

@@ -1,6 +1,8 @@
-//! Reports on what the processes of a job do, for the event log and for a spread job's summary and timeline.
+//! Messages about process events, such as starts, migrations and exits, for the event log and for the summary
+//! and timeline of `run --spread`.
 //!
-//! The agent observes guests, and a job's supervisor observes the programs at home. Each informs the other.
+//! Home's daemon observes the guests, and a job's supervisor process observes the programs at home. Each
+//! reports its events to the other.
 
 use std::time::Duration;
 

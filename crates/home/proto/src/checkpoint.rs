@@ -45,7 +45,8 @@ pub struct SaveRequest {
 pub struct RestoreRequest {
     /// The absolute path of the checkpoint file.
     pub file: OsString,
-    /// The time of the checkpoint that the client has read, in case the file has changed since.
+    /// The timestamp of the checkpoint that the client has read, for detecting that the file has since been
+    /// updated.
     pub taken_us: u64,
     /// The node, and its name as given by the user.
     pub node: (Place, String),
@@ -63,9 +64,10 @@ pub struct RestoreRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NewDeputy {
     pub pid: u32,
-    /// The process's descriptors, as an encoded `Inventory` of `afield-deputy`.
+    /// The process's descriptors, as a serialized `Inventory` (defined in `afield-deputy`).
     pub inventory: Vec<u8>,
-    /// Addresses and values of the words in the guest's memory that may hold a lock owner's thread id.
+    /// Addresses and values of the words in the guest's memory that may be the owner field of a mutex or
+    /// other lock. They may need patching if the restored threads get new IDs.
     pub lock_owners: Vec<(u64, u32)>,
 }
 
@@ -105,8 +107,9 @@ pub enum Reply {
     Failed(String),
     Saved(Saved),
     Restored,
-    /// The schedule has been replaced. Tells whether the job's input pipe is known not to have been read since
-    /// the last checkpoint.
+    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if the
+    /// job is known not to have read its input pipe since the last checkpoint, so that resuming from it loses
+    /// no input.
     Scheduled {
         is_input_unread: bool,
     },
@@ -148,8 +151,9 @@ pub fn restore(
     ask(runtime, CheckpointRequest::Restore(request), channels, drop).map(drop)
 }
 
-/// Replaces or cancels the periodic checkpoints of `pid`. No earlier schedule changes its file afterwards.
-/// Returns whether the job's input pipe is known not to have been read since the last checkpoint.
+/// Replaces or cancels the periodic checkpoints of `pid`; afterwards, the old schedule no longer writes to
+/// its checkpoint file. Returns true if the job is known not to have read its input pipe since the last
+/// checkpoint, so that resuming from it loses no input.
 pub fn schedule(runtime: &RuntimeDir, pid: u32, schedule: Option<Schedule>) -> Result<bool, ClientError> {
     let reply = ask(runtime, CheckpointRequest::Schedule(pid, schedule), &[], drop)?;
     Ok(matches!(

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 /// An operation on a process and its descendants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freeze {
-    /// Pauses them without a job-control stop.
+    /// Pauses the processes without a job-control stop. Their memory stays resident.
     InMemory,
-    /// Pauses them, and moves their memory to home's disk.
+    /// Pauses the processes, and moves their memory to home's disk.
     ToDisk,
-    /// Lets them continue.
+    /// Lets the frozen processes continue.
     Thaw,
 }
 

@@ -161,7 +161,8 @@ pub struct RunRequest {
     /// Index of the sandbox on the node in which the job is to run. Each sandbox has its own session. The
     /// index is 0 unless the job's pid is already in use in all lower-numbered sandboxes.
     pub sandbox: u32,
-    /// The job's layers. The agent adds the grant of a restricted node.
+    /// The job's file-system layers and access rules. If the node is restricted, the agent adds its
+    /// restrictions.
     pub view: View,
     /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
     pub supervisor: Option<u32>,
@@ -335,10 +336,10 @@ pub enum ToDeputy {
     /// The client is itself a guest on the requested node and should execute the program directly. No further
     /// messages follow.
     ExecDirectly,
-    /// The job should start at home, because its last run lost too much time waiting for round trips. No
-    /// further messages follow.
+    /// Start the job at home instead of on the node: the last time the program ran there, it spent too long
+    /// waiting for replies from home. No further messages follow.
     StartAtHome {
-        /// The time that the job's last run spent waiting for round trips to home.
+        /// How long the program waited for replies from home the last time it ran on the node.
         lost: Duration,
     },
     /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
@@ -360,8 +361,8 @@ pub enum ToDeputy {
     },
     /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
     Prepare,
-    /// Notifies a pre-forked deputy that the guest it will serve now exists. The parent deputy sends the
-    /// inherited state.
+    /// Tells a spare deputy, forked in advance, that a guest has now forked the child that it will serve. The
+    /// state that the child inherits comes separately from the parent's deputy.
     Begin,
     /// The guest has forked, and the given pre-forked deputy is to serve the child. Answered by
     /// [`FromDeputy::Activated`].
@@ -451,11 +452,12 @@ pub enum ToDeputy {
         /// it without reopening it, which preserves its locks.
         is_open: bool,
     },
-    /// Apply this view to all later requests.
+    /// Enforce these access restrictions on all later requests.
     Confine(Box<View>),
-    /// The attached `O_PATH` descriptor stands for the next path in the request with the same `id`, which follows.
+    /// Carries an `O_PATH` descriptor that the deputy must use instead of resolving a path argument itself.
+    /// These messages precede the system call request with the same `id`, in the order of its paths.
     Resolved {
-        /// The name to create, if the descriptor is its directory.
+        /// The name of the file to create, if the attached descriptor refers to its parent directory.
         name: Option<Vec<u8>>,
     },
     /// The attached descriptor is the guest's new working directory.
@@ -513,9 +515,11 @@ pub enum ToDeputy {
     /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
     /// may be retried.
     SessionEnded(String),
-    /// Print a change in the node's reachability on the job's standard error, unless that is its terminal.
+    /// Print this message about the node's reachability on the job's standard error, unless that is the job's
+    /// terminal.
     Outage(String),
-    /// Close the inherited files that the guest has closed and the deputy has retained for a rerun.
+    /// Close the inherited files that the guest has already closed. The deputy kept them open in case the
+    /// node was lost and the program had to be restarted.
     CloseRetained,
 }
 

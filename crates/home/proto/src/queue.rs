@@ -19,7 +19,7 @@ pub struct QueueRequest {
     pub may_run_at_home: bool,
     /// Devices that the job waits for instead of a CPU.
     pub devices: afield_link::devices::DeviceRequest,
-    /// Running time after which the job gives way to others of its priority.
+    /// The time slice: the running time after which waiting jobs of the same priority preempt this job.
     pub slice: Option<Duration>,
     /// The job's environment, which is passed to ssh.
     pub environment: Vec<Vec<u8>>,
@@ -64,7 +64,7 @@ pub struct Queued {
     pub priority: i32,
     /// The job must run at home.
     pub needs_home: bool,
-    /// The job has started, and is frozen because it has given way to another.
+    /// Whether the job has started and is now frozen because another job preempted it.
     pub is_preempted: bool,
     /// The command with its arguments.
     pub command: String,

@@ -119,8 +119,8 @@ pub struct Explained {
     pub node: String,
     /// Why the process cannot leave its node, if its job has devices there.
     pub pinned: Option<String>,
-    /// Set if the job was started at home although the user named a node: that node, and the time that an
-    /// earlier run spent there waiting for replies from home.
+    /// Set if the job was started at home because the program was slow on the requested node before. Holds
+    /// that node's name, and how long the program then waited for replies from home.
     pub instead_of: Option<(String, Duration)>,
     /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
@@ -194,7 +194,7 @@ impl Platform {
 pub struct Measured {
     /// Time in the caller's stub, until the arguments are marshalled.
     pub stub: u64,
-    /// Time to assign the call number and build the RPC header.
+    /// Nanoseconds spent assigning the measured RPC its call number and building its header.
     pub envelope: u64,
     /// Time to encrypt the request.
     pub encrypt: u64,

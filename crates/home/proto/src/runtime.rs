@@ -66,7 +66,8 @@ impl RuntimeDir {
         }
     }
 
-    /// Returns a handle that reaches the agent in this very directory, whatever the caller's mount namespace.
+    /// Returns a copy whose clients use the agent in this directory, even if they are in a different mount
+    /// namespace.
     pub fn exact(&self) -> Self {
         Self {
             is_exact: true,

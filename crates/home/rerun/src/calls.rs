@@ -1,10 +1,12 @@
-//! Decides which forwarded system calls and signals rule out a rerun. A call that is not listed does.
+//! Decides which forwarded system calls and signals make it unsafe to run a program again after its node is
+//! lost. Any call that is not listed here is unsafe.
 
 use afield_abi::syscalls::{self, nr};
 
 use crate::{Journal, Severity};
 
-/// Calls that only query, or whose effect stays within the program and may be repeated.
+/// System calls that do not prevent running a program again: queries, and calls whose effects stay within the
+/// program.
 #[rustfmt::skip]
 const HARMLESS: &[u32] = &[
     nr::WAIT4, nr::WAITID, nr::PIDFD_OPEN, nr::GETPPID, nr::GETPGID, nr::GETPGRP, nr::GETSID, nr::SETPGID,
@@ -27,7 +29,8 @@ pub fn is_query(request: libc::Ioctl) -> bool {
 }
 
 impl Journal {
-    /// Records a system call that a deputy has executed with the given raw result.
+    /// Records whether a system call that a deputy has executed had a side effect that restarting the program
+    /// would repeat. `result` is the return value or negative errno.
     pub fn record_call(&self, number: u32, arguments: &[u64; 6], result: i64) {
         let continues = number == nr::CONNECT && matches!(-result as i32, libc::EINPROGRESS | libc::EINTR);
         if result < 0 && !continues || HARMLESS.contains(&number) {

@@ -17,22 +17,25 @@ use afield_export::files::{FileService, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The fenced guests of one session.
+/// The guests of one session that are barred from changing home's files, because home has abandoned them or
+/// their lock has expired.
 #[derive(Debug, Default)]
 pub struct Fence(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     evicted: HashSet<u32>,
-    /// Maps each guest that has lost a lock, and each of its descendants, to that guest.
+    /// The guests that may not change home's files because they or an ancestor held a lock that has expired.
+    /// Maps each pid to that of the lock's former holder.
     expired: HashMap<u32, u32>,
     /// The pid and inode ID behind each FUSE handle that is writable or locked.
     handles: HashMap<u64, (u32, u64)>,
 }
 
 impl Fence {
-    /// Fences a guest whose deputy has left the session. Closes its files, which releases their locks and
-    /// lets a program that it was writing be executed.
+    /// Bars a guest that has lost its deputy, but may still be running on the node, from changing home's
+    /// files. Also closes its writable or locked files, which releases their locks and avoids `ETXTBSY` on an
+    /// executable that it was writing.
     pub fn evict(&self, pid: u32, files: &FileService) {
         let handles: Vec<_> = {
             let mut state = lock(&self.0);
@@ -57,29 +60,32 @@ impl Fence {
         }
     }
 
-    /// Fences a guest that is about to lose its deputy, and leaves its files open for others that share them.
+    /// Bars a guest that is about to lose its deputy from changing home's files. Its files stay open, because
+    /// other guests may share them.
     pub fn exclude(&self, pid: u32) {
         lock(&self.0).evicted.insert(pid);
     }
 
-    /// Returns the guests without a deputy that may still exist on the node.
+    /// Returns the pids of the guests that home has abandoned, but that may still be running on the node.
     pub fn evicted(&self) -> HashSet<u32> {
         lock(&self.0).evicted.clone()
     }
 
-    /// Ends the fencing of guests that the node has confirmed to be gone.
+    /// Lifts the ban on file changes for the pids of guests that had lost their deputies. Call once the node
+    /// has confirmed that those guests are gone.
     pub fn forget_evicted(&self, pids: &HashSet<u32>) {
         lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
     }
 
-    /// Fences `pids` because `holder` has lost a lock.
+    /// Bars `pids` from changing home's files, because a lock of the guest `holder` has expired.
     pub fn expire(&self, holder: u32, pids: impl IntoIterator<Item = u32>) {
         lock(&self.0)
             .expired
             .extend(pids.into_iter().map(|pid| (pid, holder)));
     }
 
-    /// Ends the fencing of a guest that has been granted a lock, so it knows that it lost the previous one.
+    /// Lets guest `holder` change home's files again after the expiry of its lock had barred it. Call when it
+    /// is granted a new lock, since it then knows that it lost the old one.
     pub fn renew(&self, holder: u32) {
         lock(&self.0).expired.remove(&holder);
     }
@@ -89,7 +95,7 @@ impl Fence {
         lock(&self.0).expired.get(&pid) == Some(&pid)
     }
 
-    /// Registers a new guest, which is fenced if its parent is.
+    /// Registers a new guest. If its parent is barred from changing home's files, so is the guest.
     pub fn admit(&self, pid: u32, parent: Option<u32>) {
         let expired = &mut lock(&self.0).expired;
         match parent.and_then(|parent| expired.get(&parent).copied()) {
@@ -98,7 +104,7 @@ impl Fence {
         };
     }
 
-    /// Returns whether the guest `pid` may change nothing at home.
+    /// Returns whether the guest `pid` is barred from making changes at home.
     pub fn blocks(&self, pid: u32, has_deputy: impl Fn(u32) -> bool) -> bool {
         let state = lock(&self.0);
         let (has_expired, is_evicting) = (state.expired.contains_key(&pid), !state.evicted.is_empty());
@@ -106,8 +112,8 @@ impl Fence {
         has_expired || is_evicting && pid != 0 && !has_deputy(pid)
     }
 
-    /// Passes a FUSE request to the file service, or fails it with `EIO` if it is a change by a fenced guest.
-    /// `reply` must be empty.
+    /// Passes a FUSE request to the file service, or fails it with `EIO` if it is a change by a guest that is
+    /// barred from making changes. `reply` must be empty.
     pub fn serve(
         &self,
         files: &FileService,

@@ -1,7 +1,9 @@
-//! The shared memory that holds a program's effects, and the decision whether it may run again.
+//! Records a program's side effects in shared memory, and decides whether it may be restarted after its node
+//! is lost.
 //!
-//! The memfd is sparse. It contains counters, the reasons against a rerun, the data of each stream, and the
-//! undo log. All but the log is mapped, so child deputies inherit access without a descriptor.
+//! The sparse memfd contains counters, the reasons against a restart, the data read from and written to
+//! inherited descriptors, and the undo log of file changes. All but the log is mapped, so child deputies
+//! inherit access without a descriptor.
 
 use std::fs::File;
 use std::io;
@@ -19,66 +21,74 @@ use crate::sys::{Mapping, WORDS_BYTES};
 /// Maximum number of automatic reruns of one program, which may itself be what kills the nodes.
 const AUTOMATIC_MAX: u64 = 8;
 
-/// Maximum length of a reason against a rerun.
+/// Maximum length of the text that explains why a program cannot run again.
 const REASON_BYTES: usize = 1024;
 
-/// Offset of the first stream's data in the memfd.
+/// Offset in the memfd at which the program's recorded input and output begin.
 pub(crate) const STREAMS_START: usize = 4096;
 
 /// Offset of the undo log in the memfd, and size of the mapping.
 pub(crate) const LOG_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
 
-/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` of a process that creates a journal. Both limits apply to it.
+/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` needed to record a program's side effects. The mapped memfd that
+/// holds the record counts against both limits.
 const LIMIT_MIN: u64 = 4 * LOG_START as u64;
 
-/// When a lost program runs again.
+/// The conditions under which a program is restarted after its node is lost.
 #[derive(Debug, Clone, Copy)]
 pub struct Policy {
-    /// Whether it runs again whenever that cannot be noticed.
+    /// Whether the program is restarted automatically if all of its side effects can be undone or replayed.
     pub automatic: bool,
-    /// How often it may run again even if that repeats effects (`--retry`).
+    /// Maximum number of times that the program is restarted even if that repeats side effects (`--retry`).
     pub retries: u32,
 }
 
-/// How strongly an effect rules out a rerun.
+/// The degree to which a side effect prevents running a program again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
-    /// The effect would happen twice, which `--retry` accepts.
+    /// Running the program again would repeat this side effect. Only `--retry` permits that.
     Noticeable,
-    /// A rerun would compute a wrong result, or is unwanted.
+    /// The program must not be restarted after losing its node, even with `--retry`, because the result would
+    /// be wrong or a restart is unwanted.
     Final,
 }
 
-/// The indices of the counters in a journal's shared memory.
+/// The indices of the atomic counters in the shared memory that records a restartable program's side effects.
 #[derive(Clone, Copy)]
 pub(crate) enum Word {
-    /// Length of the reason of each severity, or 0 if there is none.
+    /// Length of the stored text that explains why a rerun would repeat a side effect, or 0 if there is none.
     NoticeableLength,
     FinalLength,
-    /// A bit for each severity whose reason a process has begun to write.
+    /// A bit mask of the `Severity` values for which there is a reason not to restart the program. A process
+    /// sets the bit before it stores the reason's text, so that only the first is stored.
     ReasonsClaimed,
-    /// Number of earlier runs.
+    /// Number of times that the program has been restarted.
     Attempt,
     AutomaticLeft,
     Retries,
     RetriesLeft,
     /// Length of the valid part of the undo log.
     LogLength,
-    /// Number of job-server tokens held, in two's complement.
+    /// Number of tokens that the program has taken from make's job server, minus those it has returned, in
+    /// two's complement.
     Tokens,
-    /// The byte that the job server uses as a token.
+    /// A token byte that the program has read from make's job server. It is written back for each token that
+    /// the program holds when its node is lost.
     Token,
     /// Nonzero if the deputy holds descriptors that its guest has closed.
     Closed,
-    /// Nonzero if this run's output contradicts an earlier run's.
+    /// Nonzero if the restarted program tried to write output that differs from what it wrote before its node
+    /// was lost.
     Diverged,
     /// Nonzero if the program has moved the offset of an inherited read-only file.
     ReadFile,
-    /// The first of the counters of the streams.
+    /// The index of the first counter for the program's input and output. Each recorded file has one group of
+    /// counters per direction.
     Streams,
 }
 
-/// The record of what one program and its descendants have done at home.
+/// The record of the side effects that a program and its descendants have had at home. It decides whether the
+/// program can run again if its node is lost.
 #[derive(Debug)]
 pub struct Journal {
     pub(crate) file: File,
@@ -86,7 +96,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Creates an empty journal. `renumber` may move its descriptor to another number.
+    /// Creates an empty record of a program's side effects in a new memfd. `renumber` may move the memfd to
+    /// another descriptor number.
     pub fn create(policy: Policy, renumber: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<Self> {
         let limits = [libc::RLIMIT_AS, libc::RLIMIT_FSIZE].map(|resource| process::limit(resource).0);
         if limits.iter().any(|&limit| limit < LIMIT_MIN) {
@@ -106,7 +117,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Maps a journal that another process has created.
+    /// Maps the record of a program's side effects from a memfd that another process has created.
     pub fn open(file: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             memory: Mapping::new(file.as_fd(), LOG_START)?,
@@ -126,7 +137,8 @@ impl Journal {
         self.word(word).store(value, SeqCst);
     }
 
-    /// Returns the counter that holds the length of a reason, and the offset of its text.
+    /// Locates in shared memory the text that explains why the program cannot be restarted. Returns the
+    /// counter that holds the text's length, and the text's offset.
     fn reason_slot(severity: Severity) -> (Word, usize) {
         match severity {
             Severity::Noticeable => (Word::NoticeableLength, WORDS_BYTES),
@@ -134,7 +146,8 @@ impl Journal {
         }
     }
 
-    /// Records a reason against a rerun, such as "it appends to /x". The first of each severity is kept.
+    /// Records why the program should not be restarted if its node is lost, such as "it appends to /x". Only
+    /// the first reason of each severity is stored.
     pub fn rule_out(&self, severity: Severity, reason: &str) {
         let bit = 1 << severity as u64;
         if self.word(Word::ReasonsClaimed).fetch_or(bit, SeqCst) & bit == 0 {
@@ -145,7 +158,7 @@ impl Journal {
         }
     }
 
-    /// Returns the recorded reason of this severity against a rerun.
+    /// Returns the recorded reason why the program cannot run again, if there is one with this severity.
     pub fn reason(&self, severity: Severity) -> Option<String> {
         let (length, offset) = Self::reason_slot(severity);
         (self.get(Word::ReasonsClaimed) & 1 << severity as u64 != 0).then(|| {
@@ -155,12 +168,13 @@ impl Journal {
         })
     }
 
-    /// Returns whether all effects so far can be undone or replayed, so that a rerun would go unnoticed.
+    /// Returns true if all of the program's side effects so far can be undone or replayed, so that other
+    /// processes would not notice a restart.
     pub fn is_reversible(&self) -> bool {
         self.get(Word::ReasonsClaimed) == 0
     }
 
-    /// Returns why the program would not run again if it were lost now, or `None` if it would.
+    /// Returns why the program could not be restarted if its node were lost now, or `None` if it could.
     pub fn obstacle(&self) -> Option<String> {
         if let Some(reason) = self.reason(Severity::Final) {
             return Some(reason);
@@ -182,7 +196,8 @@ impl Journal {
         self.get(Word::Attempt)
     }
 
-    /// Starts the record of the next run. Nothing of the lost run may still be executing at home.
+    /// Prepares to restart the program: counts the attempt, empties the undo log, and rewinds the recorded
+    /// input and output. No request from before the restart may still be executing at home.
     pub fn begin_rerun(&self) {
         let budget = match self.is_reversible() && self.get(Word::AutomaticLeft) > 0 {
             true => Word::AutomaticLeft,
@@ -196,7 +211,8 @@ impl Journal {
         self.streams().for_each(|stream| stream.rewind());
     }
 
-    /// Records that the program has read from an inherited regular file, which a rerun must rewind.
+    /// Records that the program has read from an inherited regular file, whose offset must therefore be reset
+    /// if the program is restarted.
     pub fn note_read_file(&self) {
         self.set(Word::ReadFile, 1);
     }
@@ -207,12 +223,14 @@ impl Journal {
         self.get(Word::ReadFile) != 0
     }
 
-    /// Tells the agent that the deputy holds a descriptor that its guest has closed.
+    /// Flags that the guest has closed an inherited file, which the deputy keeps open in case the program is
+    /// restarted. Home's daemon polls the flag and later tells the deputy to close the file.
     pub fn note_closed(&self) {
         self.set(Word::Closed, 1);
     }
 
-    /// Returns whether [`note_closed`](Self::note_closed) was called since the last call.
+    /// Clears the flag set by [`note_closed`](Self::note_closed). Returns true if it was set: the guest has
+    /// closed an inherited file, which the deputy keeps open in case the program is restarted.
     pub fn take_closed(&self) -> bool {
         self.word(Word::Closed).swap(0, SeqCst) != 0
     }

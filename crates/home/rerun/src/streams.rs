@@ -14,14 +14,15 @@ use rustix::io::Errno;
 use crate::journal::{STREAMS_START, Word};
 use crate::{Journal, Severity};
 
-/// Maximum number of streams recorded for one program.
+/// Maximum number of inherited pipes, terminals, sockets and files whose data is recorded for restarting a
+/// program. Input and output count separately.
 pub(crate) const STREAMS_MAX: usize = 6;
 
-/// Number of bytes recorded for one stream. Further ones are only counted.
+/// Maximum number of bytes recorded for one stream. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Number of transfers on a stream that are recorded even if the agent is killed during one. Each costs a
-/// `vfork`, which suits a compiler's messages but not bulk data.
+/// Number of initial reads or writes on an inherited file that are recorded for a restart even if home's
+/// daemon is killed during one. Each costs a `vfork`, which suits a compiler's messages but not bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -37,33 +38,40 @@ pub fn file_id(file: BorrowedFd<'_>) -> Option<FileId> {
 /// The purpose for which a program uses an inherited descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Reading from a pipe.
+    /// The stream is a pipe from which the program reads.
     Input = 1,
-    /// Writing data, which a rerun must repeat exactly.
+    /// The program writes data to the stream, and must write the same bytes if it runs again.
     Data,
-    /// Writing messages for people. If a rerun prints others, they are shown too.
+    /// The program writes diagnostics to the stream. If a rerun prints different ones, they are shown too.
     Messages,
 }
 
-/// The indices of one stream's counters.
+/// The indices of the shared-memory counters that track a restartable program's input from, or output to, one
+/// inherited file.
 #[derive(Clone, Copy)]
 enum Field {
-    /// The stream's `Role`, or 0 if the slot is free.
+    /// Whether the inherited file carries input, output data or diagnostics, as a `Role`; 0 if this slot is
+    /// unused.
     Role,
     Device,
     Inode,
-    /// Number of bytes that the current run has read or written.
+    /// Number of bytes that the program has read from or written to this inherited file since it was last
+    /// started.
     Position,
-    /// Number of bytes that earlier runs have read or written.
+    /// Number of bytes that earlier runs of the program transferred on this stream before their node was
+    /// lost.
     Replay,
-    /// Number of transfers that the agent has begun but not recorded.
+    /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
+    /// the daemon dies while it is nonzero, the recorded data may be incomplete.
     Unrecorded,
-    /// Number of transfers that the agent has begun in the current run.
+    /// Number of reads or writes that home's daemon has begun on this inherited file since the program was
+    /// last started.
     Transfers,
     Count,
 }
 
-/// The record of one inherited pipe, terminal, socket or file, in one direction.
+/// The data that a program has read from, or written to, one inherited pipe, terminal, socket or file. After
+/// a restart, it is used to replay the input or to skip repeated output.
 #[derive(Debug, Clone, Copy)]
 pub struct Stream<'a> {
     journal: &'a Journal,
@@ -75,8 +83,8 @@ impl Journal {
         (0..STREAMS_MAX).map(|index| Stream { journal: self, index })
     }
 
-    /// Starts recording a stream, unless it is known already or there are too many. Call before the program
-    /// starts.
+    /// Starts recording the program's input from, or output to, the inherited file `id`, for use after a
+    /// restart. Does nothing if it is already recorded or no slot is free. Call before the program starts.
     pub fn add_stream(&self, id: FileId, role: Role) {
         if self.stream(id, role == Role::Input).is_none()
             && let Some(free) = self.streams().find(|stream| stream.get(Field::Role) == 0)
@@ -91,26 +99,29 @@ impl Journal {
         }
     }
 
-    /// Returns the record of the input from, or the output to, a file.
+    /// Returns the record of what the program has read from the inherited file `id` or, if `is_input` is
+    /// false, written to it. Returns `None` if that is not being recorded.
     pub fn stream(&self, id: FileId, is_input: bool) -> Option<Stream<'_>> {
         self.streams().find(|stream| {
             (stream.get(Field::Device), stream.get(Field::Inode)) == id && stream.is(Role::Input) == is_input
         })
     }
 
-    /// Returns whether the current run has yet to catch up with the input or output of a lost one. Until
-    /// then it cannot run natively, because nothing would replay them.
+    /// Returns true if a restarted program has not yet repeated all input and output from before its node was
+    /// lost. Until it has, it cannot run as an ordinary process at home, where nothing would replay them.
     pub fn is_replaying(&self) -> bool {
         self.streams().any(|stream| stream.outstanding() > 0)
     }
 
-    /// Returns whether a rerun that has ended wrote other data than the lost run had delivered, or less.
+    /// Returns whether the output of a finished rerun differs from, or is shorter than, the output that an
+    /// earlier run had delivered.
     pub fn has_diverged(&self) -> bool {
         let is_short = |stream: Stream<'_>| stream.is_strict() && stream.outstanding() > 0;
         self.get(Word::Diverged) != 0 || self.streams().any(is_short)
     }
 
-    /// Rules out a rerun if the agent died between a transfer and recording it.
+    /// Records a reason not to restart the program if home's daemon died while reading its input or writing
+    /// its output, before it could record the data.
     pub fn check_transfers(&self) {
         for stream in self.streams().filter(|stream| stream.get(Field::Unrecorded) > 0) {
             stream.rule_out("an unknown amount of");
@@ -132,7 +143,8 @@ impl<'a> Stream<'a> {
         self.get(Field::Role) == role as u64
     }
 
-    /// Returns whether a rerun fails if it does not repeat this output.
+    /// Returns true if a restarted program must write the same bytes to this file as before, or else fail.
+    /// That applies to output other than diagnostics, unless `--retry` was given.
     fn is_strict(self) -> bool {
         self.is(Role::Data) && self.journal.get(Word::Retries) == 0
     }
@@ -148,19 +160,22 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Returns the offset in shared memory and the length of the part of a range that is stored.
+    /// Maps a range of the stream to an offset and length in the journal's shared memory. Bytes beyond the
+    /// recording limit are cut off.
     fn stored(self, position: u64, length: usize) -> (usize, usize) {
         let position = (position as usize).min(STREAM_BYTES);
         let offset = STREAMS_START + self.index * STREAM_BYTES + position;
         (offset, length.min(STREAM_BYTES - position))
     }
 
-    /// Returns how many bytes of earlier runs the current one has yet to read or write again.
+    /// Returns how many bytes a restarted program must still read or write on this file to reach the point at
+    /// which its node was lost.
     pub fn outstanding(self) -> usize {
         self.get(Field::Replay).saturating_sub(self.get(Field::Position)) as usize
     }
 
-    /// Records data that home's kernel has just transferred.
+    /// Records data that the program has just read from or written to this inherited file, so that it can be
+    /// replayed or skipped after a restart.
     pub fn record(self, data: &[u8]) {
         let position = self.field(Field::Position).fetch_add(data.len() as u64, SeqCst);
         let (offset, length) = self.stored(position, data.len());
@@ -172,7 +187,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Advances over at most `length` bytes of earlier runs. Returns their number and those that are stored.
+    /// Consumes up to `length` bytes that an earlier run of the program transferred. Returns the count and
+    /// the recorded data, which is shorter if the recording limit was reached.
     pub fn replay(self, length: usize) -> (usize, Vec<u8>) {
         let end = self.get(Field::Replay);
         let count = |position: u64| end.saturating_sub(position).min(length as u64);
@@ -184,8 +200,8 @@ impl<'a> Stream<'a> {
         (count, self.journal.memory.get(offset, length))
     }
 
-    /// Returns how many bytes at the start of `data` an earlier run has delivered. Returns `None` if the
-    /// write must fail, because the reader has received other data.
+    /// Returns how many bytes at the start of `data` an earlier run of the program has already written.
+    /// Returns `None` if that run wrote different bytes, in which case the write must fail.
     pub fn skip_delivered(self, data: &[u8]) -> Option<usize> {
         if self.is_strict() && self.journal.get(Word::Diverged) != 0 {
             return None;
@@ -219,7 +235,8 @@ impl<'a> Stream<'a> {
 pub struct Tap(Option<(Arc<Journal>, usize)>);
 
 impl Tap {
-    /// Creates the tap for reads from, or writes to, `file`.
+    /// Creates a recorder for the data that a restartable program reads from `file` (if `is_input`) or writes
+    /// to it. If `file` is not registered in `journal`, rules out an automatic restart instead.
     pub fn new(journal: &Arc<Journal>, file: BorrowedFd<'_>, is_input: bool) -> Self {
         let stream = file_id(file).and_then(|id| journal.stream(id, is_input));
         if stream.is_none() {
@@ -228,7 +245,8 @@ impl Tap {
         Self(stream.map(|stream| (Arc::clone(journal), stream.index)))
     }
 
-    /// Writes `data` with `write`, except for what a lost run has delivered. Returns how many bytes are done.
+    /// Writes `data` with `write`, skipping the bytes that an earlier run of the program has already written.
+    /// Returns the number of bytes skipped or written.
     pub fn write(
         &self,
         data: &[u8],

@@ -1,4 +1,4 @@
-//! Formats changes for people to read.
+//! Formats the file changes of `--scratch` jobs as unified diffs, for `afield changes`.
 
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;

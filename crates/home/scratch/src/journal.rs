@@ -1,7 +1,9 @@
-//! The record of which files at home a scratch layer has copied or removed, and of their state at that time.
+//! The log of which files at home `--scratch` jobs have copied on write or removed, with the attributes that
+//! those files had at the time.
 //!
 //! On disk, each record is one line of JSON, and a later record supersedes an earlier one for the same path
-//! or number. Later releases must be able to read these types, so fields may only be added, with defaults.
+//! or copy number. Later releases must be able to read these types, so fields may only be added, with
+//! defaults.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -64,7 +66,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Extracts the attributes that the journal stores from `statx` output.
+    /// Extracts from `statx` output the attributes by which a later change to the file is detected.
     pub fn of(stat: &Statx) -> Self {
         Self {
             id: FileId::of(stat),
@@ -87,8 +89,8 @@ impl Snapshot {
     }
 }
 
-/// The metadata that a copy had when it was made. It can differ from the original's, because only root can
-/// create files for other users.
+/// The mode, owner and extended attributes with which a copy-on-write copy was created. They can differ from
+/// the original's, because only root can create files for other users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Initial {
     mode: u16,
@@ -115,8 +117,8 @@ impl Initial {
         }
     }
 
-    /// Translates a copy's current mode, user and group: each one that no job has changed stands for the
-    /// original's.
+    /// Returns the mode, uid and gid to report for a copied file, given the copy's current values. A value
+    /// that is unchanged since the copy was made is replaced by the original file's.
     pub fn translate(&self, original: &Snapshot, (mode, uid, gid): (u16, u32, u32)) -> (u16, u32, u32) {
         (
             if mode == self.mode { original.mode } else { mode },
@@ -126,41 +128,46 @@ impl Initial {
     }
 }
 
-/// A path at home that the layer has taken over.
+/// The record of a path whose file the copy-on-write layer has copied, replaced or removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
     pub path: PathBuf,
-    /// Home's file at that path, when a job first changed it.
+    /// The attributes that home's file had when a job first changed this path.
     pub original: Snapshot,
-    /// Whether jobs no longer see home's file. If false, it is a directory that is merged with its copy.
+    /// True if `--scratch` jobs no longer see home's original at this path. False for a directory in which
+    /// they see the entries of both the original and its copy.
     pub hidden: bool,
-    /// For a merged directory, the metadata with which its copy was created.
+    /// For a directory that jobs see merged with its copy-on-write copy, the mode, owner and extended
+    /// attributes with which that copy was created.
     pub initial: Option<Initial>,
 }
 
-/// The layer's copy of a file other than a directory. It stands for all hard links to the original.
+/// The record of a non-directory that was copied from home into the copy-on-write store. All hard links to
+/// the original share this one copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCopy {
-    /// The copy's name in the directory `copies`.
+    /// The number that serves as the copy's file name in the copy-on-write store's `copies` directory.
     pub number: u64,
-    /// A path of the original at home.
+    /// One of the paths of the original file at home.
     #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
     pub path: PathBuf,
-    /// The original's attributes when it was copied.
+    /// The attributes that home's original file had when it was copied into the copy-on-write store.
     pub original: Snapshot,
-    /// The metadata with which the copy was created.
+    /// The mode, owner and extended attributes with which the copy-on-write copy was created, for detecting
+    /// whether a job has changed them.
     pub initial: Initial,
 }
 
-/// One line of the journal.
+/// One JSON line in the copy-on-write store's log of copied and removed files.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Record {
     Entry(Entry),
     Copy(FileCopy),
-    /// `--keep` is about to change the link count of a file at home or, with `rewrite`, to modify it in
-    /// place. A repeated `--keep` must not mistake that for a conflict.
+    /// `afield changes --keep` is about to change the link count of home's file `id` or, if `rewrite` is
+    /// true, to modify it in place. A repeated `--keep` must not mistake that for another process's
+    /// conflicting change.
     Touch {
         id: FileId,
         rewrite: bool,
@@ -173,20 +180,25 @@ impl Record {
     }
 }
 
-/// The current records of a journal, indexed for lookups.
+/// An in-memory index of the log that records which of home's files `--scratch` jobs have copied, replaced or
+/// removed.
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// Entries by parent directory and name. The root directory has an empty parent and name.
+    /// The records of the paths that jobs have copied, replaced or removed, by parent directory and name. The
+    /// root directory has an empty parent and name.
     entries: HashMap<PathBuf, BTreeMap<OsString, Entry>>,
     pub(crate) copies: HashMap<u64, FileCopy>,
-    /// Copy numbers by the ID of the original.
+    /// Maps an original file at home to the number that names its copy in the copy-on-write store.
     originals: HashMap<FileId, u64>,
-    /// Copy numbers by the inode number of the copy. This is not stored, so that a store can be moved.
+    /// Maps the inode number of a copy-on-write copy to its numeric file name in the `copies` directory. It
+    /// is not saved to disk, so that the copies can be moved.
     pub(crate) inodes: HashMap<u64, u64>,
     hidden_links: HashMap<FileId, u32>,
-    /// The `rewrite` flags of the `Touch` records.
+    /// The files at home that `afield changes --keep` has begun to change. The value is true if the file is
+    /// modified in place, and false if only its link count changes.
     pub(crate) touched: HashMap<FileId, bool>,
-    /// Size of the complete lines in the journal's file.
+    /// Length in bytes of the log file, excluding an incomplete last line. The next record is written at this
+    /// offset.
     pub(crate) bytes: u64,
 }
 
@@ -230,7 +242,7 @@ impl Journal {
         }
     }
 
-    /// Returns the record for a path at home, if the layer has taken it over.
+    /// Returns the record for a path at home, if the layer has copied, replaced or removed the file there.
     pub fn entry(&self, path: &Path) -> Option<&Entry> {
         let (parent, name) = split(path);
         self.entries.get(parent)?.get(name)
@@ -249,7 +261,7 @@ impl Journal {
         self.entry(path).is_some_and(|entry| entry.hidden)
     }
 
-    /// Returns how many names of a file at home jobs have removed or replaced.
+    /// Returns the number of hard links to home's file `original` that jobs have removed or replaced.
     pub fn hidden_links(&self, original: &FileId) -> u32 {
         self.hidden_links.get(original).copied().unwrap_or(0)
     }
@@ -259,12 +271,13 @@ impl Journal {
         self.copies.get(self.originals.get(original)?)
     }
 
-    /// Returns the record for a file in the store, if it is a copy and not a file that a job created.
+    /// Returns the record of the copy-on-write copy with this inode number, or `None` if the file is not a
+    /// copy, such as one that a job created.
     pub fn copy_with_inode(&self, inode: u64) -> Option<&FileCopy> {
         self.copies.get(self.inodes.get(&inode)?)
     }
 
-    /// Returns whether nothing but `--keep` has changed a file at home since `then`.
+    /// Returns whether nothing but `afield changes --keep` has changed a file at home since `then`.
     pub(crate) fn is_unchanged(&self, then: &Snapshot, now: &Snapshot) -> bool {
         let state = |file: &Snapshot| (file.permissions(), file.size, file.mtime);
         then.id.matches(&now.id)

@@ -17,15 +17,16 @@ use crate::journal::{FileId, Record, Snapshot, split};
 use crate::survey::{Source, check_selection};
 use crate::{At, Change, Conflict, Error, Store, store};
 
-/// The name under which a file is prepared in its directory at home. It is fixed, so that a repeated run
-/// removes what an interrupted one left.
+/// The temporary name under which `afield changes --keep` writes a file at home before renaming it into
+/// place. It is fixed, so that repeating an interrupted command removes the leftover file.
 const TEMPORARY: &str = ".afield-keep";
 
 /// Number of files above which syncing their whole file system is cheaper than syncing each.
 const SYNCED_FILES_MAX: usize = 256;
 
-/// Splits changes into those to apply for `paths` and the others. The former include other hard links to the
-/// selected files, and the new directories that contain them.
+/// Splits the file changes of `--scratch` jobs into those to apply to home and the rest. The first list has
+/// the changes at or below `paths`, other hard links to those files, and the new directories that contain
+/// them.
 fn select<'a>(changes: &'a [Change], paths: &[PathBuf]) -> (Vec<&'a Change>, Vec<&'a Change>) {
     let named = changes.iter().filter(|change| change.is_within(paths));
     let inodes: HashSet<u64> = named.filter_map(Change::inode).collect();
@@ -52,13 +53,15 @@ struct Keeper<'a> {
     store: &'a Store,
     /// The changes to apply, sorted by path.
     changes: Vec<&'a Change>,
-    /// For inodes in the store, the file at home that represents them and to which further names are linked.
+    /// Maps an inode number in the copy-on-write store to the file at home that takes its contents. The
+    /// inode's other names are created as hard links to that file.
     placed: HashMap<u64, (PathBuf, FileId)>,
 }
 
 impl Store {
-    /// Applies the changes at or below `paths`, or all if it is empty, and drops them from the layer. With
-    /// `force`, they overwrite conflicting changes at home. Returns the number of changes applied.
+    /// Applies to home's files the changes that `--scratch` jobs made at or below `paths` (everywhere if it
+    /// is empty), and removes them from the copy-on-write store. With `force`, they overwrite conflicting
+    /// changes at home. Returns the number applied.
     pub fn keep(self, paths: &[PathBuf], force: bool) -> Result<usize, Error> {
         let survey = self.survey()?;
         // A path that an interrupted run has already applied is no mistake.
@@ -170,7 +173,8 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// Returns the file at home that should be updated in place to become `source`, if any.
+    /// Returns the path and attributes of an existing file at home to modify in place so that it matches
+    /// `source`, a job's version of it. Returns `None` if a new file is needed.
     fn reusable(&self, change: &Change, source: &Source) -> io::Result<Option<(PathBuf, Snapshot)>> {
         if change.file_type == FileType::Directory {
             return Ok(change
@@ -200,7 +204,8 @@ impl Keeper<'_> {
         Ok(is_reused.then(|| (copy.path.clone(), now)))
     }
 
-    /// Returns whether a change leaves the inode at its path in place.
+    /// Returns true if applying a job's change keeps the inode that home already has at that path, rather
+    /// than replacing or removing it.
     fn is_in_place(&self, change: &Change) -> bool {
         let placed = change.inode().and_then(|inode| self.placed.get(&inode));
         placed
@@ -227,7 +232,8 @@ impl Keeper<'_> {
         }
     }
 
-    /// Fails if another process has created or changed home's file since the check for conflicts saw `then`.
+    /// Fails if another process has created or changed home's file at `path` since the check for conflicts.
+    /// `then` holds the attributes that the check saw, or `None` if there was no file.
     fn check_unchanged(&self, path: &Path, then: Option<Snapshot>) -> Result<(), Error> {
         let Some(home) = self.store.home.find(path).at(path)? else {
             return Ok(());
@@ -240,7 +246,8 @@ impl Keeper<'_> {
         }
     }
 
-    /// Modifies home's file at `path` in place so that it equals `source`.
+    /// Modifies home's file at `path` in place so that its data and metadata match `source`, a job's version
+    /// in the copy-on-write store.
     fn update(&self, path: &Path, source: &Source) -> io::Result<()> {
         let (upper, home) = (self.store.layer.get(&source.stored)?, self.store.home.get(path)?);
         if source.equals(&upper, &home) {
@@ -259,7 +266,8 @@ impl Keeper<'_> {
         }
     }
 
-    /// Puts `source` at the change's path, as a new file or as a hard link.
+    /// Installs `source`, a job's version of a file, at its path at home by renaming a new copy or hard link
+    /// into place.
     fn install(&mut self, change: &Change, source: &Source) -> io::Result<()> {
         let (parent, name) = split(&change.path);
         let (parent, temporary) = (self.store.home.get(parent)?, OsStr::new(TEMPORARY));
@@ -284,7 +292,9 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// Creates a file that equals `source` under the temporary name in `parent`.
+    /// Copies `source` from the copy-on-write store into home's directory `parent`, under the name
+    /// `TEMPORARY`. Makes a hard link instead, where possible, if home already has the file under another
+    /// name.
     fn prepare(&self, source: &Source, parent: &Item) -> io::Result<FileId> {
         let temporary = OsStr::new(TEMPORARY);
         if let Some(&(ref path, id)) = self.placed.get(&source.stat.stx_ino)
@@ -306,7 +316,8 @@ impl Keeper<'_> {
         Ok(FileId::of(&new.stat))
     }
 
-    /// Records that removing home's file is about to change the ctime of its other hard links.
+    /// Call before unlinking a file at home. If it has other hard links, logs that their ctime is about to
+    /// change, so that this is not later mistaken for a conflicting change.
     fn before_unlink(&self, change: &Change) -> io::Result<()> {
         match change.home.filter(|home| home.links > 1 && !home.is_directory()) {
             Some(Snapshot { id, .. }) => self.store.record(Record::Touch { id, rewrite: false }),
@@ -314,7 +325,8 @@ impl Keeper<'_> {
         }
     }
 
-    /// Applies the removals below `directory`, children first.
+    /// Deletes from home the files at or below `directory` that `--scratch` jobs have removed, children
+    /// first.
     fn remove_below(&self, directory: &Path) -> Result<(), Error> {
         let removals = self.changes.iter().rev().filter(|change| change.source.is_none());
         for change in removals.filter(|change| change.path.starts_with(directory)) {

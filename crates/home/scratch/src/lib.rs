@@ -33,7 +33,7 @@ pub use diff::printable;
 pub use store::Store;
 pub use survey::{Change, Conflict, Kind};
 
-/// Why an operation on a scratch store failed.
+/// An error from the copy-on-write store that holds the file changes of `--scratch` jobs.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{}: {}", printable(.0), .1)]

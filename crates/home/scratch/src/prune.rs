@@ -1,4 +1,5 @@
-//! Drops from a store what no remaining change needs, so that jobs see home's files there again.
+//! Removes applied or discarded changes from the copy-on-write layer's store, so that jobs see home's files
+//! at those paths again.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -15,7 +16,8 @@ use crate::survey::check_selection;
 use crate::{At, Change, Error, Store};
 
 impl Store {
-    /// Drops the changes at or below `paths`, and returns their number.
+    /// Discards the changes that `--scratch` jobs made at or below `paths`, without applying them to home.
+    /// Returns how many there were.
     pub fn discard(self, paths: &[PathBuf]) -> Result<usize, Error> {
         let changes = self.changes()?;
         check_selection(&changes, paths)?;
@@ -33,8 +35,8 @@ impl Store {
         Ok(dropped.len())
     }
 
-    /// Drops the changes at exactly the paths `finished`, and every file and record that is not part of
-    /// another change. Consumes the store, because its journal is replaced.
+    /// Removes from the copy-on-write store the changes at exactly the paths in `finished`, and all files and
+    /// log records that no remaining change needs. Consumes `self`, because the log file is replaced.
     pub(crate) fn prune(self, finished: &[PathBuf]) -> Result<(), Error> {
         let survey = self.survey()?;
         let finished: HashSet<&PathBuf> = finished.iter().collect();
@@ -105,7 +107,8 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces the journal atomically. It retains its owner, because root may prune a user's store.
+    /// Atomically replaces the copy-on-write store's log file with `records`. The file's owner is preserved,
+    /// because root may be working on another user's store.
     fn replace_journal(&self, records: &[Record]) -> io::Result<()> {
         let old = self.layer.get("journal".as_ref())?;
         self.layer.remove("journal.new".as_ref())?;

@@ -1,7 +1,8 @@
-//! The directory that stores a scratch layer, and the operations with which jobs add to it.
+//! The copy-on-write store: the directory that holds the file changes of `--scratch` jobs, and the operations
+//! that add to it.
 //!
-//! A copy is completed and recorded before it appears in the tree, and it appears there before the original
-//! is hidden. The store is therefore consistent wherever its process is killed.
+//! A copy is completed and logged before it is linked at its path, and only then is home's original hidden.
+//! The store is therefore consistent whenever the process is killed.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -26,11 +27,12 @@ const VERSION: &str = "1";
 /// How long to wait for the lock. A job's session releases it shortly after the job has exited.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An open scratch layer.
+/// The opened directory in which a copy-on-write layer (`--scratch`) stores its changes.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) path: PathBuf,
-    /// The file `format`, locked exclusively; `None` if the store is open only for listing.
+    /// The copy-on-write store's `format` file, locked to exclude other writers. `None` if the store was
+    /// opened only to list its changes.
     _lock: Option<File>,
     /// The subdirectory that holds all changes, so that one rename discards them.
     pub(crate) layer: Item,
@@ -42,7 +44,8 @@ pub struct Store {
     next_number: AtomicU64,
 }
 
-/// Returns where the file for an absolute path is stored, relative to the directory `layer`.
+/// Maps an absolute path at home to that of its copy-on-write version: `/a/b` becomes `tree/a/b`. The result
+/// is relative to the store's `layer` subdirectory.
 pub(crate) fn in_tree(path: &Path) -> PathBuf {
     Path::new("tree")
         .components()
@@ -50,7 +53,8 @@ pub(crate) fn in_tree(path: &Path) -> PathBuf {
         .collect()
 }
 
-/// Returns whether `path` holds a store, and fails if it holds anything else.
+/// Returns true if the directory `path` is a copy-on-write store, and false if it is missing or empty. Fails
+/// if it holds anything else.
 fn exists(path: &Path) -> Result<bool, Error> {
     let Some(directory) = files::optional(Item::directory(path)).at(path)? else {
         return Ok(false);
@@ -69,7 +73,8 @@ fn exists(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Takes the exclusive lock on an existing store.
+/// Locks the existing copy-on-write store at `path` exclusively until the returned file is closed. Waits at
+/// most `LOCK_TIMEOUT`.
 fn lock(path: &Path) -> Result<File, Error> {
     let file = File::options().write(true).open(path.join("format")).at(path)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -83,7 +88,8 @@ fn lock(path: &Path) -> Result<File, Error> {
     }
 }
 
-/// Atomically drops all changes from a locked store, then deletes their files.
+/// Atomically discards all file changes in the copy-on-write store at `path`, then deletes their data. The
+/// caller must hold the store's lock.
 pub(crate) fn clear(path: &Path) -> Result<(), Error> {
     let store = Item::directory(path).at(path)?;
     store.remove_tree("trash".as_ref()).at(path)?;
@@ -121,8 +127,9 @@ impl Store {
         Ok(())
     }
 
-    /// Opens and locks a store for jobs, creating it if necessary. Copies that earlier jobs did not modify
-    /// are dropped, so that they do not conceal later changes at home.
+    /// Opens and locks the copy-on-write store at `path` for `--scratch` jobs, creating it if necessary.
+    /// Copies that earlier jobs did not modify are deleted, so that they do not conceal later changes to
+    /// home's originals.
     pub fn open_for_jobs(path: &Path) -> Result<Self, Error> {
         Self::create(path)?;
         let lock = lock(path)?;
@@ -133,8 +140,9 @@ impl Store {
         Self::load(path, Some(lock))
     }
 
-    /// Opens a store to list its changes or, with `exclusive`, to keep or discard them. Returns `None` if no
-    /// job has used the store since it was last emptied.
+    /// Opens the copy-on-write store at `path` to list its file changes. With `exclusive`, also locks it so
+    /// that they can be applied or discarded. Returns `None` if no job has used the store since it was last
+    /// emptied.
     pub fn open(path: &Path, exclusive: bool) -> Result<Option<Self>, Error> {
         if !exists(path)? {
             return Ok(None);
@@ -199,7 +207,8 @@ impl Store {
         self.journal.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a record. It overwrites the incomplete line that a crash or a full disk may have left.
+    /// Appends a record to the copy-on-write store's log file, overwriting any incomplete line that a crash
+    /// or a full disk has left.
     pub(crate) fn record(&self, record: Record) -> io::Result<()> {
         let line = record.to_line();
         let mut journal = self.journal.write().unwrap_or_else(PoisonError::into_inner);
@@ -211,12 +220,14 @@ impl Store {
         Ok(())
     }
 
-    /// Returns an `O_PATH` descriptor of the copy of the root directory, if there is one yet.
+    /// Returns an `O_PATH` descriptor of the directory that stands for `/` in the copy-on-write store, or
+    /// `None` if it has not been created yet.
     pub fn tree(&self) -> io::Result<Option<OwnedFd>> {
         Ok(self.layer.child("tree".as_ref())?.map(|tree| tree.fd))
     }
 
-    /// Returns an `O_PATH` descriptor of a recorded copy.
+    /// Returns an `O_PATH` descriptor of the file in the copy-on-write store that the record `copy`
+    /// describes.
     pub fn open_copy(&self, copy: &FileCopy) -> io::Result<OwnedFd> {
         Ok(self.copies.get(copy.number.to_string().as_ref())?.fd)
     }
@@ -234,7 +245,8 @@ impl Store {
         }))
     }
 
-    /// Copies a file into the directory `copies`, and returns its number there.
+    /// Copies a file's metadata, and its data if `with_data` is set, into the copy-on-write store's `copies`
+    /// directory. Returns the copy's numeric file name and the copy.
     fn duplicate(&self, original: &Item, with_data: bool) -> io::Result<(u64, Item)> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let name = OsString::from(number.to_string());
@@ -253,7 +265,8 @@ impl Store {
     }
 
     /// Copies home's file `original`, which is at `path` and is not a directory. Returns an `O_PATH`
-    /// descriptor of the copy, which has no name in the tree until [`link_copy`](Self::link_copy).
+    /// descriptor of the copy, which has no name in the store's directory tree until
+    /// [`link_copy`](Self::link_copy).
     pub fn copy_file(&self, path: &Path, original: BorrowedFd<'_>, with_data: bool) -> io::Result<OwnedFd> {
         let original = Item::of(original)?;
         let (number, copy) = self.duplicate(&original, with_data)?;
@@ -268,7 +281,8 @@ impl Store {
         Ok(copy.fd)
     }
 
-    /// Puts a copy in the place of its original at `path`. `parent` is the copy of the containing directory.
+    /// Links a copy-on-write copy into `parent`, the copy of its directory, so that jobs see it at `path`
+    /// instead of home's original.
     pub fn link_copy(
         &self,
         path: &Path,
@@ -280,7 +294,7 @@ impl Store {
         self.hide(path, original)
     }
 
-    /// Copies home's directory at `path` into the tree, without its entries, and returns an `O_PATH`
+    /// Copies home's directory at `path` into the store, without its entries, and returns an `O_PATH`
     /// descriptor. `parent` is the copy of the containing directory, or `None` for the root.
     pub fn copy_directory(
         &self,

@@ -1,7 +1,8 @@
-//! Finds the changes in a store by a three-way comparison of the layer's file, home's file, and the journal's
-//! snapshot of home's file.
+//! Finds the file changes of `--scratch` jobs by a three-way comparison: the file in the copy-on-write store,
+//! home's current file, and the recorded attributes of home's original.
 //!
-//! A path at which home already equals the layer is not a change. That makes `--keep` repeatable.
+//! A path at which home already has the jobs' version is not a change. That makes `afield changes --keep`
+//! repeatable.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -16,7 +17,7 @@ use crate::journal::{Entry, FileCopy, Initial, Journal, Snapshot, split, time};
 use crate::store::in_tree;
 use crate::{At, Error, Store};
 
-/// The effect that jobs had on a path.
+/// The way in which jobs have changed a path in the copy-on-write layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Added,
@@ -35,7 +36,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A change at home to a path that a job had already changed in the layer.
+/// A change at home to a path that a job had already changed in the copy-on-write layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error("created at home")]
@@ -48,25 +49,29 @@ pub enum Conflict {
     NewEntries,
 }
 
-/// One difference between a scratch layer and home.
+/// A file that `--scratch` jobs have added, changed or removed in their copy-on-write store, but not yet at
+/// home.
 #[derive(Debug)]
 pub struct Change {
     /// The absolute path at home.
     pub path: PathBuf,
     pub kind: Kind,
-    /// The type of the layer's file or, for a removal, of home's.
+    /// The type of the file that the job added or changed or, for a removal, of home's original.
     pub file_type: FileType,
-    /// Why applying the change would overwrite another one, if it would.
+    /// The conflicting change at home that applying this change would overwrite, if any.
     pub conflict: Option<Conflict>,
-    /// Home's file at the time of the comparison.
+    /// The attributes of home's file at this path when the job's changes were listed, or `None` if there was
+    /// no file.
     pub(crate) home: Option<Snapshot>,
     pub(crate) source: Option<Source>,
 }
 
-/// The file in the store that is to replace home's.
+/// A job's new or modified version of a file in the copy-on-write store, which `afield changes --keep`
+/// installs at home.
 #[derive(Debug)]
 pub(crate) struct Source {
-    /// The path relative to the directory `layer`.
+    /// The path of the job's version of the file, such as `tree/a/b`, relative to the copy-on-write store's
+    /// `layer` subdirectory.
     pub stored: PathBuf,
     pub stat: Statx,
     /// The mode, owner and extended attributes that the file should have at home.
@@ -80,47 +85,54 @@ impl Change {
         paths.is_empty() || paths.iter().any(|path| self.path.starts_with(path))
     }
 
-    /// Returns the inode number in the store, which hard links to one file share.
+    /// Returns the changed file's inode number in the copy-on-write store, by which hard links are
+    /// recognized. Returns `None` for a removal.
     pub(crate) fn inode(&self) -> Option<u64> {
         self.source.as_ref().map(|source| source.stat.stx_ino)
     }
 }
 
-/// The result of comparing a store with home.
+/// The result of comparing the files in the copy-on-write store of `--scratch` jobs with home's current
+/// files.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// The differences, sorted by path.
     pub changes: Vec<Change>,
-    /// All paths in the tree with their inode numbers, parents first.
+    /// All paths in the copy-on-write store with their inode numbers, parents first.
     pub stored: Vec<(PathBuf, u64)>,
-    /// For inodes in the store, a path at which home has an equal file.
+    /// Maps an inode number in the store to a path at which home already has an identical file.
     pub equal: HashMap<u64, PathBuf>,
-    /// Directories whose mtime only jobs have changed, with their attributes in the store.
+    /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
+    /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// Updated journal entries for directories that now exist both in the tree and at home.
+    /// Replacement records for the copy-on-write store's log, for directories that now exist both in the
+    /// store and at home.
     pub merged: Vec<Entry>,
 }
 
-/// One path in the store and at home.
+/// A path with its file in the copy-on-write store and its file at home, either of which may be missing.
 struct Pair {
     path: PathBuf,
     upper: Option<Item>,
     home: Option<Item>,
-    /// The user and group for a new file at this path, if not those of the job that created it.
+    /// The uid and gid that a file newly created at this path gets at home, or `None` to keep its creator's.
+    /// Set when root applies a user's changes in a directory that belongs to someone else.
     new_owner: Option<(u32, u32)>,
 }
 
 struct Surveyor<'a> {
     journal: &'a Journal,
-    /// The store's owner, if root is examining another user's store.
+    /// The uid that owns the copy-on-write store, if this process is root and the owner is not.
     other_user: Option<u32>,
     survey: Survey,
-    /// Unmodified copies of directories that home no longer has. They matter only if they contain a change.
+    /// Directories that were copied into the copy-on-write store, not modified there, and since removed at
+    /// home. They count as changes only if a job changed something inside them.
     vanished: Vec<Change>,
 }
 
 impl Store {
-    /// Compares the layer with home, and returns the differences sorted by path.
+    /// Returns the files that `--scratch` jobs have added, changed or removed compared with home, sorted by
+    /// path.
     pub fn changes(&self) -> Result<Vec<Change>, Error> {
         Ok(self.survey()?.changes)
     }
@@ -272,7 +284,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Reports a modified copy that has no name in the tree, if other hard links to its original remain.
+    /// Adds a change to the results if a `--scratch` job modified a file and then unlinked it, but home has
+    /// other hard links to it that must get the modification.
     fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
         if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
             return Ok(());
@@ -298,7 +311,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Describes a file in the store. Also returns whether it is a copy whose attributes no job has changed.
+    /// Determines the metadata with which `upper`, a file in the copy-on-write store, would be installed at
+    /// home. The flag is true if it is a copy whose attributes no job has changed.
     fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
         let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
         let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());
@@ -324,7 +338,8 @@ impl Surveyor<'_> {
         (source, is_pristine)
     }
 
-    /// Describes the replacement of home's file by `source`, or its removal.
+    /// Describes a job's change to one path: `source` is the job's version of the file, or `None` if the job
+    /// removed it. Also detects a conflict if the file has changed at home too.
     fn change(&self, pair: &Pair, file_type: FileType, source: Option<Source>) -> io::Result<Change> {
         let then = self.journal.entry(&pair.path).map(|entry| entry.original);
         let conflict = match (&then, &pair.home) {
@@ -370,7 +385,8 @@ impl Surveyor<'_> {
 }
 
 impl Source {
-    /// Returns whether `home` has the metadata, mtime and data of this file, which is open as `upper`.
+    /// Returns true if the file `home` already has the metadata, mtime and data of this job's version of it.
+    /// `upper` is that version, opened in the copy-on-write store.
     pub fn equals(&self, upper: &Item, home: &Item) -> bool {
         time(self.stat.stx_mtime) == time(home.stat.stx_mtime)
             && self.metadata == home.metadata()

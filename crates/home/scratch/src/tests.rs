@@ -1,4 +1,5 @@
-//! Tests of the stored format. The sample is written out literally, and must stay readable as it is.
+//! Tests of the copy-on-write store's on-disk format. The sample store is spelled out literally, and later
+//! releases must be able to read it unchanged.
 
 use std::ffi::OsStr;
 use std::fs;

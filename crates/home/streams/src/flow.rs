@@ -42,7 +42,8 @@ pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 20;
 #[error("a write to a connection exceeded its credit")]
 pub struct CreditExceeded;
 
-/// The stream state last reported to the node.
+/// What home last told the node about a socket, pipe, terminal or file: its readiness, and how much guests
+/// may read and write without asking home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReportedState {
     ready: PollFlags,
@@ -52,8 +53,8 @@ struct ReportedState {
     behind: bool,
     /// Total bytes received since the connection was established.
     arrived: u64,
-    /// Number of bytes that a node with direct access to the socket may read. The count starts at the read
-    /// position of home's last full state update.
+    /// Number of bytes that a node on the home machine may read directly from the socket, counted from the
+    /// read position stored in `DirectRead::Since`.
     available: u64,
     limit: u64,
     /// Bytes that the node could still write without waiting for home when this state was sent to it.
@@ -65,19 +66,21 @@ struct ReportedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DirectRead {
     No,
-    /// Direct reading is about to start: the socket's descriptor is passed to the node with the next stream
-    /// update.
+    /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
+    /// socket's state.
     Soon,
-    /// The node reads the socket directly. Holds the socket's read position, in bytes, at home's last full
-    /// state update.
+    /// The node reads the socket through its own descriptor. Holds how many bytes had been read from the
+    /// socket when home last sent its full state; the amount that the node may read is counted from there.
     Since(u64),
 }
 
-/// Output buffer and resources for building stream updates for the node.
+/// Buffers and limits for building a message that gives the node the new data, readiness and write credit of
+/// its guests' sockets, pipes, terminals and files.
 #[derive(Debug)]
 pub struct UpdateBuffer<'a> {
     pub payload: &'a mut Vec<u8>,
-    /// Number of read-ahead bytes that may still be added to this batch of updates.
+    /// Number of bytes of socket and pipe read-ahead data that may still be added to this message to the
+    /// node.
     pub budget: usize,
     /// Buffer for peeking at received data.
     pub scratch: &'a mut Vec<u8>,
@@ -94,7 +97,8 @@ pub struct Guests<'a> {
     pub is_limited: &'a dyn Fn() -> bool,
 }
 
-/// Read-ahead and write-behind state of one stream.
+/// Home's state for one socket, pipe, terminal or file: the data sent to the node before a guest reads it
+/// (read-ahead), and the writes for which guests did not wait (write-behind).
 #[derive(Debug)]
 pub struct Flow {
     pub file: OwnedFd,
@@ -107,7 +111,8 @@ pub struct Flow {
     taken_locally: Option<u64>,
     /// Whether the node reads directly from the socket.
     here: DirectRead,
-    /// The state last reported to the node; `None` if it is no longer valid.
+    /// The readiness and the read and write limits last sent to the node; `None` if the node no longer has a
+    /// valid copy of them.
     reported: Option<ReportedState>,
     /// Number of bytes sent to the node as read-ahead that the guest has not yet read.
     pushed: usize,
@@ -115,16 +120,19 @@ pub struct Flow {
     /// `peeked_sent` bytes have already been sent to the node.
     peeked: Vec<u8>,
     peeked_sent: usize,
-    /// Read-ahead bytes that the node discarded, minus those that it used.
+    /// Bytes sent ahead to the node that it discarded unread, minus those that guests have read since. Above
+    /// `WASTED_BYTES_MAX`, home stops sending data ahead.
     wasted: usize,
-    /// Total write credit consumed by write-behind.
+    /// Total flow-control credit used by writes for which guests did not wait, in bytes. For a socket, it
+    /// includes an estimate of the kernel's buffer overhead.
     spent: u64,
     /// Home has invalidated the node's cached state of the stream, and the node has made no request since.
     /// Messages in which the node reports consumed read-ahead may still be in flight.
     invalidated: bool,
     /// Read-ahead and write-behind are disabled.
     disabled: bool,
-    /// Write-behind is allowed: the peer is not on the same node, and this end is not shut down.
+    /// Whether write-behind is allowed on this stream. It is not if the peer runs on the same node, or if
+    /// this end is shut down.
     pub writes: bool,
     /// The socket options may have changed, so it must be checked again that they permit read-ahead and
     /// write-behind.
@@ -579,10 +587,11 @@ impl Flow {
         Ok(reported.more)
     }
 
-    /// Writes or buffers a guest's write-behind data. Returns whether the node may need an update.
+    /// Passes the data of an already acknowledged guest write to home's kernel, and buffers what does not
+    /// fit. Returns true if the node may need to be sent new readiness or write credit.
     ///
     /// # Errors
-    /// Fails if the node has far exceeded its write credit.
+    /// Fails if the node has sent far more data than its write credit allows.
     pub fn append(&mut self, data: &[u8]) -> Result<bool, CreditExceeded> {
         if self.backlog.len() + data.len() > BUFFERED_BYTES_MAX {
             return Err(CreditExceeded);
@@ -687,7 +696,8 @@ fn write(output: &mut Option<Output>, file: BorrowedFd<'_>, data: &[u8]) -> Resu
     }
 }
 
-/// Builds an update that invalidates the node's state for a stream, so that the node must ask home.
+/// Builds a message that makes the node discard its cached state of the socket, pipe, terminal or file
+/// `handle`, so that it must ask home. `after` is the id of the node's latest request on that file.
 pub fn unknown(handle: u64, after: u64) -> Head {
     Head {
         handle: handle.into(),

@@ -78,7 +78,8 @@ pub struct Spread {
     pub verbose: bool,
     /// The status line, summary and timeline that the user wants.
     pub reporting: Reporting,
-    /// How often a lost program may run again although that repeats effects (`run --retry`).
+    /// Maximum number of times that a program is restarted after losing its node, even if that repeats side
+    /// effects (`run --retry`).
     pub retries: u32,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,

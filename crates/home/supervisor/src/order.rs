@@ -20,7 +20,8 @@ use crate::{Spread, sys};
 /// followed by the encoded `Dispatch`, the program's path, and its arguments including `argv[0]`.
 pub const SUBCOMMAND: &str = "spread-program";
 
-/// The supervisor's instructions for starting a program on a node: which node, and how to fall back to home.
+/// The parameters passed to afield when it is executed in place of a program, to start that program on a
+/// node: which node, and how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Dispatch {
     /// The target node.

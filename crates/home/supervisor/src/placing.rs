@@ -261,7 +261,8 @@ impl Placer {
             .record_progress(ticket, cpu, is_ready, self.began.elapsed());
     }
 
-    /// Returns the program to migrate, if any, and the target node's index (`None` for home).
+    /// Asks the load balancer for a running program to migrate. Returns the program's id and the target
+    /// node's index (`None` for home), or `None` if no program should move.
     pub fn relocate(&mut self) -> Option<(Ticket, Option<usize>)> {
         let relocation = self.planner.relocate(self.began.elapsed())?;
         Some((relocation.ticket, relocation.to.node_index()))
@@ -272,7 +273,8 @@ impl Placer {
         self.planner.relocated(cost, self.began.elapsed());
     }
 
-    /// Cancels the proposed migration because the program is currently blocked.
+    /// Tells the load balancer that the migration it last proposed was not started, because the program is
+    /// currently blocked.
     pub fn postponed(&mut self) {
         self.planner.postponed();
     }

@@ -17,7 +17,7 @@ const CODE: u64 = u64::from_le_bytes([0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0
 /// The code segment selector of 64-bit programs.
 const CODE_SEGMENT: u64 = 0x33;
 
-/// Largest `argc` accepted when patching a process to execute afield instead of its program. The count is
+/// Maximum `argc` accepted when patching a process to execute afield instead of its program. The count is
 /// used to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 

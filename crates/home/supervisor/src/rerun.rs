@@ -15,25 +15,28 @@ use afield_proto::place::Place;
 use crate::order::Dispatch;
 use crate::sys;
 
-/// Size of the buffer for the supervisor's answer.
+/// Size of the buffer in which the job's supervisor tells a deputy where to rerun a program whose node was
+/// lost.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
-/// Number of attempts to find a node for a program that cannot run natively, and the pause between them.
-/// They cover the restart of the agent.
+/// Number of attempts to find a new node for a program that lost its node and cannot run directly at home.
+/// With the pauses between them, they last long enough for home's afield daemon to restart.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A lost program's query to its supervisor. The value is XORed with the fallback token to mark the `execve`.
+/// A deputy's request to the job's supervisor for a machine on which to rerun a program whose node was lost.
+/// The supervisor intercepts it as a dummy `execve`, whose unused fourth argument is an identifying token
+/// XORed with this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
-    /// Which machine is best? It may be home.
+    /// Asks for the machine best suited to rerun the program, whether a node or home.
     Best = 1,
-    /// Which node is usable at all?
+    /// Asks for any node that can run the program, even a busy one.
     AnyNode,
 }
 
-/// Runs a lost program on other nodes until it exits. Returns if it should be executed at home instead,
-/// with the error of the last node that refused it.
+/// Restarts a program whose node was lost, trying other nodes until it runs to its exit. Returns only if it
+/// should be executed at home instead; the result is the error from the last node that refused it.
 pub(crate) fn run_again(
     mut job: Job,
     program: &CStr,

@@ -37,7 +37,7 @@ pub const SUBCOMMAND: &str = "supervise-returned";
 /// The startup parameters that the agent passes to the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SupervisorArgs {
-    /// The node to which programs are dispatched.
+    /// The node that the job migrated home from, and to which its CPU-bound programs are sent back.
     pub place: Place,
     /// The node's user-visible name.
     pub place_name: String,
@@ -84,8 +84,8 @@ impl ReturnChannel {
         }
     }
 
-    /// Lets the job's first process start, by sending the byte for which it waits. That process then hands
-    /// its end of this socket to the agent.
+    /// Unblocks the job's first process, which waits for one byte on this socket before it starts. That
+    /// process then hands its end of the socket to home's afield daemon.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())
@@ -96,7 +96,8 @@ impl ReturnChannel {
         self.socket.as_fd()
     }
 
-    /// Returns the next announced process and its seccomp listener, without blocking.
+    /// Receives the next notice that a process has migrated home, with that process's seccomp listener.
+    /// Returns `None` if no notice is waiting.
     fn next(&mut self) -> Result<Option<(Returned, OwnedFd)>, ChannelError> {
         loop {
             if let Some(frame) = self.incoming.next_frame()? {

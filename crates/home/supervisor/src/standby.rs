@@ -16,8 +16,9 @@ use crate::{lending, sys};
 pub struct Standby(u32);
 
 impl Standby {
-    /// Forks the process that serves the seccomp listener after the supervisor exits. Given a runtime
-    /// directory, it also [lends](lending) the listener to later jobs. The caller must be single-threaded.
+    /// Forks a process that answers the job's seccomp notifications after the supervisor exits, so that
+    /// surviving processes can still call `execve`. Given a runtime directory, it also [passes](lending) the
+    /// listener to later jobs' supervisors. The caller must be single-threaded.
     pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
         let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;

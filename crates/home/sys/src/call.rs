@@ -28,7 +28,8 @@ pub enum CallError {
         /// The index of the invalid argument.
         argument: usize,
     },
-    /// A descriptor argument names a handle that the deputy does not have.
+    /// A descriptor argument of the forwarded call refers to a file or socket that the deputy does not have
+    /// open.
     #[error("call {number}: no home object {handle}")]
     Object {
         /// The system call number.

@@ -1,16 +1,18 @@
-//! Requests that a restricted node was denied, and the settings that would allow them.
+//! Describes requests that were denied because home limits a node's access, and names the settings that would
+//! allow them.
 
 use std::path::PathBuf;
 
-/// A request that a restricted node's grant does not cover.
+/// An action that was denied because home's configuration limits the node's access.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Denial {
     Read(PathBuf),
     Write(PathBuf),
     Network,
-    /// A signal to a process outside the job.
+    /// A guest tried to signal a process outside its job.
     Signal,
-    /// An action that no grant can include, as a verb phrase.
+    /// An action that only setting `restrict = false` for the node would allow. Holds a verb phrase that
+    /// describes it to the user.
     Other(String),
 }
 

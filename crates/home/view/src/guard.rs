@@ -1,14 +1,15 @@
-//! Applies a view to file requests, and reports what a restricted node is denied.
+//! Checks file requests against a job's access rules, and reports the requests that a restricted node is
+//! denied.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::{Access, Denial, Restriction, TemporaryNames, View, procfs};
 
-/// Receives each denial, with the name of the node whose grant caused it.
+/// A callback that receives each denied request, with the name of the node whose restrictions denied it.
 type Sink = Box<dyn Fn(&str, Denial) + Send + Sync>;
 
-/// Decides the file requests of one session. Errors are errno values.
+/// Allows or denies the file requests of one session. Errors are errno values.
 pub struct Guard {
     view: View,
     sink: Sink,
@@ -18,7 +19,8 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Creates a guard that passes denials to `sink`, which must not block.
+    /// Creates a checker for the access rules in `view`. When a node's access limits deny a request, `sink`
+    /// is called with the node's name and the request; it must not block.
     pub fn new(view: View, sink: impl Fn(&str, Denial) + Send + Sync + 'static) -> Guard {
         Guard {
             view,
@@ -28,7 +30,8 @@ impl Guard {
         }
     }
 
-    /// Sets which processes and temporary files belong to a restricted node.
+    /// Sets what a node with restricted access may treat as its own: `is_member` selects the pids that it may
+    /// see in `/proc`, and `temporary` records the files that it has created in directories such as `/tmp`.
     pub fn with_ownership(
         self,
         is_member: impl Fn(u32) -> bool + Send + Sync + 'static,
@@ -87,8 +90,8 @@ impl Guard {
         })
     }
 
-    /// Checks the source or the target of a rename. Moving a directory must not take a hidden or read-only file out
-    /// of its rule, or put another file in its place.
+    /// Checks that `path` may be the source or target of a rename. Fails with `EBUSY` if a path below it is
+    /// hidden or read-only, since the rename could expose or replace that file.
     pub fn check_rename(&self, path: &Path) -> Result<(), i32> {
         self.check(path, Access::Write)?;
         let mut below = self.view.rule_sets().flat_map(|rules| rules.within(path));
@@ -99,7 +102,8 @@ impl Guard {
         }
     }
 
-    /// Returns whether the grant of every restricted node `allows` a request. If not, reports `denial`.
+    /// Returns whether `allows` is true for the restrictions of every restricted node that the job has used.
+    /// If not, reports `denial`.
     pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
         let cause = self
             .view
@@ -111,7 +115,7 @@ impl Guard {
             .is_none()
     }
 
-    /// Returns the access to `path` that no node's grant can exceed.
+    /// Returns the access to `path` that the job's own rules allow. A node's restrictions can only reduce it.
     fn ceiling(&self, path: &Path) -> Access {
         let most = match path.strip_prefix("/proc") {
             Ok(entry) if self.view.confines() => {

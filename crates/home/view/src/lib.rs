@@ -1,8 +1,8 @@
-//! What a job or a node may see and change at home.
+//! Describes which of home's files and other resources a job or a node may see and change.
 //!
-//! A [`View`] is the description: it is compared to select a session, and sent between home's processes. A [`Guard`]
-//! applies it to requests and reports denials. Every path is absolute and contains no symbolic links, `.` or `..`;
-//! callers resolve paths first.
+//! A [`View`] holds these settings. It is sent between home's processes, and compared to decide which jobs
+//! can share a session with a node. A [`Guard`] checks requests against it and reports denials. Every path is
+//! absolute and contains no symbolic links, `.` or `..`; callers resolve paths first.
 
 mod denial;
 mod guard;
@@ -21,10 +21,13 @@ pub use private_tmp::PrivateTmp;
 pub use rules::{Access, Rules};
 pub use temporary::TemporaryNames;
 
-/// The environment variable that tells afield's commands that they run inside a confined job.
+/// The environment variable that tells a nested afield command that it runs inside a job with limited access
+/// to home.
 pub const CONFINED_VARIABLE: &str = "AFIELD_CONFINED";
 
-/// The layers and restrictions of a session. The default is home as it is. Only jobs with equal views share a session.
+/// The settings that limit or alter a job's access to home, such as hidden paths and copy-on-write
+/// directories. The default changes nothing. Jobs share a session with a node only if these settings are
+/// equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
     /// The rules of `--read-only`, `--hide` and `--allow`. A path has the least access that any of these sets gives it.
@@ -33,26 +36,29 @@ pub struct View {
     pub no_network: bool,
     /// The copy-on-write layer of `--scratch`.
     pub scratch: Option<Scratch>,
-    /// The directories of `--encrypt`.
+    /// The directories that `--encrypt` stores encrypted at home.
     pub encrypt: Vec<Encrypted>,
-    /// The file to which `--audit` writes.
+    /// The log in which `--audit` lists the files that the job uses, as JSON lines.
     pub audit: Option<PathBuf>,
     /// Gives the job its own temporary directories on the node.
     pub private_tmp: Option<PrivateTmp>,
-    /// The grants of the restricted nodes that may have supplied the job's code. All of them apply.
+    /// The access limits of each restricted node on which the job has run, and which may therefore have
+    /// altered its code. All of them apply.
     pub restrictions: Vec<Restriction>,
     /// The node's devices that `--device` and `--gpus` ask for.
     pub devices: afield_link::devices::DeviceRequest,
-    /// A random number that keeps other jobs out of the session, for layers whose state belongs to one job.
+    /// A random number that makes these settings unique, so that no other job shares the session with the
+    /// node. Set if the job has an audit log or a private `/tmp`.
     pub exclusive: Option<u64>,
 }
 
-/// The configuration of a copy-on-write layer.
+/// The settings of `--scratch`, which stores a job's file changes in a separate directory and leaves the
+/// original files untouched.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Scratch {
-    /// The trees whose changes go into the layer.
+    /// The directory trees that are copy-on-write for the job. Changes to them go to `store`.
     pub roots: Vec<PathBuf>,
-    /// The directory that stores the changes.
+    /// The directory at home that receives the job's file changes in place of the original files.
     pub store: PathBuf,
     /// The trees in which a job may change other users' files as if they were its own.
     pub writable: Vec<PathBuf>,
@@ -75,38 +81,43 @@ impl std::fmt::Debug for Encrypted {
     }
 }
 
-/// What a restricted node may ask of home on behalf of a job.
+/// The access to home that a restricted node has while it runs a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Restriction {
-    /// The name of the node's section in the configuration.
+    /// The node to which these access limits apply, named as in home's configuration file.
     pub node: String,
     /// The files that the node may read and write.
     pub rules: Rules,
-    /// The directories in which the node may create new entries, without seeing the existing ones.
+    /// Shared directories at home, such as `/tmp`, in which the node may create files but cannot see those of
+    /// other programs.
     pub temporary: Vec<PathBuf>,
-    /// Whether the node may use home's network.
+    /// True if guests on this node may use home's network.
     pub network: bool,
     /// Whether the node may signal processes outside the job.
     pub signals: bool,
 }
 
 impl View {
-    /// Returns whether there are no layers and no restrictions. Only then may a process run natively at home.
+    /// Returns true if no setting limits, redirects or logs the job's access to home. Only then may its
+    /// processes run directly at home rather than as guests.
     pub fn is_plain(&self) -> bool {
         *self == View::default()
     }
 
-    /// Returns whether the view takes rights away from the job, which then must not reach the agent.
+    /// Returns true if the job's file or network access is limited, or its writes are redirected by
+    /// `--scratch`. Such a job must not be able to contact home's afield daemon.
     pub fn confines(&self) -> bool {
         self.limits_paths() || self.no_network || self.scratch.is_some()
     }
 
-    /// Returns whether the job is or has been on a restricted node.
+    /// Returns true if the job runs or has run on a node whose access to home is limited by the
+    /// configuration.
     pub fn is_restricted(&self) -> bool {
         !self.restrictions.is_empty()
     }
 
-    /// Returns whether this view is `other`, or `other` with the grants of more nodes.
+    /// Returns true if these access settings equal `other`, or differ only by appended path rules and
+    /// per-node access limits.
     pub fn includes(&self, other: &View) -> bool {
         let mut original = self.clone();
         original.rules.truncate(other.rules.len());
@@ -119,7 +130,8 @@ impl View {
         !self.no_network && self.restrictions.iter().all(|restriction| restriction.network)
     }
 
-    /// Returns whether the job may see files that do not exist at home, because of a scratch or encryption layer.
+    /// Returns true if the job uses `--scratch` or `--encrypt`, and so may see files that other processes at
+    /// home do not.
     pub fn has_own_files(&self) -> bool {
         self.scratch.is_some() || !self.encrypt.is_empty()
     }
@@ -129,7 +141,8 @@ impl View {
         self.rule_sets().next().is_some()
     }
 
-    /// Returns whether a layer stores `path`, so that home's file is not the job's.
+    /// Returns true if `--private-tmp`, `--scratch` or `--encrypt` applies to `path`, so that the job may see
+    /// a different file there than other processes at home do.
     pub fn is_layered(&self, path: &Path) -> bool {
         self.is_private(path)
             || self
@@ -149,7 +162,8 @@ impl View {
             .is_some_and(|private| private.covers(path))
     }
 
-    /// Returns the job's own rules and those of each restricted node. All of them apply.
+    /// Returns the sets of file access rules that apply to the job: its own, and those configured for each
+    /// node on which it has run. An access must satisfy all of them.
     pub fn rule_sets(&self) -> impl Iterator<Item = &Rules> {
         self.rules
             .iter()

@@ -1,4 +1,4 @@
-//! The description of a job's own temporary directory.
+//! Settings for `--private-tmp`, which gives a job its own `/tmp` in place of home's.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,15 +13,17 @@ pub struct PrivateTmp {
     pub directory: PathBuf,
     /// The directory at home that is created for the job's files, and removed afterwards.
     pub store: PathBuf,
-    /// The entries of home's `directory` that the job still sees.
+    /// Names in home's real `/tmp` that remain visible in the job's private `/tmp`.
     pub shared: BTreeSet<OsString>,
 }
 
 impl PrivateTmp {
-    /// The start of the name of each job's `store`.
+    /// Name prefix of the directory at home that stores the files of a job's private `/tmp`. A random id
+    /// follows it.
     pub const STORE_PREFIX: &str = "afield-private-";
 
-    /// Replaces `directory`, except for the entries that lead to the `needed` paths. `id` must be random.
+    /// Describes a private replacement for `directory`. Entries that lead to the `needed` paths stay shared
+    /// with home. `id` must be random.
     pub fn new(directory: PathBuf, id: u64, needed: impl Iterator<Item = PathBuf>) -> Self {
         let entry = |path: PathBuf| Some(path.strip_prefix(&directory).ok()?.iter().next()?.to_owned());
         Self {
@@ -31,7 +33,8 @@ impl PrivateTmp {
         }
     }
 
-    /// Returns whether `path` leads to one of the job's own files rather than to one of home's.
+    /// Returns true if `path` is in the job's private `/tmp`, excluding the entries that are shared with
+    /// home's real `/tmp`.
     pub fn covers(&self, path: &Path) -> bool {
         let below = path.strip_prefix(&self.directory);
         below.is_ok_and(|below| below.iter().next().is_none_or(|name| !self.shared.contains(name)))

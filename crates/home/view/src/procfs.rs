@@ -1,7 +1,7 @@
-//! The part of home's `/proc` that a confined job may use.
+//! Decides which entries of home's `/proc` are available to a job with limited file access.
 //!
-//! `mem`, `root` and `fd` of any process at home, including the job's own deputies, would bypass all other rules. A
-//! guest gets these entries for itself from the node's kernel.
+//! Access to `/proc/PID/mem`, `root` or `fd` of any process at home, including the job's own deputies, would
+//! bypass those limits. A guest gets these entries for itself from the node's kernel.
 
 use std::path::Path;
 

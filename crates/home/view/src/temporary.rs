@@ -8,29 +8,32 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of names that all restricted nodes together hold in temporary directories.
+/// Maximum number of entries in home's temporary directories that are recorded as created by restricted
+/// nodes.
 const NAMES_MAX: usize = 1 << 16;
 
-/// The entries of temporary directories that belong to restricted nodes. All sessions share one table, because a
-/// job keeps its files when it moves.
+/// Records which node created each entry in directories such as `/tmp`, for nodes that may access only their
+/// own entries there. All sessions share one table, because a job keeps its files when it migrates.
 #[derive(Debug, Default)]
 pub struct TemporaryNames(Mutex<HashMap<PathBuf, Claim>>);
 
 #[derive(Debug)]
 struct Claim {
     node: String,
-    /// Set until the next pruning, while the file may not have been created yet.
+    /// True until the first `prune` after the node reserved this file name. That call keeps the record even
+    /// if the file is missing, since it may not have been created yet.
     is_new: bool,
 }
 
 impl TemporaryNames {
-    /// Forgets the names of removed files, which other programs may reuse. Call every few seconds.
+    /// Revokes nodes' ownership of temporary files that have been deleted, since other programs may reuse the
+    /// names. Call every few seconds.
     pub fn prune(&self) {
         self.lock()
             .retain(|path, claim| std::mem::take(&mut claim.is_new) || !is_missing(path));
     }
 
-    /// Assigns `path` to `node`, unless the file exists.
+    /// Records that the restricted node `node` owns `path`, unless a file already exists there.
     pub(crate) fn claim(&self, path: &Path, node: &str) {
         // These may become the `TMPDIR` of another working tree, or an agent's directory.
         let is_reserved = path

@@ -61,7 +61,8 @@ pub enum BridgeError {
     /// The `authorized_homes` file could not be updated.
     #[error(transparent)]
     Keys(#[from] FileError),
-    /// The session journal could not be opened or recovered.
+    /// The on-disk list of running sessions could not be opened, or the sessions that a crashed daemon left
+    /// in it could not be cleaned up.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
     /// An I/O operation that no other variant covers failed.
@@ -80,7 +81,8 @@ pub enum BridgeError {
     Daemon(String),
 }
 
-/// The node's end of an ssh login, which finds or starts the daemon.
+/// Connects a home that has logged in to this machine over ssh to the node daemon, starting the daemon if
+/// necessary.
 #[derive(Debug)]
 pub struct Bridge {
     directory: PathBuf,

@@ -26,13 +26,15 @@ use tracing::warn;
 /// Maximum wait for a killed process to exit.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of bytes read from a journal file.
+/// Maximum number of bytes read from a file in the directory that records running sessions for cleanup after
+/// a crash.
 const ENTRY_BYTES_MAX: u64 = 4096;
 
 /// Maximum number of homes whose latest epoch (generation number of the home's agent) is remembered.
 const HOMES_MAX: usize = 1024;
 
-/// This process's journal and the key fingerprint of the home it serves.
+/// The on-disk list in which this process records its session for cleanup after a crash, and the key
+/// fingerprint of the home it serves. `None` until `enable` is called.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
 /// Makes this process and its children record their sessions in `directory`. Kills the sessions that dead
@@ -66,10 +68,11 @@ pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError
     journal.enter(owner).map(Some)
 }
 
-/// A journal error that prevents a session from starting.
+/// A failure to record a new session on disk or to clean up earlier sessions. It prevents the new session
+/// from starting.
 #[derive(Debug, Error)]
 pub enum JournalError {
-    /// The journal directory or a file in it could not be accessed.
+    /// The directory that records running sessions, or a file in it, could not be accessed.
     #[error("journal {}: {source}", path.display())]
     Io {
         /// The path that could not be accessed.
@@ -80,7 +83,8 @@ pub enum JournalError {
     /// A newer agent of the same home (one with a higher epoch) has already connected.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
-        /// The generation number that the connecting home's agent presented.
+        /// The outdated generation number that the connecting home sent. The number increases each time
+        /// home's afield daemon starts.
         epoch: u64,
         /// The highest agent generation number recorded for the home.
         latest: u64,
@@ -179,7 +183,7 @@ impl Owner {
     }
 }
 
-/// The contents of a session's journal file.
+/// The on-disk record of one session's processes, used to kill them if they are left behind after a crash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// ID of the boot in which the pids are valid.
@@ -212,7 +216,8 @@ impl Entry {
         text + &format!("owner {key} {home:x} {epoch}\nend\n")
     }
 
-    /// Parses a journal file. Returns `None` unless it is a complete output of `Entry::write`.
+    /// Parses the file that records a session's processes. Returns `None` unless it is a complete output of
+    /// `Entry::write`.
     pub fn read(text: &str) -> Option<Self> {
         let mut lines = text.lines().peekable();
         let process = |words: &str| {
@@ -273,7 +278,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates the journal in `directory`, with the calling process as the daemon.
+    /// Opens or creates `directory`, in which running sessions are recorded for cleanup after a crash. New
+    /// records name the calling process as their daemon.
     pub fn open(directory: &Path) -> Result<Self, JournalError> {
         let failed = |source| JournalError::Io {
             path: directory.to_owned(),
@@ -429,8 +435,8 @@ impl Journal {
     }
 }
 
-/// A session's journal file. It is not removed on drop: a later session or daemon removes it after checking
-/// that its processes are gone.
+/// The file that records this session's processes for cleanup after a crash. It is not removed on drop: a
+/// later session or daemon removes it after checking that the processes are gone.
 #[derive(Debug)]
 pub struct Registration {
     path: PathBuf,
@@ -511,7 +517,8 @@ mod tests {
         }
     }
 
-    /// Writes a journal entry that names `session` as a session process.
+    /// Writes a file that records the child process `session` as a running session of `daemon`, and returns
+    /// its path.
     fn plant(journal: &Journal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
         let registration = Registration {
             path: journal.directory.join(format!("session.{}", session.id())),

@@ -183,7 +183,8 @@ struct Child {
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
-    /// Whether the connection is for jobs, rather than for shared locks or an invitation.
+    /// True if the home connected in order to run guests. False if it connected to use the locks and queues
+    /// shared between homes, or to get its key authorized.
     runs_guests: bool,
     /// The admitted homes and their limits when the session began.
     admissions: Admissions,
@@ -562,7 +563,8 @@ struct SessionStart {
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// The id in the home's preamble: zero for a new session, or the reserved id of another service.
+    /// The session id in the connection's initial cleartext header. Zero asks for a new session that runs
+    /// guests; reserved values select the node's other services, such as authorizing a new home.
     requested: SessionId,
     admissions: Admissions,
 }

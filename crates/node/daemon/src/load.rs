@@ -23,10 +23,10 @@ const SPAN_MIN: Duration = Duration::from_millis(100);
 /// The node reports itself busy if local work leaves less than this fraction of one CPU.
 const CPU_PART_MIN: f64 = 0.5;
 
-/// A load query from home.
+/// A request from home for CPU and memory usage, either of the whole node or of each guest.
 #[derive(Debug)]
 pub enum LoadQuery {
-    /// Asks for the machine's load.
+    /// Asks for the node's overall CPU usage, free memory and number of guests.
     Load(Answer<Load>),
     /// Asks for each guest's CPU time and memory use.
     Uses(Answer<Vec<GuestUsage>>),

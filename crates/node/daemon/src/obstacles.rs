@@ -23,7 +23,8 @@ pub enum Prevents {
     Fuse,
     /// Mounting a new `/proc`.
     Proc,
-    /// Any system call that sets up or runs the sandbox.
+    /// Making the system calls that set up or run the guests' sandbox. A setting such as a seccomp profile
+    /// can deny any of them.
     Calls,
 }
 

@@ -80,7 +80,7 @@ pub enum SessionError {
     /// The home lacks a required RPC interface or version.
     #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
-    /// The session could not be registered in the journal.
+    /// The session could not be added to the on-disk list used to clean up sessions after a crash.
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The home violated the protocol.

@@ -36,7 +36,8 @@ pub enum Task {
 /// elsewhere.
 #[derive(Debug)]
 pub struct PrecopySpawn {
-    /// The process to create. Its only descriptors are its mapped files and a [channel](Inherited::Channel).
+    /// The process to create. It starts with descriptors only for the guest's memory-mapped files and for the
+    /// [socket](Inherited::Channel) on which it later receives the others.
     pub spawn: Spawn,
     /// Numbers of the guest's descriptors whose file offset is maintained at home.
     pub seekable: Vec<u32>,
@@ -359,8 +360,8 @@ fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     seekable
 }
 
-/// Converts an I/O error during a start. A broken channel or `ESRCH` means that the guest was killed,
-/// whatever the step.
+/// Converts an I/O error in the named `step` of starting a guest into a `SpawnError`. In any step, a closed
+/// socket or `ESRCH` is reported as the guest having been killed.
 fn failed(step: &str, error: &std::io::Error) -> SpawnError {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => died(),

@@ -1,4 +1,5 @@
-//! The devices of this node: those in CDI specs, discovered GPUs, and device files that a home names.
+//! Lists the devices that this node can offer to jobs: those defined in Container Device Interface (CDI)
+//! files, detected GPUs, and device files that a home requests by path.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +21,8 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
-    /// Combines the edits that all devices of a driver have in `common` with the device's `own`.
+    /// Defines a device by the files and settings that a sandbox needs to use it. `common` holds those shared
+    /// by all devices of its driver, and `own` those specific to this device.
     pub fn new(name: String, description: String, common: &Edits, own: &Edits) -> Self {
         let (mut edits, mut units) = (common.clone(), own.units());
         edits.merge(own);
@@ -36,7 +38,8 @@ impl Definition {
         }
     }
 
-    /// Describes `PATH` or `PATH:PATH_IN_JOB`. A directory stands for the device files in it.
+    /// Defines a device from a request for `PATH` or `PATH:PATH_IN_JOB`, where `PATH` is a device file on the
+    /// node or a directory of such files.
     fn of_path(name: &str) -> Self {
         let (source, target) = name
             .find(":/")
@@ -67,7 +70,7 @@ impl Definition {
         }
     }
 
-    /// Returns the `VENDOR/CLASS` part of the name.
+    /// Returns the `VENDOR/CLASS` part of the device's name, such as `nvidia.com/gpu` for `nvidia.com/gpu=0`.
     pub fn kind(&self) -> &str {
         self.name.split('=').next().unwrap_or_default()
     }
@@ -109,7 +112,8 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Reads the specs and looks for GPUs. The paths among `names` become devices too.
+    /// Lists the node's devices by reading Container Device Interface (CDI) files and detecting GPUs. Each
+    /// absolute path in `names` is added as a device too.
     pub fn load(names: &[String]) -> Self {
         let mut warnings = Vec::new();
         let mut definitions = cdi::load(&cdi::directories(), &mut warnings);
@@ -138,7 +142,8 @@ impl Catalog {
         Self::new(definitions, warnings)
     }
 
-    /// Creates a catalog in which a device named `all` occupies all others of its kind.
+    /// Creates a catalog from `definitions`. Reserving a device named `VENDOR/CLASS=all` will reserve the
+    /// hardware of every device with that vendor and class.
     pub fn new(mut definitions: Vec<Definition>, warnings: Vec<String>) -> Self {
         let members: Vec<(String, String)> = (definitions.iter())
             .flat_map(|device| {
@@ -163,7 +168,8 @@ impl Catalog {
         }
     }
 
-    /// Describes the devices to the home with this grant and key fingerprint.
+    /// Builds the list of this node's devices to send to a home. `grant` says which of them that home may
+    /// use, and `home` is its key fingerprint.
     pub fn inventory(&self, grant: &Grant, home: &str) -> Inventory {
         let mut candidates: Vec<&Definition> = self
             .definitions

@@ -10,7 +10,7 @@ use crate::catalog::Definition;
 use crate::edits::{Bind, Edits, check_path};
 use crate::{describe, entries, hooks, name_of};
 
-/// Maximum size of a spec. One for eight GPUs has about 30 KiB.
+/// Maximum size of a Container Device Interface (CDI) file. One that describes eight GPUs has about 30 KiB.
 const SPEC_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Deserialize)]
@@ -75,7 +75,7 @@ struct Hook {
     args: Option<Vec<String>>,
 }
 
-/// Returns the directories that hold specs. Later ones take precedence.
+/// Returns the directories to search for Container Device Interface (CDI) files. Later ones take precedence.
 pub(crate) fn directories() -> Vec<PathBuf> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     if let Some(list) = variable("AFIELD_CDI_DIRS") {
@@ -90,7 +90,8 @@ pub(crate) fn directories() -> Vec<PathBuf> {
         .collect()
 }
 
-/// Reads all specs in `directories`. A damaged spec adds a warning and does not affect the others.
+/// Returns the devices defined by the Container Device Interface (CDI) files in `directories`. An invalid
+/// file adds a warning and does not affect the others.
 pub(crate) fn load(directories: &[PathBuf], warnings: &mut Vec<String>) -> Vec<Definition> {
     let mut all: Vec<Definition> = Vec::new();
     for path in directories.iter().flat_map(entries) {
@@ -141,7 +142,8 @@ fn read(path: &Path) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| describe(&error))
 }
 
-/// Returns the devices that the spec at `path` defines in `text`.
+/// Parses `text`, the contents of the Container Device Interface (CDI) file at `path`, and returns the
+/// devices that it defines.
 pub(crate) fn parse(path: &Path, text: &str, warnings: &mut Vec<String>) -> Result<Vec<Definition>, String> {
     let text = text.trim_start_matches('\u{feff}');
     let spec: Spec = match name_of(path).ends_with(".json") {

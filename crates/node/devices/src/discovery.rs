@@ -34,7 +34,7 @@ const LOADER_DIRECTORIES: [&str; 7] = [
     "/usr/share/egl/egl_external_platform.d",
 ];
 
-/// Returns the node's GPUs under names like those in their vendors' specs.
+/// Detects the node's GPUs and gives them Container Device Interface (CDI) names such as `amd.com/gpu=0`.
 pub(crate) fn gpus() -> Vec<Definition> {
     let mut found = nvidia();
     for node in entries("/sys/class/drm") {

@@ -1,4 +1,5 @@
-//! The changes that a device needs in a sandbox, whether they come from a spec or from discovery.
+//! The device files, mounts, links and environment variables that a sandbox needs so that guests can use a
+//! device of the node. They come from a Container Device Interface (CDI) file or from GPU detection.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -34,7 +35,7 @@ impl Bind {
         }
     }
 
-    /// Shows a file read-only under the path that it has on the node.
+    /// Describes a read-only bind mount of the node's file `path` at the same path in the sandbox.
     pub fn in_place(path: impl AsRef<Path>) -> Self {
         Self::new(path.as_ref(), path.as_ref())
     }
@@ -53,7 +54,7 @@ pub(crate) struct Edits {
     pub environment: Vec<String>,
     /// Supplementary groups, as IDs of the node.
     pub groups: Vec<u32>,
-    /// A reason why the edits cannot be applied.
+    /// If set, the error message that explains why the device cannot be added to a sandbox.
     pub obstacle: Option<String>,
 }
 
@@ -76,7 +77,8 @@ impl Edits {
         self.obstacle = self.obstacle.take().or_else(|| other.obstacle.clone());
     }
 
-    /// Identifies the hardware behind the device files, for reservations.
+    /// Returns the canonical paths of the device files that stand for reservable hardware, such as one GPU.
+    /// Control files shared by all of a driver's devices are left out.
     pub fn units(&self) -> Vec<String> {
         // The partitions of one NVIDIA GPU (MIG) share its device file, and differ in these.
         let is_partition = |file: &Bind| file.target.starts_with("/dev/nvidia-caps");
@@ -100,7 +102,8 @@ impl Edits {
             .collect()
     }
 
-    /// Checks that this process can use all files. `remedy` is the advice for a missing one.
+    /// Checks that the files needed for a device exist on the node and that this process may use them.
+    /// `remedy` is advice appended to the error message for a missing file.
     pub fn check(&self, remedy: &str) -> Result<(), String> {
         if let Some(obstacle) = &self.obstacle {
             return Err(obstacle.clone());

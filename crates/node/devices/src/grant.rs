@@ -18,10 +18,11 @@ impl Grant {
         }
     }
 
-    /// Adds the value of one `devices=` option.
+    /// Allows the home to use the devices that match `value`, the argument of one `devices=` option in
+    /// `authorized_homes`.
     ///
     /// # Errors
-    /// Returns a message that lists the valid forms.
+    /// If `value` is malformed, returns a message that lists the valid forms.
     pub fn add(&mut self, value: &str) -> Result<(), String> {
         let stem = value.strip_suffix('*').unwrap_or(value);
         match value.to_ascii_lowercase().as_str() {
@@ -37,7 +38,8 @@ impl Grant {
         Ok(())
     }
 
-    /// Returns the start of a command that extends this grant. `afield trust limit` replaces the whole list.
+    /// Returns an `afield trust limit` command line that, with a device name appended, allows `home` one more
+    /// device. It repeats the devices already allowed, because the command replaces the whole list.
     pub(crate) fn command(&self, home: &str) -> String {
         let start = format!("afield trust limit {home} devices=");
         self.patterns
@@ -45,7 +47,8 @@ impl Grant {
             .fold(start, |text, pattern| format!("{text}{pattern},devices="))
     }
 
-    /// Returns whether a pattern matches a device's CDI name, its kind or its class.
+    /// Returns true if the home's `devices=` options allow `device` by name (`nvidia.com/gpu=0`), by kind
+    /// (`nvidia.com/gpu`), or through a wildcard, `gpus` or `all`.
     fn covers_name(&self, device: &Definition) -> bool {
         !device.name.starts_with('/')
             && self
@@ -58,7 +61,8 @@ impl Grant {
                 })
     }
 
-    /// Returns whether a pattern matches a device file or one of its parent directories.
+    /// Returns true if one of the home's `devices=` options matches the device file `path` or one of its
+    /// parent directories.
     fn covers_path(&self, path: &Path) -> bool {
         self.patterns
             .iter()
@@ -71,8 +75,9 @@ impl Grant {
             })
     }
 
-    /// Returns whether `device` is granted by name, or gives no more access than the granted paths and the granted
-    /// devices among `all`. The grant of a GPU's index thus covers its UUID and its device files.
+    /// Returns true if the home may use `device`: it is allowed by name, or gives no access beyond the
+    /// allowed paths and devices. Allowing a GPU by index thus also allows it by UUID or device file. `all`
+    /// lists the node's devices.
     pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
         if self.covers_name(device) {
             return true;

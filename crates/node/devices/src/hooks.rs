@@ -3,7 +3,8 @@
 
 use crate::edits::Edits;
 
-/// Adds the effect of the hook with this argument vector to `edits`. Returns false for an unknown hook.
+/// Adds to `edits` the symbolic links or library directories that an NVIDIA container hook with this command
+/// line would set up, without running it. Returns false for an unknown hook.
 pub(crate) fn interpret(arguments: &[String], edits: &mut Edits) -> Result<bool, String> {
     // Older specs call `nvidia-ctk hook NAME`, newer ones `nvidia-cdi-hook NAME`.
     let name = arguments

@@ -88,7 +88,8 @@ pub(crate) fn copy_device_files(files: &[Bind]) -> io::Result<HashMap<PathBuf, O
     })
 }
 
-/// Detached mounts of the files that a job borrows from the node.
+/// The node's device and driver files that a job needs, held as detached bind mounts until they are attached
+/// in its sandbox.
 #[derive(Debug)]
 pub struct Sources<'a> {
     loan: &'a Loan,
@@ -97,7 +98,8 @@ pub struct Sources<'a> {
 }
 
 impl<'a> Sources<'a> {
-    /// Opens the files. The caller must have its own mount namespace, which still shows the node's tree.
+    /// Creates a detached bind mount for each device and driver file in `loan`. The caller must have its own
+    /// mount namespace, in which the node's files are still visible.
     pub fn open(loan: &'a Loan) -> Result<Self, InstallError> {
         let mut binds: Vec<&Bind> = loan.edits.device_files.iter().chain(&loan.edits.mounts).collect();
         binds.sort();
@@ -118,8 +120,11 @@ impl<'a> Sources<'a> {
         self.trees.iter().map(|(_, tree)| tree.as_raw_fd()).collect()
     }
 
-    /// Attaches everything below the caller's root directory. `scratch` is a node-local directory for generated files,
-    /// and `register` passes an entry to the FUSE server. The result must stay open as long as the sandbox exists.
+    /// Mounts the node's device and driver files in the sandbox, which must be the caller's root directory.
+    /// The returned descriptors must stay open as long as the sandbox exists.
+    ///
+    /// `scratch` is a node-local directory for generated files. `register` asks the FUSE server to add a
+    /// directory entry, such as a mount point.
     pub fn install(
         self,
         scratch: &Path,
@@ -200,17 +205,20 @@ fn read_cache() -> Option<LinkerCache> {
     LinkerCache::parse(&bytes)
 }
 
-/// The sandbox's file tree while entries are being added.
+/// State for adding the mount points, directories and symbolic links that devices need to the sandbox's file
+/// tree.
 struct Tree<'a> {
     register: &'a mut dyn FnMut(Graft) -> io::Result<()>,
     /// The parent directories used so far, each with its path after resolving symbolic links.
     directories: HashMap<PathBuf, (OwnedFd, PathBuf)>,
-    /// The resolved paths of the added entries.
+    /// The paths added to the sandbox so far, with symbolic links in their parent directories resolved. Used
+    /// to skip duplicates.
     taken: HashSet<PathBuf>,
 }
 
 impl Tree<'_> {
-    /// Opens a directory, adding it and its ancestors where home has none.
+    /// Opens the sandbox directory `path` and stores it in `directories`. If it or an ancestor is missing at
+    /// home, it is created in the sandbox only.
     fn enter(&mut self, path: &Path) -> io::Result<()> {
         if !self.directories.contains_key(path) {
             let open = || rustix::fs::open(path, PATH_ONLY | OFlags::DIRECTORY, Mode::empty());
@@ -227,7 +235,8 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Adds an entry. Returns false if an earlier one has its place, as `/lib/x` and `/usr/lib/x` may.
+    /// Adds a directory entry at `path` that exists only in the sandbox. Returns false if it was already
+    /// added, possibly by another path, as with `/lib/x` and `/usr/lib/x`.
     fn add(&mut self, path: &Path, kind: GraftKind) -> io::Result<bool> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
         self.enter(parent)?;

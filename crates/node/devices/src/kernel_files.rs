@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use crate::edits::{Bind, Edits};
 use crate::{entries, link_name, name_of};
 
-/// Where a job sees the node's whole device tree. Home's `/sys/devices` has other hardware at the same PCI addresses.
+/// The sandbox directory in which the node's sysfs device tree is mounted. `/sys/devices` itself shows home's
+/// hardware, which differs at the same PCI addresses.
 const NODE_SYSFS: &str = "/sys/.node";
 
 const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
@@ -17,14 +18,17 @@ const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
 /// Number of `/dev/nvidiaN` files that are hidden unless they are lent. The driver supports no more GPUs.
 const NVIDIA_GPUS_MAX: u32 = 32;
 
-/// Changes to a sandbox that keep drivers away from home's own devices.
+/// The parts of home's `/dev`, `/sys` and `/proc` that are hidden or replaced in a sandbox, so that GPU
+/// libraries use the node's devices and not home's.
 #[derive(Debug, Default)]
 pub(crate) struct Overrides {
-    /// Directories that show only the node's entries.
+    /// Sandbox directories, such as `/dev/dri`, in which home's entries are hidden and only those added by
+    /// the node appear.
     pub directories: Vec<PathBuf>,
-    /// Paths that do not exist unless the node provides them.
+    /// Paths, such as `/dev/nvidia0`, at which home's file is hidden from guests. The node may still provide
+    /// its own file there.
     pub hidden: Vec<PathBuf>,
-    /// Generated files, with their contents.
+    /// Files that the node generates for the sandbox, each as its path and contents.
     pub files: Vec<(PathBuf, Vec<u8>)>,
 }
 
@@ -34,7 +38,8 @@ struct Collector {
     overrides: Overrides,
 }
 
-/// Adds the mounts and links that describe the device files in `edits`.
+/// Adds to `edits` the mounts and symbolic links through which libraries find its devices in `/sys`, `/proc`
+/// and `/dev`. Returns the paths of home that must be hidden or replaced.
 pub(crate) fn collect(edits: &mut Edits) -> Overrides {
     let mut collector = Collector::default();
     for file in &edits.device_files {
@@ -78,7 +83,7 @@ impl Collector {
             .extend(Some(Bind::in_place(path)).filter(|bind| bind.source.exists()));
     }
 
-    /// Copies one of the node's symbolic links, if it exists.
+    /// Arranges for the node's symbolic link at `path`, if there is one, to be recreated in the sandbox.
     fn link(&mut self, path: PathBuf) {
         self.edits
             .links
@@ -135,7 +140,8 @@ impl Collector {
         }
     }
 
-    /// Shows the node's PCI topology, which NCCL and hwloc follow from a GPU up to its CPU.
+    /// Adds the mounts and links that make the node's PCI topology visible in the sandbox's `/sys`. NCCL and
+    /// hwloc follow it from a GPU up to its CPU.
     fn pci_bus(&mut self) {
         for name in ["bus", "class", "devices", "module"] {
             let bind = Bind::new(Path::new("/sys").join(name), Path::new(NODE_SYSFS).join(name));
@@ -150,7 +156,8 @@ impl Collector {
         }
     }
 
-    /// Adds what NVIDIA's libraries read. Their device files have no entries in sysfs.
+    /// Adds to the sandbox the node's `/proc` and `/sys` files that NVIDIA's libraries read. They are listed
+    /// explicitly because NVIDIA's device files have no entries in sysfs.
     fn nvidia(&mut self) {
         self.driver(Path::new("/dev/nvidia0"));
         self.pci_bus();

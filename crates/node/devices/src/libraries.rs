@@ -19,7 +19,8 @@ pub(crate) struct Library {
     pub path: PathBuf,
 }
 
-/// Returns the libraries that `edits` mounts, and adds a symbolic link for each soname.
+/// Returns the shared libraries among the driver files to be mounted in the sandbox, and adds to `edits` a
+/// symbolic link for each soname.
 pub(crate) fn collect(edits: &mut Edits) -> Vec<Library> {
     // One distribution's directory for 32-bit libraries is another's for 64-bit ones, and jobs need only the latter.
     edits

@@ -70,7 +70,8 @@ fn sort_key(name: &[u8]) -> Vec<(bool, i64)> {
 }
 
 impl LinkerCache {
-    /// Returns `None` for a damaged file, which the dynamic linker ignores too.
+    /// Parses the contents of `ld.so.cache`. Returns `None` for a damaged file, which the dynamic linker
+    /// ignores too.
     pub fn parse(file: &[u8]) -> Option<Self> {
         let start = match file.starts_with(OLD_MAGIC) {
             true => (16 + 12 * word(file, 12)?).next_multiple_of(8),

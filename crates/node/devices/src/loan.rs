@@ -17,11 +17,13 @@ use crate::kernel_files::{self, Overrides};
 use crate::libraries::{self, Library};
 use crate::{Grant, install, name_of, reservations};
 
-/// Maximum wait for an occupied device. A session outlives its job by a moment.
+/// Maximum time to wait for another session to release a requested device. A session keeps its devices for a
+/// moment after its job has ended.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Offers the node's devices to one home.
+/// Lists and reserves the node's devices, such as GPUs, for one home, within what that home is allowed to
+/// use.
 #[derive(Debug, Clone)]
 pub struct Lender {
     pub grant: Grant,
@@ -29,13 +31,15 @@ pub struct Lender {
     pub home: String,
 }
 
-/// The devices that a session holds, with their drivers' files. The default is none.
+/// The node's devices (such as GPUs) reserved for a session's guests, and the driver files needed to use
+/// them. The default has no devices.
 #[derive(Debug, Default)]
 pub struct Loan {
     pub(crate) edits: Edits,
     pub(crate) libraries: Vec<Library>,
     pub(crate) overrides: Overrides,
-    /// Detached mounts that replace device files, by their path in the sandbox.
+    /// Copies of the device files that any user can open, as detached mounts keyed by sandbox path. Used
+    /// instead of the originals if the node runs as root.
     pub(crate) copies: HashMap<PathBuf, OwnedFd>,
     /// The paths of the drivers' executables in the sandbox.
     tools: Vec<PathBuf>,
@@ -43,12 +47,13 @@ pub struct Loan {
 }
 
 impl Lender {
-    /// Lists the node's devices, including the paths among `names`.
+    /// Lists the node's devices for the home. Each absolute path in `names` is listed as a device too.
     pub fn inventory(&self, names: &[String]) -> Inventory {
         Catalog::load(names).inventory(&self.grant, &self.home)
     }
 
-    /// Claims devices until the calling process ends. A process of root also joins the devices' groups.
+    /// Reserves the requested devices until the calling process exits. If the process runs as root, it also
+    /// takes on the supplementary groups needed to open them.
     ///
     /// # Errors
     /// Returns a message for the home's user.
@@ -118,13 +123,15 @@ impl Loan {
         self.edits == Edits::default()
     }
 
-    /// Returns whether the session's supplementary groups are those of the devices, which guests must inherit.
+    /// Returns true if this process has set its supplementary groups to those needed to open the reserved
+    /// devices. Guests must then inherit these groups.
     pub fn has_groups(&self) -> bool {
         self.has_groups
     }
 
-    /// Gives a job's first process the devices' environment. A command without a slash that names one of the drivers'
-    /// tools runs that tool, which home could not find in `PATH`.
+    /// Adds the reserved devices' environment variables to a job's first process. If its command is the bare
+    /// name of a driver tool such as `nvidia-smi`, selects the node's copy, which home could not find in
+    /// `PATH`.
     pub fn apply(&self, spawn: &mut Spawn) {
         for assignment in &self.edits.environment {
             let prefix = assignment.split_inclusive('=').next().unwrap_or_default();

@@ -22,7 +22,8 @@ pub fn share_reservations() -> io::Result<()> {
     Ok(())
 }
 
-/// Applies an `fcntl` lock command to a unit's byte, and returns the resulting lock type.
+/// Applies an `fcntl` lock command to the byte that represents device `unit` in the file through which
+/// sessions reserve devices. Returns the resulting lock type.
 fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
     let mut hasher = DefaultHasher::new();
     unit.hash(&mut hasher);
@@ -31,7 +32,8 @@ fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
     })
 }
 
-/// Returns the strongest claim that another session has on any of `units`.
+/// Returns whether the devices in `units` are free, in shared use, or reserved exclusively by other sessions.
+/// If they differ, returns the most restrictive state.
 pub(crate) fn occupancy(units: &[String]) -> Occupancy {
     let of_unit = |unit: &String| match control(unit, libc::F_GETLK, libc::F_WRLCK) {
         Ok(libc::F_UNLCK) => Occupancy::Free,
@@ -41,7 +43,8 @@ pub(crate) fn occupancy(units: &[String]) -> Occupancy {
     units.iter().map(of_unit).max().unwrap_or_default()
 }
 
-/// Claims `units` until this process ends. Returns false if another session has a conflicting claim.
+/// Takes a shared or exclusive lock on each device in `units`, which lasts until this process exits. Returns
+/// false if another session holds a conflicting lock.
 pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
     let kind = if is_exclusive {
         libc::F_WRLCK
@@ -53,7 +56,7 @@ pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
         .all(|unit| control(unit, libc::F_SETLK, kind).is_ok())
 }
 
-/// Gives up this process's claims on `units`.
+/// Releases this process's reservations of the devices in `units`.
 pub(crate) fn release(units: &[String]) {
     for unit in units {
         // Removing a whole lock cannot fail.

@@ -19,49 +19,57 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{HIDDEN, lock};
 
-/// The inode ID of the first graft. The others follow consecutively.
+/// The first of the consecutive inode IDs given to the directory entries that the node overlays on home's
+/// file tree.
 const FIRST_INODE: u64 = HIDDEN | 1 << 32;
 
-/// The upper half of the directory offsets of grafts. It is arbitrary, so that home's offsets are unlikely to have it.
+/// The upper 32 bits of the `readdir` offsets of entries that the node appends to home's directory listings.
+/// The value is arbitrary, so that home's own offsets are unlikely to have it.
 const OFFSET_TAG: u64 = 0x7ffe_a51d;
 
 /// An entry that the node adds to a directory of the sandbox.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Graft {
-    /// The inode ID of the directory. It must be held open, or home may give it another ID.
+    /// The inode ID of the directory to which the node adds this entry. The directory must be held open, or
+    /// home may give it another ID.
     pub parent: u64,
     pub name: Vec<u8>,
-    /// The entry's absolute path.
+    /// The absolute path at which guests see this directory entry.
     pub path: PathBuf,
     pub kind: GraftKind,
 }
 
-/// The type of an entry that the node adds to the sandbox.
+/// The type of a directory entry that the node overlays on home's file tree to provide a device or driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GraftKind {
     /// An empty directory, or a mount point for a file with this type (`S_IFMT`).
     Placeholder(u32),
     /// A symbolic link with this target.
     Link(Vec<u8>),
-    /// Hides home's entry of the same name.
+    /// Makes the name appear not to exist in the sandbox, even if home has a file with that name.
     Absent,
 }
 
-/// The entries that the node has added to a sandbox.
+/// The mount points, symbolic links and directories that the node overlays on home's file tree to provide
+/// devices and drivers. They exist only in the node's FUSE server.
 #[derive(Debug, Default)]
 pub struct Grafts {
-    /// False in a sandbox without devices, whose requests then need no lock.
+    /// True once the node has begun adding device and driver entries to the sandbox. While it is false, FUSE
+    /// requests need not lock `table`.
     is_active: AtomicBool,
     table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Each graft, and whether home's listing of the directory has an entry with its name.
+    /// The directory entries that the node overlays on home's file tree. The flag is true once home has
+    /// listed an entry with the same name, so that the name is not listed twice.
     grafts: Vec<(Graft, bool)>,
-    /// Indices into `grafts`, by directory and name.
+    /// The index in `grafts` of each directory entry that the node has added, by parent inode ID and then by
+    /// name.
     names: HashMap<u64, BTreeMap<Vec<u8>, usize>>,
-    /// The requests whose replies need editing, by FUSE request ID.
+    /// The lookups and directory reads sent to home whose replies must be adjusted for the entries that the
+    /// node adds, by FUSE request ID.
     pending: HashMap<u64, Pending>,
     is_growing: bool,
 }
@@ -82,7 +90,8 @@ struct Listing {
 }
 
 impl Listing {
-    /// Encodes one entry without attributes, so that the kernel looks it up.
+    /// Encodes one directory entry of a `READDIR` or `READDIRPLUS` reply. It carries no attributes, so the
+    /// kernel must look the name up separately.
     fn encode(self, name: &[u8], (inode, file_type): (u64, u32), offset: u64) -> Vec<u8> {
         let entry = DirectoryEntry {
             inode,
@@ -104,7 +113,8 @@ pub fn is_graft(inode: u64) -> bool {
 }
 
 impl Grafts {
-    /// Keeps the kernel from caching names that may still be replaced, until [`finish`](Self::finish) is called.
+    /// Starts adding the node's device and driver entries to the sandbox. Until [`finish`](Self::finish) is
+    /// called, the kernel may not cache lookups of home's files, which these entries may yet replace.
     pub fn begin(&self) {
         lock(&self.table).is_growing = true;
         self.is_active.store(true, Ordering::SeqCst);
@@ -119,18 +129,19 @@ impl Grafts {
         grafts.push((graft, false));
     }
 
-    /// Declares that all grafts have been added.
+    /// Records that all of the node's device and driver entries have been added to the sandbox, so that the
+    /// kernel may cache lookups again.
     pub fn finish(&self) {
         lock(&self.table).is_growing = false;
     }
 
-    /// Returns whether the sandbox has any grafts.
+    /// Returns true if the node overlays device or driver entries on home's file tree in this sandbox.
     pub fn is_active(&self) -> bool {
         self.is_active.load(Ordering::SeqCst)
     }
 
-    /// Returns whether an absolute path is a graft or lies below one. Of symbolic links, only those from the root
-    /// directory into `/usr` are considered.
+    /// Returns true if an absolute path is at or below an entry that the node overlays on home's file tree.
+    /// Symbolic links are not resolved, except that `/x` is also tried as `/usr/x`.
     pub fn covers(&self, path: &Path) -> bool {
         self.is_active() && {
             let merged = Path::new("/usr").join(path.strip_prefix("/").unwrap_or(path));
@@ -142,7 +153,8 @@ impl Grafts {
         }
     }
 
-    /// Returns the body of the reply, or the errno, if a FUSE request concerns a graft.
+    /// Answers a FUSE request that concerns an entry that the node overlays on home's file tree, returning
+    /// the reply body or an errno. Returns `None` if the request must be served normally.
     pub fn answer(
         &self,
         opcode: Opcode,
@@ -201,7 +213,8 @@ impl Grafts {
         is_change.then_some(Err(libc::EROFS))
     }
 
-    /// Returns the FUSE reply to give the kernel instead of `reply`, if grafts affect it.
+    /// Adjusts home's reply to a FUSE lookup or directory read for the entries that the node overlays on
+    /// home's file tree. Returns `None` if `reply` is to be used unchanged.
     pub fn edit(&self, reply: &[u8]) -> Option<Vec<u8>> {
         if !self.is_active() {
             return None;
@@ -236,7 +249,8 @@ impl Table {
         self.names.get(&directory)?.get(name).copied()
     }
 
-    /// Returns the inode number and file type with which a graft is listed.
+    /// Returns the inode number and file type that `readdir` reports for the node-added entry at `index`, or
+    /// `None` if that entry only hides a file of home.
     fn listed(&self, index: usize) -> Option<(u64, u32)> {
         let file_type = match self.grafts.get(index)?.0.kind {
             GraftKind::Placeholder(file_type) => file_type,
@@ -281,7 +295,8 @@ impl Table {
         Ok(entry.as_bytes().to_vec())
     }
 
-    /// Serves a request on a graft's own inode.
+    /// Answers a FUSE request, such as `GETATTR` or `READLINK`, for the node-added mount point, link or
+    /// directory at `index`.
     fn serve(&self, opcode: Opcode, index: usize, body: &[u8]) -> Result<Vec<u8>, i32> {
         let attributes = self.attributes(index)?;
         let writes = || {
@@ -323,7 +338,8 @@ impl Table {
         })
     }
 
-    /// Encodes those entries of a directory that home does not list, from position `start` on.
+    /// Builds a `readdir` reply from the entries that the node has added to a directory, beginning at
+    /// position `start`. Skips names that home has already listed.
     fn list(&self, listing: Listing, start: usize) -> Vec<u8> {
         let own = is_graft(listing.directory).then_some((listing.directory, libc::S_IFDIR));
         let dots = [(&b"."[..], own), (&b".."[..], own)];
@@ -342,8 +358,9 @@ impl Table {
         entries
     }
 
-    /// Replaces the entries in a part of home's listing that have the names of grafts. The kernel would otherwise
-    /// cache home's inodes under these names, and detach the mounts on them.
+    /// Rewrites a `readdir` reply from home so that the entries added by the node replace home's entries of
+    /// the same name. The kernel would otherwise cache home's inodes under these names, and detach the mounts
+    /// on them.
     fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
         let mut entries = Vec::new();
         while !rest.is_empty() {

@@ -35,8 +35,8 @@ pub enum Invalidation {
     Listing { node: u64, parents: Vec<u64> },
     /// Invalidates a directory entry.
     Name { directory: u64, name: Box<[u8]> },
-    /// Expires a directory entry with a mount on or below it. The entry must not be dropped unless it
-    /// resolves differently.
+    /// Makes the kernel revalidate a directory entry that has a mount on or below it. Dropping the entry
+    /// would detach the mount, so that must happen only if the name now resolves differently.
     Anchor { directory: u64, name: Box<[u8]> },
     /// Supplies a file's current attributes. The kernel accepts attributes only in a reply, so a lookup is
     /// triggered.
@@ -90,14 +90,14 @@ enum SizeState {
 /// The kind of contents that the kernel may have cached for an inode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Contents {
-    /// No contents: the inode has not been opened.
+    /// The kernel has cached no contents, because the inode has not been opened.
     #[default]
     Nothing,
-    /// Pages of a file.
+    /// The kernel may have cached a regular file's pages.
     Pages,
-    /// A directory's listing.
+    /// The kernel may have cached a directory's listing.
     Listing,
-    /// A symbolic link's target.
+    /// The kernel may have cached a symbolic link's target.
     Target,
 }
 
@@ -118,8 +118,8 @@ pub struct KernelCache {
     /// Entries on the paths to the sandbox's mount points. Dropping such an entry would detach the mounts
     /// below it.
     anchored: HashSet<(u64, Box<[u8]>)>,
-    /// The kernel can expire an entry without dropping it. Otherwise, entries on paths to mount points are
-    /// never cached.
+    /// True if the kernel can mark a directory entry for revalidation without dropping it and detaching the
+    /// mounts below. If false, entries on paths to mount points are never cached.
     expires: bool,
     /// Inodes whose contents have changed since the last call to [`Self::revalidations`].
     changed: Vec<u64>,
@@ -131,7 +131,8 @@ impl KernelCache {
         self.anchored.insert((directory, name.into()));
     }
 
-    /// Records that the kernel can expire a directory entry without dropping it.
+    /// Records that the kernel can mark a directory entry for revalidation without dropping it, so that
+    /// entries on paths to mount points may be cached.
     pub fn set_expires(&mut self) {
         self.expires = true;
     }
@@ -217,10 +218,11 @@ impl KernelCache {
         self.directories.get(&directory)?.names.get(name).copied()
     }
 
-    /// Resolves the path `way` from directory `from` using only cached entries. Fails on `..`.
+    /// Returns the inode that the path `way` leads to from directory `from`. Returns `None` if a component is
+    /// `..` or is not cached as existing.
     ///
-    /// `way` is empty or ends with a slash, so the result is either a directory or an inode in which no
-    /// lookup will be made.
+    /// `way` must be empty or end with a slash. The result is not checked to be a directory, since the kernel
+    /// makes no lookups in any other inode.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
         let mut names = way
             .split(|byte| *byte == b'/')

@@ -23,7 +23,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 /// Buffer size that fits the largest FUSE request.
 pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
-/// Inode ID bit that marks home-side objects, such as sockets and inherited files.
+/// Inode ID bit that marks a FUSE file as a proxy for a descriptor that a deputy holds at home, such as a
+/// socket or an inherited file.
 pub const HANDLE: u64 = 1 << 63;
 /// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
 pub const HIDDEN: u64 = 1 << 62;

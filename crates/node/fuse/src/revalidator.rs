@@ -80,7 +80,8 @@ impl Revalidator {
     }
 }
 
-/// Forks the revalidation helper as a child of the caller, and returns its pid.
+/// Forks the helper process that looks up files on request, so that the kernel refreshes their cached
+/// attributes. Returns the child's pid.
 pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
     let revalidator = clone::fork_with(0, libc::SIGCHLD, None)?;
     if revalidator == 0 {

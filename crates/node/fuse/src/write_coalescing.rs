@@ -26,7 +26,7 @@ const SMALL_BYTES_MAX: usize = 8 << 10;
 /// Maximum size of a coalesced write.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
 
-/// Coalesces writes by tracking the last small write sent to home.
+/// Merges small consecutive writes to a file into a single FUSE request to home.
 #[derive(Debug, Default)]
 pub struct WriteCoalescer {
     last: Mutex<Option<Last>>,

@@ -172,8 +172,9 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// Only with asynchronous I/O (`io_submit`) might it never block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits for a thread that has sent a request to block, and returns the system call that it is in. Returns
-/// `None` if it is blocked outside a system call (in a page fault).
+/// Returns the system call through which thread `tid` caused a FUSE request, first waiting until the thread
+/// has blocked. Returns `None` if it is blocked outside a system call (in a page fault), or does not block in
+/// time.
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
     match poll_until_blocked(|| call_now(tid)) {
         Call::Blocked(call) => call,

@@ -9,7 +9,8 @@ use crate::sys::shared::shared_slots;
 /// Maximum number of concurrent sessions.
 pub const SESSIONS_MAX: usize = 1024;
 
-/// A session's entry in the shared table. All zeros if unused.
+/// One session's entry in the shared-memory table that counts each home's guests on this node. All zeros if
+/// unused.
 #[derive(Debug, Default)]
 #[repr(C)]
 pub struct Slot {
@@ -33,7 +34,8 @@ pub struct QuotaTable {
 }
 
 impl QuotaTable {
-    /// Creates an empty table that lives as long as the process.
+    /// Allocates an empty table of per-session guest counts, in memory shared with processes forked later. It
+    /// is never freed.
     pub fn new() -> std::io::Result<Self> {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }

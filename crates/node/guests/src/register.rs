@@ -51,10 +51,12 @@ pub struct Process {
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
-    /// Whether the process has executed a known compiler, whose files the FUSE server closes more cheaply.
+    /// True if the process runs a known compiler such as `cc1` or `clang`. These open hundreds of headers, so
+    /// they may close cached files without a FUSE `FLUSH` request.
     pub is_compiler: bool,
-    /// The device numbers that `stat` reports to this process, each paired with home's `st_dev`. `None` means
-    /// this node's own numbers.
+    /// Pairs of home's `st_dev` and the number that `stat` reports instead, which keep this process's device
+    /// numbers stable across migrations. `None` means that it sees the numbers assigned by this node's
+    /// kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
     /// The open files held at home for which the process may have several descriptors.
     pub duplicates: Duplicates,
@@ -63,7 +65,8 @@ pub struct Process {
     /// Whether the process may have a parent-death signal (`PR_SET_PDEATHSIG`). Home holds the actual
     /// setting.
     pub death_signal: bool,
-    /// Whether the process has closed a terminal since it last signalled another process.
+    /// True if the process has closed a terminal since it last signalled another process. Its next signal
+    /// then goes through home, so that it cannot overtake a hangup caused by the close.
     pub closed_terminal: bool,
     /// Whether the process has moved away. Descriptors closed here must then stay open in the deputy.
     pub has_left: bool,

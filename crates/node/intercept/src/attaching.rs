@@ -50,8 +50,8 @@ impl SyscallSupervisor {
         Ok(Verdict::Later)
     }
 
-    /// Handles a `ptrace` request that only home's kernel can execute, by migrating the processes involved
-    /// home.
+    /// Handles a guest's `ptrace` request that the node cannot emulate, by migrating the tracing and the
+    /// traced process home.
     pub(super) fn trace_at_home(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let pid = call.pid;
         let is_to_be_traced = call.arguments[0] as libc::c_uint == libc::PTRACE_TRACEME;

@@ -59,7 +59,9 @@ impl crate::SupervisorState {
 }
 
 impl SyscallSupervisor {
-    /// Builds the pending-call record for a seccomp notification that needs a reply from home.
+    /// Builds the record that tracks an intercepted system call until home replies. `outputs` lists the guest
+    /// buffers that the reply fills, and `object` identifies the file or socket at home that the call uses,
+    /// if any.
     pub(super) fn call(
         &self,
         notification: &Notification,

@@ -62,7 +62,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether the call may send a message on a node-local socket after home replies.
+    /// Returns true for a `sendmsg` or `sendmmsg` on a socket of the node's kernel, which may still perform
+    /// the send after home has replied.
     fn sends_locally(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
@@ -99,7 +100,8 @@ pub type Continuation = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Reply) + Sen
 pub struct Reply {
     /// The return value or a negated errno.
     pub result: i64,
-    /// Flags from [`afield_link::wire::reply_flags`].
+    /// Flags from [`afield_link::wire::reply_flags`] that accompany the result, for example to say that
+    /// home's kernel raised `SIGPIPE`.
     pub notes: u32,
     /// The reply's payload.
     pub data: Vec<u8>,
@@ -183,8 +185,8 @@ impl SupervisorState {
         Some((call.tid, Arc::clone(&call.listener), call.notification))
     }
 
-    /// Returns whether a thread is blocked in a forwarded call that will not send on a node-local socket
-    /// afterwards.
+    /// Returns true if thread `tid` is blocked in a system call that awaits home's reply. A send on a
+    /// node-local socket does not count, because the node's kernel may still execute it afterwards.
     pub fn awaits_home(&self, tid: i32) -> bool {
         let waits = |call: &Call| call.tid == tid && !call.sends_locally();
         self.calls().values().any(waits)

@@ -78,9 +78,11 @@ const REPLACE: u32 = 10;
 /// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
 const OPEN_SOCK_DIAG: u32 = 11;
 
-/// Request to reveal to the FUSE server which open file is behind a guest's descriptor, by [testing for a
-/// lock](PROBE_OFFSET) that encodes `handle`. The `listener` field carries the descriptor number and
-/// `notification` the sandbox pid. Replies like [`INSTALL`].
+/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor, so that the resulting
+/// FUSE request shows which open file it refers to. Replies like [`INSTALL`].
+///
+/// The `handle` field carries a query id that is encoded in the lock's offset, `listener` the descriptor
+/// number, and `notification` the guest's pid in the sandbox.
 const IDENTIFY_FILE: u32 = 12;
 
 /// A descriptor to replace in a process that is blocked on a seccomp notification.
@@ -114,7 +116,8 @@ pub struct Installer {
 /// A descriptor to install in a guest, for a file or socket that is open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewDescriptor {
-    /// Handle of the file or socket open at home, already registered with the FUSE server.
+    /// The id under which the deputy holds the file or socket open. It must already be registered with the
+    /// node's FUSE server.
     pub handle: u64,
     /// Open flags. `O_CLOEXEC` is the only per-descriptor flag among them.
     pub flags: u32,
@@ -124,7 +127,8 @@ pub struct NewDescriptor {
     pub answers: bool,
 }
 
-/// Identifies a file of home's tree to open for a guest.
+/// The path of a home file to open for a guest, with the inode and device numbers that verify that it still
+/// leads to the same file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedFile<'a> {
     /// The inode number that the file opened by path must have.
@@ -135,14 +139,16 @@ pub struct ExpectedFile<'a> {
     pub path: &'a [u8],
 }
 
-/// Selects a descriptor that init holds, for installation in a guest.
+/// Parameters for giving a guest a descriptor that another guest sent with `SCM_RIGHTS`, and that the
+/// sandbox's init has kept open meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldDescriptor {
     /// The id under which init holds the descriptor.
     pub placeholder: u64,
     /// Whether to install the descriptor as close-on-exec.
     pub cloexec: bool,
-    /// Whether init retains its copy (`MSG_PEEK`).
+    /// Whether the sandbox's init keeps its copy of the descriptor after installing it, as `MSG_PEEK`
+    /// requires.
     pub peek: bool,
 }
 
@@ -418,11 +424,14 @@ impl Helper {
         }
     }
 
-    /// Serves the session's next request in the sandbox's init. `hidden` is the directory whose files stand
-    /// in for descriptors held at home, and `roots` has a directory on each FUSE connection.
+    /// Reads and executes one request from the session process, such as installing a descriptor in a guest.
+    /// Runs in the sandbox's init.
+    ///
+    /// `hidden` is the FUSE directory of proxy files for descriptors held at home, and `roots` has a
+    /// directory on each FUSE connection.
     ///
     /// # Errors
-    /// The session is gone.
+    /// The session process is gone.
     pub fn serve(&mut self, hidden: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
         let mut request = InitRequest::default();
         let received = sockets::receive_with(&self.channel, request.as_mut_bytes())?;

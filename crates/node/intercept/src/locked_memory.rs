@@ -1,6 +1,7 @@
-//! `mlock` beyond `RLIMIT_MEMLOCK`. `CAP_IPC_LOCK` permits this at home, but has no effect in the sandbox's
-//! user namespace, so the guest migrates home. If it cannot migrate, a node that runs as root lifts the
-//! limit.
+//! Handles guests that lock more memory than `RLIMIT_MEMLOCK` allows.
+//!
+//! `CAP_IPC_LOCK` permits this at home but has no effect in the sandbox's user namespace, so the guest
+//! migrates home. If it cannot migrate, a node that runs as root lifts the limit.
 
 use std::sync::Arc;
 

@@ -28,7 +28,8 @@ use super::signal_checks;
 use crate::SupervisorState;
 use crate::forwarded::Unsent;
 
-/// Spawns a thread that serves a job's seccomp listener until no process uses the filter.
+/// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
+/// uses the filter. `is_spread` is true if the job's processes are spread over several machines.
 pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: bool) -> io::Result<()> {
     let syscalls = SyscallSupervisor {
         supervisor: Arc::clone(supervisor),

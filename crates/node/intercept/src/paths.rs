@@ -102,9 +102,11 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 
 impl SyscallSupervisor {
     /// Handles `readlink` in `/proc/PID/fd`, so that files and sockets open at home show the target that they
-    /// have at home. `found` means that the kernel has already read such a link, and the tracer has reissued
-    /// the call to correct the result. The reissued call has a pseudo system call number, so the kernel
-    /// cannot execute it.
+    /// have at home.
+    ///
+    /// `found` is true if the node's kernel has already read such a link, and the call was reissued through
+    /// ptrace to correct the result. It then has a fake system call number, so it cannot be left to the
+    /// kernel.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,

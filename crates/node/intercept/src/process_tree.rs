@@ -45,7 +45,7 @@ const SIGNALLED_MAX: usize = 64;
 /// The guests' process tree, as a state machine without I/O.
 #[derive(Debug, Default)]
 pub struct ProcessTree {
-    /// Each guest's record, by home pid.
+    /// Each guest's parent, children and blocked wait calls, by its pid at home.
     families: HashMap<u32, ProcessEntry>,
 }
 
@@ -210,14 +210,16 @@ impl ProcessEntry {
 }
 
 impl ProcessTree {
-    /// Registers a job's first process, running as `user`.
+    /// Adds a job's first process, with uid `user`, to the process tree. `here` is true if the node may
+    /// answer its wait calls without asking home.
     pub fn begin(&mut self, pid: u32, user: u32, here: bool) {
         self.families
             .insert(pid, ProcessEntry::new(None, Some(user), here));
     }
 
-    /// Registers guest `pid`, created by `maker`. `is_child` is false if its parent is a process other than
-    /// `maker`.
+    /// Adds guest `pid`, forked by `maker`, to the process tree. `is_child` is false if `maker` is not its
+    /// parent, as with `CLONE_PARENT`. `here` is true if the node may answer the new guest's wait calls
+    /// without asking home.
     pub fn add_child(&mut self, maker: u32, pid: u32, is_child: bool, here: bool) {
         let Some(family) = self.families.get_mut(&maker) else {
             return;
@@ -331,7 +333,8 @@ impl ProcessTree {
         family.waiting.len() < count
     }
 
-    /// Removes a job's first process that exited before it became a guest.
+    /// Removes from the process tree a job's first process that exited during setup, before executing its
+    /// program.
     pub fn forget(&mut self, pid: u32) {
         self.families.remove(&pid);
     }

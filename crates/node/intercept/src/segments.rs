@@ -22,8 +22,8 @@ const NONE: &[u8] = b"-1\n";
 /// Lowest System V shared memory id given to guests, which use the upper half of the id space.
 const FIRST: u32 = 1 << 30;
 
-/// Half the number of slots in the kernel's table of System V segments, which an id's low bits index. This
-/// bit is cleared in guests' ids, so that they fall in the lower half of the table.
+/// The bit cleared in guests' System V shared memory ids. An id's low 15 bits index the kernel's table of
+/// segments, so this keeps guests' segments in the lower half of that table.
 const SLOTS: u32 = 1 << 14;
 
 /// Maximum time to wait for a guest's `shmget` to use the id written to `shm_next_id`. A call that finds an
@@ -55,8 +55,8 @@ impl Segments {
         }
     }
 
-    /// Picks a random id for the next System V shared memory segment, then calls `go_on` to resume the
-    /// guest's `shmget`.
+    /// Makes the kernel give the next System V shared memory segment a random id, so that it is unlikely to
+    /// match a segment at home. Then calls `go_on` to resume the guest's `shmget`.
     pub fn number(&self, go_on: impl FnOnce()) {
         // Serialize calls: the id goes to the next segment created by any process.
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);

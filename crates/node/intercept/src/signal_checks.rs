@@ -34,7 +34,7 @@ pub fn begin() {
 }
 
 /// Schedules a check for pending signals on the thread blocked in forwarded call `id`. Returns false if the
-/// current thread does not defer checks or its queue is full.
+/// calling thread has no queue for such checks, or if the queue is full.
 pub fn defer(id: u64) -> bool {
     CALLS.with_borrow_mut(|calls| match calls {
         Some(calls) if calls.len() < CALLS_MAX => {

@@ -26,7 +26,7 @@ pub(super) fn must_be_sent_by_home(signal: i32) -> bool {
     .contains(&signal)
 }
 
-/// Sizes of the kernel's `struct sigaction`, which begins with the handler and flags, and of its signal mask.
+/// Size of the kernel's `struct sigaction`, which begins with the handler and the flags.
 const ACTION_BYTES: usize = 32;
 const MASK_BYTES: u64 = 8;
 
@@ -168,7 +168,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Tells the tracer of the siginfo that a guest is about to queue.
+    /// Passes to the tracer the siginfo that a guest is about to send with `rt_sigqueueinfo` or
+    /// `rt_tgsigqueueinfo`.
     fn expect_queued(&self, notification: &Notification, target: u32) {
         let (signal, address) = match (notification.number as u32, notification.arguments) {
             (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])

@@ -49,8 +49,9 @@ pub struct SupervisorState {
 }
 
 impl SupervisorState {
-    /// Creates a session's supervisor state. `mount` builds the state shared with the FUSE server, which
-    /// needs a reference back to the supervisor. `memory` is the task queue of the memory thread.
+    /// Creates the state shared by the threads that handle a session's intercepted system calls. `mount`
+    /// builds the FUSE server's state, which needs a reference back to this one. `memory` sends tasks to the
+    /// thread that accesses guest memory.
     pub fn new(
         mount: impl FnOnce(Box<dyn Session>) -> Shared,
         orders: Orders,

@@ -207,7 +207,7 @@ pub fn record_fork(supervisor: &SupervisorState, maker: u32, pid: u32, exit_sign
     forward_later(supervisor, left);
 }
 
-/// Reports a guest's exit to home and then to its parent.
+/// Reports a guest's exit, first to home and then to the guest's parent.
 pub fn ended(supervisor: &SupervisorState, pid: u32, status: i32, usage: Usage) {
     let _order = supervisor.families.in_order();
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.

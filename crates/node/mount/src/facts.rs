@@ -84,7 +84,8 @@ pub enum CacheEffect {
     /// The reply can be cached unless the cache has been invalidated since the query was sent, at the given
     /// generation number.
     Query(FactQuery, u64),
-    /// The call may change cached values at any time until it returns.
+    /// The call may change cached system call results, as `setsid` does, at any time until it returns. The
+    /// cache is cleared again when home replies.
     Changes,
 }
 
@@ -135,8 +136,8 @@ impl Facts {
         }
     }
 
-    /// Tags a query with the cache's invalidation count before it is sent, so that a stale reply is not
-    /// cached. For queries that are not forwarded system calls.
+    /// Returns the tag with which to cache home's answer to `question`; the answer is not cached if the cache
+    /// is invalidated in between. Call before sending a query other than a forwarded system call.
     pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
         CacheEffect::Query(question, self.lock().generation)
     }

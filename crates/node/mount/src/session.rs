@@ -30,7 +30,8 @@ pub struct Shared {
     pub home: HomeClient<Remote<Writer>>,
     /// The registry of guests in the sandbox.
     pub guests: Guests,
-    /// Cached results of queries to home about guests and the machine.
+    /// Each guest's cached results of system calls whose answer from home rarely changes, such as `getppid`
+    /// and `uname`.
     pub facts: Facts,
     /// The FUSE server's state.
     pub files: Files,
@@ -62,7 +63,8 @@ pub trait Session: Debug + Send + Sync {
     /// `id` is the request's frame ID. Returns false if it must be sent to home.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts a request that the session handles locally. Returns false if the request was sent to home.
+    /// Interrupts request `id` if it is a mailbox socket operation that the node serves itself. Returns false
+    /// if the request was sent to home and must be cancelled there.
     fn interrupts(&self, id: u64) -> bool;
 }
 
@@ -74,44 +76,51 @@ pub enum TracerCommand {
     /// Deliver the FUSE `reply`, which carries `EINTR`, and restart the thread's system call as the kernel
     /// would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
-    /// Deliver `reply` to a thread, and correct the result of its system call.
+    /// Send the FUSE `reply` to the kernel, and apply `correction` to the result of thread `tid`'s system
+    /// call before the guest sees it.
     Correct {
         tid: i32,
         correction: Correction,
         reply: Vec<u8>,
     },
-    /// Start intercepting `readlink` in a process whose working directory is a `/proc/PID/fd`, then run
-    /// `then`.
+    /// Start intercepting `readlink` in the process of thread `tid`, then run `then`. Needed when its working
+    /// directory is a `/proc/PID/fd`, where a relative path can name a descriptor's link.
     WatchLinks {
         tid: i32,
         then: Box<dyn FnOnce() + Send>,
     },
-    /// Do not resume threads that enter a ptrace stop until the kernel's file caches have been invalidated.
+    /// The kernel's file caches are being invalidated. Until that has finished, keep every thread that enters
+    /// a ptrace stop from resuming.
     HoldStopped,
     /// Deliver `reply` to a thread, and stop the thread before it returns to user mode.
     ReplyAndStop { tid: i32, reply: HomeReply },
 }
 
-/// A correction to a system call's result, for objects that the node's kernel cannot represent accurately.
+/// A change that the tracer makes to a system call's result before the guest sees it, where the node's kernel
+/// cannot report a file as home would.
 #[derive(Debug)]
 pub enum Correction {
     /// Replace the result with this `struct stat` from home.
     Status(Box<[u8; STAT_BYTES]>),
-    /// Replace the reported owner with the file's real owner at home.
+    /// Replace the uid and gid in a `stat` result with the file's real ones at home, which the sandbox's user
+    /// namespace may not map.
     Owners,
     /// Replace the target that `readlink` returned for `/proc/PID/fd/N` with the file's real name. `former`
     /// holds the buffer's previous contents, since the real target may be shorter.
     Link { former: Vec<u8> },
-    /// Repeat an `open` without `O_NOFOLLOW`, because its `/proc` entry is a symbolic link only under afield.
+    /// Repeat an `open` without `O_NOFOLLOW`. It named a `/proc` entry that is normally a file or directory,
+    /// but that afield implements as a symbolic link.
     Opening,
-    /// Make `statfs` report this file system type and these mount flags.
+    /// Overwrite `f_type` and `f_flags` in a `statfs` result with these values from home, which FUSE cannot
+    /// pass on.
     FileSystem { kind: u32, flags: u32 },
 }
 
 /// Size of the kernel's `struct stat` on x86-64.
 pub const STAT_BYTES: usize = 144;
 
-/// Returns whether a system call's result can be corrected with home's `struct stat`.
+/// Returns whether system call `number` is in the `stat` family, whose result the tracer can overwrite with
+/// home's `struct stat`.
 pub fn is_status_call(number: u64) -> bool {
     matches!(
         number as i64,
@@ -125,7 +134,8 @@ impl Shared {
         self.session.with_memory(task);
     }
 
-    /// Takes the shared memory buffer of the finished operation with frame ID `id`.
+    /// Removes and returns the buffer, in memory shared with home, that was reserved for the data of the
+    /// finished request `id`.
     pub fn take_lease(&self, id: u64) -> Option<SharedBuffer> {
         self.leases.as_ref()?.take(id)
     }

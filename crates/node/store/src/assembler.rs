@@ -1,7 +1,8 @@
-//! Assembles guests' writes to new files into chunks for the content cache. Does no I/O.
+//! Collects the data that guests write to new files into chunks for the node's disk cache, so that it need
+//! not be fetched back from home. Does no I/O.
 //!
-//! The result is only a prediction of what home stores: a write can fail, and other processes can change the
-//! file. It is used only where home reports the same hash.
+//! A chunk may differ from what home stores, because a write can fail and other processes can change the
+//! file. It is therefore used only if home reports the same hash.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -16,9 +17,11 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 #[derive(Debug, Default)]
 struct File {
     size: u64,
-    /// The buffered chunks, by index. Missing bytes are zero.
+    /// The data written to the file, in fixed-size chunks keyed by chunk number. Bytes that were never
+    /// written count as zero.
     chunks: BTreeMap<u64, Vec<u8>>,
-    /// Indices of the chunks that were evicted. Later writes to them are ignored.
+    /// The numbers of the file's chunks that were removed from memory to stay within the buffer limit. Later
+    /// writes to them are not recorded.
     evicted: HashSet<u64>,
 }
 
@@ -37,20 +40,23 @@ fn split(bytes: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
     })
 }
 
-/// Gives a chunk the length that it has in a file of `size` bytes.
+/// Truncates or zero-pads the data of chunk number `index` to the length that this chunk has in a file of
+/// `size` bytes.
 fn padded(size: u64, (index, mut chunk): (u64, Vec<u8>)) -> Vec<u8> {
     chunk.resize(size.saturating_sub(index * CHUNK).min(CHUNK) as usize, 0);
     chunk
 }
 
 impl Assembler {
-    /// Starts recording the writes to an empty file.
+    /// Starts collecting the data that guests write to an empty file, so that it can later be added to the
+    /// disk cache.
     pub fn begin(&mut self, inode: u64) {
         self.forget(inode);
         self.files.insert(inode, File::default());
     }
 
-    /// Records a write, and returns the chunks that were evicted to make space for it.
+    /// Copies a guest's write to a new file into the chunks buffered for the disk cache. Returns the chunks
+    /// that were evicted to stay within the memory limit.
     pub fn write(&mut self, inode: u64, offset: u64, mut data: &[u8]) -> Vec<Vec<u8>> {
         let end = offset.saturating_add(data.len() as u64);
         self.extend(inode, end);
@@ -75,8 +81,8 @@ impl Assembler {
             .collect()
     }
 
-    /// Removes an early chunk of the largest file. The first one is spared, since headers are often written
-    /// last.
+    /// Frees memory by removing and returning the second buffered chunk of the file that has the most. The
+    /// first is spared unless it is the only one, since headers are often written last.
     fn evict(&mut self) -> Option<Vec<u8>> {
         let file = self.files.values_mut().max_by_key(|file| file.chunks.len())?;
         let index = *file.chunks.keys().take(2).max()?;
@@ -86,7 +92,8 @@ impl Assembler {
         Some(padded(file.size, chunk))
     }
 
-    /// Records that a file has at least `size` bytes. Drops a file that is too large for home to hash.
+    /// Raises the recorded size of a new file to at least `size` bytes. Stops collecting its data for the
+    /// disk cache if it is too large for home to hash.
     pub fn extend(&mut self, inode: u64, size: u64) {
         if size > FILE_BYTES_MAX {
             self.forget(inode);
@@ -95,7 +102,8 @@ impl Assembler {
         }
     }
 
-    /// Records that a file was truncated or extended to `size` bytes.
+    /// Records that a new file was truncated or extended to `size` bytes, and discards any data beyond that
+    /// size that was buffered for the disk cache.
     pub fn resize(&mut self, inode: u64, size: u64) {
         self.extend(inode, size);
         let Some(file) = self.files.get_mut(&inode) else {
@@ -108,7 +116,8 @@ impl Assembler {
         }
     }
 
-    /// Predicts the result of reading `size` bytes at `offset`, unless some of them were not recorded.
+    /// Returns the data that a new file should contain at `offset`, up to `size` bytes, judging by guests'
+    /// buffered writes. Returns `None` if the file is not tracked or part of the range was evicted.
     pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
         let file = self.files.get(&inode)?;
         let end = offset.saturating_add(size as u64).min(file.size);
@@ -125,8 +134,8 @@ impl Assembler {
         Some(data)
     }
 
-    /// Stops recording a file and returns its remaining chunks. Returns none for a small file, which home
-    /// sends with its open reply anyway.
+    /// Stops collecting a new file's written data and returns its buffered chunks for the disk cache. Returns
+    /// no chunks for a small file, whose data home sends with its open reply anyway.
     pub fn finish(&mut self, inode: u64) -> Vec<Vec<u8>> {
         match self.remove(inode) {
             Some(File { size, chunks, .. }) if size > INLINE_BYTES_MAX as u64 => {
@@ -136,7 +145,7 @@ impl Assembler {
         }
     }
 
-    /// Stops recording a file and discards its data.
+    /// Stops collecting a new file's written data for the disk cache, and discards what was collected.
     pub fn forget(&mut self, inode: u64) {
         self.remove(inode);
     }

@@ -8,7 +8,8 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of changes that have been requested and are not tied to a file handle yet.
+    /// Number of requests to truncate the file or open it for writing that have not produced a FUSE file
+    /// handle. While it is nonzero, the file counts as being written.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
@@ -24,8 +25,8 @@ struct File {
 pub struct Writers(HashMap<u64, File>);
 
 impl Writers {
-    /// Records a request that may change a file. Unless [`opened`](Self::opened) follows, the file counts as
-    /// being written until it is forgotten.
+    /// Records that a guest is about to truncate a file or open it for writing. Unless
+    /// [`opened`](Self::opened) follows, the file counts as being written until the kernel forgets its inode.
     pub fn begin(&mut self, inode: u64) {
         let file = self.0.entry(inode).or_default();
         file.unbound = file.unbound.saturating_add(1);

@@ -39,7 +39,7 @@ pub struct Waiter {
     pub notification: u64,
     /// Guest address for the wait status, or 0.
     pub status_address: u64,
-    /// The result that the call returns when this value is dropped.
+    /// The value that the guest's `wait4` returns when this waiter is dropped.
     pub result: i64,
 }
 
@@ -94,7 +94,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Handles a wait by guest `by` for the stop of a thread that it has attached to.
+    /// Handles a `wait4` by guest `by` for a thread that it has attached to with `ptrace`. If there is no new
+    /// stop to report, the call blocks if `waits` is true and otherwise returns 0.
     pub fn wait_for_attached(&mut self, by: u32, (tid, inner): (i32, u32), waits: bool, mut waiter: Waiter) {
         let Ok(attached) = self.attached(by, tid) else {
             return;

@@ -15,7 +15,8 @@ pub(super) enum CpuRequest {
     /// The thread stays stopped until home decides whether to migrate it to a different CPU model. Holds the
     /// address of the faulting instruction, if any.
     Pending(Option<u64>),
-    /// Home has not migrated the guest, so the next `SIGILL` at this address is delivered.
+    /// Home has declined to migrate the guest to a CPU that supports the instruction at this address. The
+    /// next `SIGILL` there is delivered to the guest.
     Declined(u64),
 }
 

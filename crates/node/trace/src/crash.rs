@@ -29,7 +29,7 @@ const DUMPING: u64 = bit(libc::SIGQUIT)
 /// The machine, home or this node, on which a guest dies after receiving a core-dumping signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Death {
-    /// The guest has no core-dumping signal.
+    /// The guest is not dying of a signal that dumps core.
     #[default]
     None,
     /// The guest is moved back home to die of its core-dumping signal, provided that it can migrate.

@@ -48,7 +48,8 @@ pub(super) struct Fork {
     seat: QuotaPermit,
     /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
-    /// The parent's cached results of system calls made at home, which the child inherits.
+    /// The parent's cached answers from home to system calls such as `uname`. The child inherits them, so
+    /// that it need not ask again.
     facts: Inheritance,
 }
 

@@ -71,7 +71,8 @@ impl RecentSignals {
         });
     }
 
-    /// Returns the set of recent signals to `receiver` that may have been group signals.
+    /// Returns a bit mask of the signals that process `receiver` got recently and that may have been sent to
+    /// its whole process group.
     fn received_by(&self, receiver: u32) -> u64 {
         let to = self.0.iter().filter(|sent| sent.receiver == receiver);
         to.fold(0, |set, sent| set | bit(sent.signal))

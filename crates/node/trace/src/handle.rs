@@ -27,7 +27,8 @@ pub struct Handle {
     /// The original siginfos of signals from home that are pending for guests. They are stored here because
     /// the node's kernel does not allow forging a signal's sender.
     pub(super) siginfos: SignalInfos,
-    /// Deputies that home has forked in advance.
+    /// The deputies that home has forked in advance for guests' future children, so that a guest's `fork`
+    /// need not wait for home.
     pub(super) spares: Spares,
     /// The threads that have been made to issue a blocking system call, so that descriptors can be installed
     /// in their processes.

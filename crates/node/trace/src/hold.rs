@@ -19,7 +19,8 @@ use super::{MigrationState, Resume, Tracer};
 pub(super) const FROZEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Tracer {
-    /// Pauses a guest until `release` is called.
+    /// Stops all threads of a guest because job control has stopped its deputy. They stay stopped until
+    /// `release` is called.
     pub(super) fn hold(&mut self, pid: u32) {
         if let Some(process) = self.unborn.get_mut(&pid) {
             process.held = true;
@@ -42,7 +43,7 @@ impl Tracer {
         }
     }
 
-    /// Resumes a guest paused by `hold`.
+    /// Resumes a guest that `hold` stopped for job control, now that its deputy has been continued.
     pub(super) fn release(&mut self, pid: u32) {
         if let Some(process) = self.unborn.get_mut(&pid) {
             process.held = false;

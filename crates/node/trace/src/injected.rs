@@ -49,7 +49,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Records that a thread has blocked in its injected call. Returns false if the thread was not expected.
+    /// Records that a system call injected by the tracer has blocked its thread in a seccomp notification.
+    /// Returns false if the tracer was not waiting for that thread.
     pub fn arrived(&self, waiting: BlockedThread) -> bool {
         {
             let mut forced = self.forced();
@@ -74,8 +75,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Cancels the wait for threads to block in injected system calls, dropping the completion callback
-    /// without running it.
+    /// Stops waiting for guest threads to block in the system calls that the tracer has injected. The
+    /// callback that was to run once they had all blocked is dropped.
     pub fn clear_expected(&self) {
         let former = self.forced().take();
         drop(former);

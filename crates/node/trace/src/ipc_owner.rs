@@ -20,7 +20,8 @@ impl Tracer {
         self.request_hidden_stop(tid);
     }
 
-    /// Drops `CAP_IPC_OWNER` from a thread stopped after a successful call that gave up the capability.
+    /// Makes a stopped thread drop `CAP_IPC_OWNER` on the node, if the uid change or `capset` that it has
+    /// just completed removed the capability at home.
     pub(crate) fn drop_ipc_owner(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

@@ -169,7 +169,8 @@ enum PendingOperation {
     Extracting(Box<received_paths::Extraction>),
     /// `flock` on a directory, with the call's original registers.
     Locking(Box<Registers>),
-    /// Calls injected into a quiesced thread, for example to receive descriptors.
+    /// System calls that the tracer makes a thread execute while its process is stopped, for example to
+    /// receive descriptors.
     Injected(Box<quiesce::Injection>),
     /// Injected calls that complete a partial write.
     PartialWrite(Box<partial_writes::PartialWrite>),
@@ -186,14 +187,14 @@ struct Process {
     pauses: Vec<Pause>,
     /// The process has executed its program. An earlier exit is not reported as a guest's exit.
     executed: bool,
-    /// The new guest has reached its first `execve`, so only the tracer can still tell home whether it
-    /// started.
+    /// True once a new guest has reached its first `execve`. If it dies before that call completes, only the
+    /// tracer can tell home that it failed to start.
     executing: bool,
     /// The process must be killed as soon as it exists.
     killed: bool,
     /// Signals that arrived before the process existed or had executed its program.
     early_signals: Vec<[u8; 128]>,
-    /// Reads are traced because the process has had a signalfd.
+    /// Whether the process's reads stop in the tracer, which they do once it has had a signalfd.
     reads_stop: bool,
     /// Writes are traced because the process has an `RLIMIT_FSIZE`.
     writes_stop: bool,
@@ -269,7 +270,8 @@ pub struct Tracer {
     frozen: bool,
     /// Threads that stop must stay stopped while the kernel's file caches are invalidated.
     is_invalidating: bool,
-    /// Guests that are quiesced or being quiesced.
+    /// The pids of guests whose threads are stopped, or being stopped, to replace their descriptors or to
+    /// migrate them.
     quiesced: HashSet<u32>,
     /// Paused guests whose threads have yet to be interrupted.
     pausing: HashSet<u32>,
@@ -502,7 +504,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Kills a guest immediately. No process at home waits for its status.
+    /// Kills a guest immediately because its deputy is gone, so home does not need its exit status. A guest
+    /// that does not exist yet is killed as soon as it is created.
     fn kill(&mut self, pid: u32) {
         if self.session.kill(pid) {
             self.session.abandon_calls_of(pid);

@@ -18,7 +18,7 @@ use super::{Resume, Thread, Tracer, siginfo};
 pub enum CaptureError {
     /// A thread has not yet stopped where its state can be saved; a retry may succeed.
     Busy(String),
-    /// The guest has to run before another attempt.
+    /// The guest cannot be captured in its current state. It must be resumed before the next attempt.
     Later(String),
     /// The guest cannot be captured, and retrying will not help.
     Never(String),

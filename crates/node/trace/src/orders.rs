@@ -21,14 +21,16 @@ use crate::injected::OnInjected;
 /// home pid.
 #[derive(Debug)]
 pub enum Order {
-    /// A job's first guest is about to start; buffer events for it until then.
+    /// A job's first process is about to be created as guest `pid`. Until it exists, save any signals and
+    /// stop or kill commands for it.
     Expect { pid: u32 },
     /// The guest announced by `Expect` could not be started; stop buffering events for it.
     Unexpect { pid: u32 },
-    /// A new guest is calling `execve`, or has died doing so. Only the tracer will report the outcome to
-    /// home.
+    /// The new guest `pid` has reached its first `execve`, and may already have died in it. From now on, only
+    /// the tracer tells home whether the guest started.
     Executing { pid: u32 },
-    /// Attach to a process that init has just created.
+    /// Start tracing (`PTRACE_SEIZE`) a process that the sandbox's init has just created to become guest
+    /// `pid`.
     Seize {
         pid: u32,
         tid: i32,
@@ -38,9 +40,11 @@ pub enum Order {
     },
     /// Home's reply to a fork request.
     Forked { id: u64, result: Result<u32, i32> },
-    /// Home has finished setting up this child's pre-forked deputy.
+    /// Home confirms that the deputy of `child`, which it had forked in advance, is now in the process group
+    /// of `parent`.
     Settled { parent: u32, child: u32 },
-    /// Return these unused pre-forked deputies to home.
+    /// Ask home to discard the unused deputies `pids`, which it forked in advance for future children of
+    /// guest `parent`.
     GiveBackSpares { parent: u32, pids: Vec<u32> },
     /// A signal from home for a guest that has not executed its program yet.
     EarlySignal { pid: u32, info: Box<[u8; 128]> },
@@ -48,7 +52,7 @@ pub enum Order {
     Signalled { pid: u32, info: Box<[u8; 128]> },
     /// Kill a guest immediately.
     Kill { pid: u32 },
-    /// Pause a guest.
+    /// Stop all threads of guest `pid`, because job control has stopped its deputy.
     Hold { pid: u32 },
     /// Resume a guest paused by `Hold`.
     Release { pid: u32 },
@@ -60,7 +64,8 @@ pub enum Order {
         notification: u64,
         error: i64,
     },
-    /// Let the node execute an intercepted `stat`, and correct the owner in its result.
+    /// Let the node's kernel execute an intercepted `stat`, then replace the uid and gid in its result with
+    /// the file's real ones at home.
     AnswerStopping {
         tid: i32,
         listener: Arc<Listener>,
@@ -69,7 +74,8 @@ pub enum Order {
     /// Send the FUSE `reply`, which carries `EINTR`, and make the thread's system call restart or fail as it
     /// would natively.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
-    /// Send the FUSE `reply` and fix up the result of the thread's call.
+    /// Send the FUSE `reply` to the kernel, and apply `correction` to the result of thread `tid`'s system
+    /// call before the guest sees it.
     Correct {
         tid: i32,
         correction: Correction,
@@ -107,9 +113,10 @@ pub enum Order {
         calls: Vec<(u32, Vec<InjectedCall>)>,
         then: Task<OnInjected>,
     },
-    /// Resume all quiesced guests.
+    /// Resume all guests that were stopped to have their descriptors replaced or to prepare a migration.
     EndQuiesce,
-    /// Watch the parent thread of a guest that has set `PR_SET_PDEATHSIG` at home, then answer the call.
+    /// Guest `pid` has called `prctl(PR_SET_PDEATHSIG)`. Arrange for its parent thread to stop in the tracer
+    /// on exit, then complete the call with `answer`.
     WatchParent { pid: u32, answer: CallAnswer },
     /// Check for pending signals on a thread that is blocked in a forwarded call.
     CheckSignals { tid: i32 },
@@ -121,7 +128,8 @@ pub enum Order {
     BeginInvalidation,
     /// File cache invalidation is complete; resume the threads kept stopped since `BeginInvalidation`.
     EndInvalidation,
-    /// Send the FUSE `reply`, but stop the thread before it can see the result.
+    /// Send the FUSE `reply` to the kernel, but stop thread `tid` before it returns to user mode, because a
+    /// file cache invalidation is still in progress.
     ReplyAndStop { tid: i32, reply: HomeReply },
     /// A guest migrating to this node is about to be created.
     ExpectMoved { pid: u32 },
@@ -159,7 +167,8 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// Callback that runs once a thread is certain to stop at the end of its current call.
+/// A callback that runs once the tracer has arranged to intercept `lseek` or `readlink` in a process. The
+/// thread is then certain to stop at the end of its current system call, to install the seccomp filter.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
 /// A closure to run on the tracer thread.

@@ -118,8 +118,9 @@ impl Tracer {
         }
     }
 
-    /// Changes the recorded parent thread of all processes whose parent is thread `before`. `now` is `None`
-    /// if that thread's process has exited, or the surviving thread after an `execve`.
+    /// Replaces thread `before` with `now` as the parent whose exit triggers its children's
+    /// `PR_SET_PDEATHSIG` signals. `now` is the surviving thread after an `execve`, or `None` if the parent
+    /// process has exited.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {

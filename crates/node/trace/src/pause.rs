@@ -1,7 +1,8 @@
-//! Pauses guests without a job-control stop: for `afield freeze`, the job queue, a drain or memory pressure.
+//! Pauses guests without a job-control stop: for `afield freeze`, for the job queue, while a node is being
+//! emptied of guests, or under memory pressure.
 //!
-//! The threads of a paused guest stop where they can be captured, so it can still migrate. A child whose
-//! `fork` was in progress inherits the pause.
+//! The threads of a paused guest stop where their state can be checkpointed, so it can still migrate. A child
+//! whose `fork` was in progress inherits the pause.
 
 use afield_image::Swap;
 
@@ -49,7 +50,8 @@ impl Tracer {
             .is_some_and(|process| !process.pauses.is_empty())
     }
 
-    /// Interrupts newly paused guests. A `vfork` child runs on until it has released its parent.
+    /// Stops the threads of guests that were marked as paused but are still running. A `vfork` child keeps
+    /// running until it executes a program or exits.
     pub(super) fn check_pausing(&mut self) {
         for pid in std::mem::take(&mut self.pausing) {
             if self.is_vfork_child(pid) {

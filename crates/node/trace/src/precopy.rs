@@ -12,8 +12,8 @@ use super::Tracer;
 /// been pre-copied.
 #[derive(Debug)]
 pub struct PrecopyState {
-    /// Descriptor number of the socket from which the migration's target process receives the guest's
-    /// descriptors.
+    /// The descriptor number of a Unix socket in the process being restored. The migrating guest's
+    /// descriptors are queued on that socket.
     pub channel: u32,
     /// Number of the guest's descriptors that are queued on `channel`. Once received, they get the numbers
     /// from 0 upwards.

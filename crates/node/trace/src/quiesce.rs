@@ -36,7 +36,8 @@ pub(super) struct QuiesceRequest {
     /// The guest thread whose system call caused the request to stop guests. It is already blocked in that
     /// call.
     sender: Option<i32>,
-    /// Earliest time at which the request may complete.
+    /// If set, the callback does not run before this time, even if all threads seem stopped. The delay is for
+    /// threads that have yet to reach their ptrace stop.
     from: Option<Instant>,
     then: OnQuiesced,
 }
@@ -90,7 +91,7 @@ impl InjectedCall {
 /// State of a thread that is executing injected calls.
 #[derive(Debug)]
 pub(super) struct Injection {
-    /// The registers with which the thread resumes after the injected `seccomp` call.
+    /// The registers with which the thread resumes after the injected calls.
     registers: Registers,
     blocked: u64,
     /// Address of a `syscall` instruction in the guest.
@@ -200,8 +201,9 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest is a `vfork` child that will soon release its parent by `execve` or exit.
-    /// Returns false for a child that will first migrate with a copy of its parent's memory.
+    /// Returns whether a guest is a `vfork` child whose parent is suspended until the child calls `execve` or
+    /// exits. Returns false if the child is migrating, with a copy of its parent's memory, to call `execve`
+    /// elsewhere.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register

@@ -22,12 +22,14 @@ pub struct Received {
     pub sockets: Vec<u32>,
     /// Whether the received `O_PATH` descriptors are to be close-on-exec.
     pub cloexec: bool,
-    /// Whether any received file has its offset at home, so that `lseek` must be traced.
+    /// True if one of the descriptors that the guest received is a seekable file open at home. The tracer
+    /// must then intercept the guest's `lseek` calls.
     pub seekable: bool,
 }
 
 impl Received {
-    /// Returns whether the received descriptors need no further setup.
+    /// Returns true if the descriptors that a guest received in a socket message need no help from the
+    /// tracer: none is `O_PATH`, and none requires intercepting `lseek`.
     pub fn is_complete(&self) -> bool {
         self.sockets.is_empty() && !self.seekable
     }
@@ -37,7 +39,7 @@ impl Received {
 /// receive call returns.
 #[derive(Debug)]
 pub(super) struct Extraction {
-    /// The registers with which the thread resumes after the injected `seccomp` call.
+    /// The registers with which the thread resumes after the injected calls.
     registers: Registers,
     blocked: u64,
     received: Received,
@@ -191,7 +193,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Handles the entry or exit stop of a call injected to install a received `O_PATH` descriptor.
+    /// Handles the syscall-entry or syscall-exit stop of an injected `recvmsg`, `dup3` or `close`. These
+    /// calls install an `O_PATH` descriptor that the guest was sent in a socket message.
     pub(super) fn extraction_call_stop(&mut self, tid: i32, mut taking: Box<Extraction>) {
         if !taking.begun {
             taking.begun = true;

@@ -19,7 +19,7 @@ pub trait Session: Debug + Send + Sync {
     /// sibling of `maker` (`CLONE_PARENT`) rather than its child.
     fn record_fork(&self, maker: u32, pid: u32, exit_signal: Option<i32>);
 
-    /// Reports a guest's exit to home and then to its parent.
+    /// Reports a guest's exit, first to home and then to the guest's parent.
     fn ended(&self, pid: u32, status: i32, usage: Usage);
 
     /// Removes an exited process without reporting its exit.

@@ -108,8 +108,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// Removes and returns the oldest stored siginfo for `signal`. Used when the signal had to be sent
-    /// without a lookup key in its `si_value`.
+    /// Removes and returns the oldest original siginfo saved for `signal` to process `pid`. Used when the
+    /// delivered signal does not identify its saved siginfo by a key in `si_value`.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;

@@ -226,8 +226,8 @@ fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u
     Ok(pieces)
 }
 
-/// Restores the original siginfos of signals relayed from home in data read from a signalfd. Returns true if
-/// there were any.
+/// In data read from a signalfd, restores the original siginfo of each signal that was relayed from home.
+/// Returns true if there were any.
 fn replace_placeholders(siginfos: &SignalInfos, pid: u32, bytes: &mut [u8]) -> bool {
     let mut changed = false;
     for entry in bytes.as_chunks_mut::<INFO_BYTES>().0 {

@@ -73,8 +73,9 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Records the siginfo of a signal that a guest queues, or that was pending when the guest migrated here.
-    /// A signal with no sender pid and no such record is discarded as coming from outside the sandbox.
+    /// Marks a signal as legitimate because a guest queued it, or because it was pending when guest `pid`
+    /// migrated here. Otherwise the tracer discards a signal without a sender pid as coming from outside the
+    /// sandbox.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);

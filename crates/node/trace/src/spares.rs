@@ -36,8 +36,8 @@ impl Spares {
         self.lock().get_mut(&parent)?.pop_front()
     }
 
-    /// Removes and returns all deputies pre-forked for future children of `parent`, and forgets their
-    /// descendants.
+    /// Removes and returns the pids of all deputies that home forked in advance for future children of
+    /// `parent`. Also forgets those forked in advance for later generations.
     fn take_all(&self, parent: u32) -> Vec<u32> {
         let mut known = self.lock();
         let all: Vec<u32> = known.remove(&parent).into_iter().flatten().collect();
@@ -61,7 +61,8 @@ impl Handle {
         self.spares.take_all(parent);
     }
 
-    /// Gives up the unused deputies pre-forked for children of `parent`, at home's request.
+    /// Handles home's request to take back the deputies that it forked in advance for children of `parent`,
+    /// by telling it which are unused and can be discarded.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
@@ -80,8 +81,8 @@ impl Tracer {
         Some(child)
     }
 
-    /// Handles home's confirmation that a child is in its parent's process group, and delivers the group
-    /// signals that the child missed.
+    /// Handles home's confirmation that the deputy of a new child is in its parent's process group. Delivers
+    /// to the child the signals that were sent to that group since the fork.
     pub(super) fn settled(&mut self, parent: u32, child: u32) {
         let Some(since) = self.settling.remove(&child) else {
             return;

@@ -15,7 +15,7 @@ use super::Handle;
 pub(super) enum StartWaiter {
     /// Home waits for the result, because it asked to start the guest as a new job.
     Job(Answer<Result<(), SpawnError>>),
-    /// The thread that restores a guest migrating to this node.
+    /// Report the result to the thread that is restoring a guest migrating to this node.
     Moved(Sender<Result<(), SpawnError>>),
 }
 

@@ -93,8 +93,8 @@ impl Tracer {
         true
     }
 
-    /// Handles the seccomp stop of `lseek` or `readlink`, redirecting the call to the syscall supervisor if
-    /// it refers to a descriptor held at home.
+    /// Handles the seccomp stop of `lseek` or `readlink`. If the call concerns a descriptor open at home,
+    /// changes its system call number so that afield answers it instead of the node's kernel.
     pub(super) fn watched_call(&mut self, tid: i32, watch: Watch, registers: &Registers) {
         let process = self.threads.get(&tid).map(|thread| thread.pid);
         let Some(pid) = process else { return };

@@ -30,8 +30,8 @@ const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 /// Run-time inputs to the filter, in addition to the system-call table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterOptions {
-    /// Descriptors of inherited regular files, at most 64. Their file offset lives at home, so `lseek` on
-    /// them goes to the syscall supervisor.
+    /// The descriptor numbers, at most 64, of the regular files that guests inherit from home. Home keeps
+    /// their file offsets, so `lseek` on them raises a seccomp user notification.
     pub seekable: Vec<u32>,
     /// Whether file owners' user and group IDs must be translated between home and the sandbox. If so, the
     /// `stat` and `chown` families are intercepted.
@@ -154,7 +154,7 @@ enum Leaf {
     Return(Action),
     /// The verdict depends on the argument rules of this table row.
     Rules(&'static Row),
-    /// The verdict for `lseek`, which depends on the descriptor.
+    /// Intercept `lseek` only if its descriptor number is that of a file inherited from home.
     Seek,
 }
 

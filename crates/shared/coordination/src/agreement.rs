@@ -27,7 +27,8 @@ pub struct LockRequest {
     pub until: Option<Time>,
     /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
-    /// Number of additional fencing tokens to reserve. The granted token is the last of the range.
+    /// Number of consecutive fencing tokens that the holder gets in addition to the usual one. The grant
+    /// reports the highest of them.
     pub extra_tokens: u64,
 }
 
@@ -50,7 +51,7 @@ pub enum Action {
 /// The state of the lock request at one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Vote {
-    /// The request has not been sent to this server yet.
+    /// The client has not yet asked this lock server for the lock.
     Open,
     /// The request has been sent and awaits a reply.
     Asked,

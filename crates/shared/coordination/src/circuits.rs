@@ -32,13 +32,13 @@ const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 /// The role of a mailbox client that exchanges messages directly with its peer, bypassing the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// Sends messages.
+    /// The mailbox client only sends messages to its peer, and expects no replies.
     Sender,
-    /// Sends requests and reads their replies in order.
+    /// The mailbox client sends requests to its peer and reads the replies in order.
     Caller,
-    /// Receives messages.
+    /// The mailbox client only receives messages from its peer, and sends no replies.
     Receiver,
-    /// Receives requests and replies to each.
+    /// The mailbox client receives requests from its peer and replies to each.
     Server,
 }
 

@@ -144,8 +144,9 @@ impl LockTable {
         self.tokens.end
     }
 
-    /// Sets a holder's fencing token to `token`, which must be below [the upper bound](Self::tokens_end). All
-    /// later grants get higher tokens.
+    /// Changes the fencing token of the granted lock request `ticket` to `token`, so that several lock
+    /// servers can agree on one value. `token` must be below [the end of this server's
+    /// range](Self::tokens_end), and all later grants get higher tokens.
     pub fn raise(&mut self, ticket: Ticket, token: u64) {
         if let Some(own) = self
             .claims

@@ -3,7 +3,8 @@
 use crate::sys::memory::Span;
 use crate::{pages, reuse};
 
-/// Returns a chunk's address ranges with their contents. A chunk of a memfd has none.
+/// Returns the address ranges in a chunk of captured process memory, each with its contents. Returns nothing
+/// for a chunk of memfd data, which has no addresses.
 fn parts(chunk: &[u8]) -> impl Iterator<Item = (Span, &[u8])> {
     let (spans, mut bytes) = pages::parse(chunk).unwrap_or_default();
     spans
@@ -11,7 +12,8 @@ fn parts(chunk: &[u8]) -> impl Iterator<Item = (Span, &[u8])> {
         .map_while(move |span| Some((span, bytes.split_off(..span.length() as usize)?)))
 }
 
-/// Removes all but the pages in the sorted ranges `within` from a chunk. Returns false if none remain.
+/// Reduces a chunk of captured process memory to the pages that lie in the sorted address ranges `within`.
+/// Returns false if none remain.
 pub fn clip(chunk: &mut Vec<u8>, within: &[Span]) -> bool {
     let (mut clipped, mut kept) = (Vec::with_capacity(chunk.len()), Vec::new());
     for (span, bytes) in parts(chunk) {
@@ -28,7 +30,8 @@ pub fn clip(chunk: &mut Vec<u8>, within: &[Span]) -> bool {
     !kept.is_empty()
 }
 
-/// For each pair of address and variable, stores the word at that address if the chunk contains it.
+/// Reads 32-bit words from a chunk of captured process memory. Each item of `words` is an address and the
+/// variable to read into, which is left unchanged if the chunk lacks that address.
 pub fn read_words<'a>(chunk: &[u8], words: impl Iterator<Item = (u64, &'a mut u32)>) {
     let parts: Vec<_> = parts(chunk).collect();
     for (address, word) in words {

@@ -53,7 +53,8 @@ impl Refusal {
 /// An error while capturing or restoring a process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The process cannot be moved, and continues where it is.
+    /// The process has state or restrictions that rule out this migration. It continues on its current
+    /// machine.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// A thread exited during the operation, with this wait status.

@@ -12,7 +12,8 @@ use crate::sys::ptrace::{self, Resume};
 use crate::waits::SleepSamples;
 use crate::{maps, monitor, procfs};
 
-/// How often, and for how long, a thread that has stopped in the vDSO runs on before it is single-stepped out.
+/// Maximum number of times that a thread stopped inside the vDSO is resumed for `VDSO_RUN_TIME` to let it
+/// leave. After that, it is single-stepped out.
 const VDSO_ATTEMPTS_MAX: u32 = 200;
 const VDSO_RUN_TIME: Duration = Duration::from_micros(20);
 
@@ -138,7 +139,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Keeps calls such as `epoll_wait` from failing because of the stop. A capture does this too.
+    /// Keeps system calls such as `epoll_wait` from failing with `EINTR` because of the ptrace stop.
+    /// Capturing the process does this too.
     pub fn hide_stop(&self) {
         for thread in &self.threads {
             // This fails only if the thread has been killed.

@@ -92,7 +92,8 @@ impl Injector {
         })
     }
 
-    /// Like [`Injector::new`], with a choice of method. Threads must come from [`Injector::prepare`].
+    /// Like [`Injector::new`], but `injection` selects whether the process must survive the death of its
+    /// tracer. Each thread that is to make calls must be set up with [`Injector::prepare`].
     pub(crate) fn with(tid: i32, injection: Injection) -> Result<Self, Error> {
         let mut injector = Self::new(tid)?;
         if injection == Injection::Recoverable {
@@ -101,7 +102,8 @@ impl Injector {
         Ok(injector)
     }
 
-    /// Like [`Caller::prepare`], but a recoverable injection blocks signals only during each call.
+    /// Prepares a stopped thread for injected system calls, like [`Caller::prepare`]. With
+    /// `Injection::Recoverable`, its signals are blocked only during each call rather than from now on.
     pub(crate) fn prepare(&self, tid: i32) -> Result<Caller, Error> {
         match self.rescue {
             Some(_) => Ok(Caller {
@@ -122,8 +124,9 @@ impl Injector {
         Ok(injector)
     }
 
-    /// Injects the calls that `next` chooses from the raw results so far, and returns all results. A recoverable
-    /// injection leaves the thread's registers and signal mask as they were.
+    /// Injects system calls until `next`, which is given the raw results so far, returns `None`, and returns
+    /// all results. With `Injection::Recoverable`, the thread's registers and signal mask are restored
+    /// afterwards.
     pub(crate) fn run_with(
         &mut self,
         caller: &Caller,

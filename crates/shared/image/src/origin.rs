@@ -13,8 +13,9 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the serialized `Origin` in the page added below a moved process's original vDSO. The page's
-/// start stays zero, because the vDSO reads it as kernel data.
+/// Offset of the serialized `Origin`, which describes the machine where the program started, in the page that
+/// migration adds below the process's original vDSO. The start of that page stays zero, because the vDSO
+/// reads it as kernel data.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
 /// Offset of an endless loop in the page added below a moved process's original vDSO. A thread spins there

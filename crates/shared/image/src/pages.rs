@@ -37,11 +37,11 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Written pages whose mapping is still registered for dirty-page tracking.
+    /// Selects written pages, but only in mappings that are still registered for dirty-page tracking.
     ///
-    /// This excludes mappings that have replaced a tracked one, because the target may be unable to store
-    /// their pages yet. For example, the dynamic loader maps a library's data over a mapping that extends
-    /// past the end of the file.
+    /// A mapping that has replaced a registered one is skipped, because the migration's target may be unable
+    /// to store its pages yet. For example, the dynamic loader maps a library's data over a mapping that
+    /// extends past the end of the file.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,

@@ -15,17 +15,19 @@ use std::os::unix::fs::FileExt;
 use crate::arch::{self, RESCUE_BYTES, Registers};
 use crate::maps;
 
-/// Selects between the speed of injected system calls and the tracee's safety.
+/// How system calls are injected into a traced process: quickly, or so that the process survives if its
+/// tracer dies midway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Injection {
     /// A batch of calls takes one ptrace stop. The process crashes if its tracer dies meanwhile.
     Fast,
-    /// Each call takes two ptrace stops. The process continues if its tracer dies.
+    /// Injects system calls so that the process resumes its program if the tracer dies midway. Each call
+    /// costs two ptrace stops.
     Recoverable,
 }
 
-/// The part of a tracee's vDSO that holds the code for returning to its program. Dropping this restores the
-/// original bytes.
+/// The last bytes of a tracee's vDSO, borrowed for code that returns a thread to its program if the tracer
+/// dies during an injected system call. Dropping this value restores the original bytes.
 #[derive(Debug)]
 pub(crate) struct RescueArea {
     memory: File,
@@ -34,7 +36,8 @@ pub(crate) struct RescueArea {
 }
 
 impl RescueArea {
-    /// Fails if the kernel does not let a tracer write to code.
+    /// Prepares to overwrite the end of a tracee's vDSO with injected code, and saves the original bytes.
+    /// Fails if the kernel does not let a tracer write to code pages.
     pub fn open(tid: i32) -> io::Result<Self> {
         let address = maps::vdso_of(tid)?.ok_or(io::ErrorKind::NotFound)?.end - RESCUE_BYTES as u64;
         let memory = File::options()

@@ -1,4 +1,5 @@
-//! Searches captured memory for values that a move would invalidate.
+//! Searches a process's captured memory for values that migration would make stale, such as the device and
+//! inode numbers of an open directory.
 
 use crate::image::Image;
 use crate::pages;

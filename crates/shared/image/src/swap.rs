@@ -16,7 +16,8 @@ use crate::reuse;
 use crate::sys::memory::Span;
 use crate::sys::ptrace;
 
-/// Flags of mappings that stay in memory. The main stack holds the command line that `ps` shows.
+/// Flags of the mappings that are not swapped out. These include the main stack, because it holds the command
+/// line that `ps` shows.
 const RESIDENT: u32 = flags::GROWS_DOWN | flags::LOCKED | flags::SEALED | flags::DROPPABLE | flags::COPIED;
 
 /// Divides a captured process's memory into the part that can be released, which is private, anonymous and
@@ -29,7 +30,7 @@ pub struct Swap {
 }
 
 impl Swap {
-    /// Plans the release for the stopped process `tid`, of which `image` was captured.
+    /// Selects the memory to swap out of the stopped process `tid`, whose captured state is `image`.
     pub fn new(tid: i32, image: &Image) -> Self {
         // The kernel accesses a thread's rseq area during injected calls.
         let areas = image.threads.iter().filter_map(|thread| thread.sequences);
@@ -59,12 +60,14 @@ impl Swap {
         }
     }
 
-    /// Returns a reader for the pages that must be saved before [`release`](Self::release).
+    /// Returns a reader for the pages to swap out. The caller must save them before
+    /// [`release`](Self::release) discards them from the process.
     pub fn pages_to_save(&self) -> io::Result<Pages> {
         Pages::with(self.tid, self.released.clone(), false)
     }
 
-    /// Returns a reader for the pages that a migration needs in addition to the saved ones.
+    /// Returns a reader for the process's pages that are not swapped out. A migration needs them in addition
+    /// to the swapped-out pages.
     pub fn resident_pages(&self) -> io::Result<Pages> {
         Pages::with(self.tid, self.resident.clone(), false)
     }
@@ -89,7 +92,7 @@ impl Swap {
         released
     }
 
-    /// Returns a handle that writes the saved pages back into the process.
+    /// Returns a writer that copies the swapped-out pages back into the process.
     pub fn filler(&self) -> Filler {
         Filler { tid: self.tid }
     }

@@ -114,7 +114,8 @@ impl Tracking {
         Pages::with(self.tid, self.tracked.iter().rev().map(wanted).collect(), true)
     }
 
-    /// Returns the amount of memory that the next round would copy. The process may be running.
+    /// Returns the size of the dirty pages that the next pre-copy round would send. The process may be
+    /// running.
     pub fn dirty_bytes(&self) -> io::Result<u64> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let filter = Filter {

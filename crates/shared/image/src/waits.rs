@@ -191,7 +191,8 @@ pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u6
     Some(wait)
 }
 
-/// Returns the arguments that reissue a wait with its remaining time, and the `timespec` to store at `place`.
+/// Returns the system call arguments that restart an interrupted timed wait with its remaining time, and the
+/// `timespec` to store at address `place` in the process.
 pub(crate) fn arguments_for(
     wait: &Wait,
     registers: &Registers,

@@ -285,7 +285,7 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn vacate(&self) -> u32;
-    /// Asks home to take away a paused guest, which uses `bytes` of memory that the node cannot spare.
+    /// Asks home to move a paused guest off this node, which cannot spare the `bytes` of memory that it uses.
     #[at_most_once]
     #[later]
     fn evict(&self, pid: u32, bytes: u64) -> Result<(), String>;
@@ -318,8 +318,8 @@ pub trait Home {
     /// been sent to home, and later ones bypass it.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to resume relaying a mailbox connection's messages, because the node cannot deliver them
-    /// directly or the guest needs an operation that only home supports.
+    /// Asks home to resume relaying the messages of the `afield mail` connection `end`, because the node
+    /// cannot deliver them directly or the guest needs an operation that only home supports.
     #[maybe]
     fn give_up(&self, end: u64);
     /// Hands back the encoded state of a mailbox connection whose messages bypassed home, so that home can
@@ -341,7 +341,7 @@ pub trait Home {
 /// Why a guest may need a different CPU model from its node's.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum CpuNeed {
-    /// An instruction has raised `SIGILL`.
+    /// The guest got `SIGILL`, possibly because the node's CPU lacks the instruction.
     Instruction {
         /// The address of the instruction that raised `SIGILL`.
         address: u64,
@@ -358,9 +358,9 @@ pub enum CpuNeed {
 pub struct MailSocket {
     /// The process that connected to the mailbox.
     pub pid: u32,
-    /// The mailbox endpoint, as `NAME/ROLE`.
+    /// The name of the `afield mail` message queue and this connection's role in it, as `NAME/ROLE`.
     pub endpoint: String,
-    /// Lower bound on the number of messages written or read on the connection.
+    /// Lower bound on the number of messages written or read on this `afield mail` connection.
     pub messages: u64,
 }
 
@@ -416,7 +416,7 @@ pub struct Statistics {
     pub served: ServerTimings,
 }
 
-/// A node's load, as it applies to the requesting home.
+/// A node's CPU and memory usage, and the capacity available to the requesting home's guests.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq)]
 pub struct Load {
     /// Number of CPUs that this home's guests may use.
@@ -425,7 +425,7 @@ pub struct Load {
     pub busy: f64,
     /// Number of CPUs kept busy by this home's guests and the processes that serve them.
     pub used: f64,
-    /// Guests compete for CPUs with the machine's other programs, rather than getting only idle time.
+    /// True if guests compete for CPUs with the node's other programs; false if they get only idle time.
     pub competes: bool,
     /// Total memory of the machine in bytes.
     pub memory_total: u64,

@@ -5,16 +5,20 @@
 
 use afield_abi::fuse::RequestHeader;
 
-/// The value of a request header's `padding` that marks a deferred request.
+/// Value of a FUSE request header's `padding` that means that the node has already reported success to the
+/// guest.
 pub const DEFERRED: u16 = 1;
 
-/// The bit that is set in the inode IDs and handles of files whose creation was deferred, and in no others.
+/// Bit set in the inode IDs and FUSE file handles of exactly those files that a node created without waiting
+/// for home's reply.
 pub const ASSIGNED: u64 = 1 << 59;
 
-/// Maximum length of a deferred `copy_file_range`, which delays all later frames while home executes it.
+/// Maximum length of a `copy_file_range` that a node reports as successful before home executes it. The copy
+/// delays all later frames.
 pub const COPY_BYTES_MAX: u64 = 256 << 10;
 
-/// Returns the inode ID, which is also the handle, of the file that a deferred request creates.
+/// Returns the inode ID and FUSE file handle (one number) of a file that the node creates without waiting for
+/// home's reply.
 pub fn assigned_id(header: &RequestHeader) -> u64 {
     ASSIGNED | (header.unique % ASSIGNED)
 }

@@ -10,28 +10,31 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of device names in one request.
 pub const NAMES_MAX: usize = 256;
 
-/// The phrase by which a node's refusal of a session says that waiting for the device would help.
+/// Text in a node's error message that tells home that a requested device is only busy, so waiting would
+/// help.
 pub const IN_USE: &str = "is in use by another job";
 
 /// The devices that a job asks for. The default is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeviceRequest {
-    /// Container Device Interface (CDI) names, paths on the node, or `PATH:PATH_IN_JOB`.
+    /// The requested devices, each as a Container Device Interface (CDI) name, a path on the node, or
+    /// `PATH:PATH_IN_JOB`.
     pub names: Vec<String>,
-    /// GPUs that the node chooses.
+    /// How many GPUs the job wants (`--gpus`). The node chooses which ones.
     pub gpus: Option<Gpus>,
     /// No other job may use the devices at the same time.
     pub is_exclusive: bool,
 }
 
-/// The argument of `--gpus`.
+/// How many of a node's GPUs a job requests with `--gpus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Gpus {
     All,
     Count(u16),
 }
 
-/// The maker of a GPU, in order of preference. An Intel GPU beside another is usually the one in the CPU.
+/// A GPU vendor, in order of preference. Intel ranks below Nvidia and AMD because, on a machine with several
+/// GPUs, Intel's is usually the integrated one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Vendor {
     Nvidia,
@@ -45,22 +48,25 @@ pub enum Vendor {
 pub enum Occupancy {
     #[default]
     Free,
-    /// Used by jobs that tolerate others.
+    /// The device is in use, but no job has requested exclusive access.
     Shared,
     /// Used by one job exclusively.
     Reserved,
 }
 
-/// One name under which a node offers hardware.
+/// A device, such as a GPU, that a node offers to jobs. The same hardware may be listed under several names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     /// The argument for `--device`.
     pub name: String,
-    /// The model, the driver, or the spec that defines the device.
+    /// Text that describes the device: its model, its driver, or the Container Device Interface spec that
+    /// defines it.
     pub description: String,
-    /// Identifiers of the hardware behind the name. Devices that have one in common are in use together.
+    /// Identifiers of the hardware that this device uses. A job that occupies it also occupies every device
+    /// that shares an identifier.
     pub units: Vec<String>,
-    /// Set for one name of each GPU, so that `--gpus` does not count aliases.
+    /// The vendor, if this device is a GPU. `None` for further names of the same GPU, so that `--gpus` counts
+    /// it once.
     pub gpu: Option<Vendor>,
     pub occupancy: Occupancy,
     /// Whether the node's owner lets the asking home use the device.
@@ -69,13 +75,14 @@ pub struct Device {
     pub problem: Option<String>,
 }
 
-/// The devices of a node.
+/// The devices, such as GPUs, that a node offers to jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     pub devices: Vec<Device>,
     /// Messages about CDI specs that the node ignores, in whole or in part.
     pub warnings: Vec<String>,
-    /// The command that grants the asking home one more device, up to that device's name.
+    /// The command that lets the requesting home use another of the node's devices. The device's name must be
+    /// appended.
     pub grant_command: String,
 }
 
@@ -162,7 +169,8 @@ impl Inventory {
             .fold(text, |text, warning| format!("{text}; {warning}"))
     }
 
-    /// Marks the devices that contain any of `units` as reserved.
+    /// Marks each device that has one of the hardware identifiers in `units` as being in one job's exclusive
+    /// use.
     pub fn reserve(&mut self, units: &[String]) {
         for device in &mut self.devices {
             if device.units.iter().any(|unit| units.contains(unit)) {

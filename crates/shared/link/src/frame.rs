@@ -44,7 +44,8 @@ pub enum Kind {
     Control = 3,
     /// Node to home: a forwarded system call, [`wire::CallHeader`](crate::wire::CallHeader) and its buffers.
     Call = 4,
-    /// Home to node: [`wire::CallReply`](crate::wire::CallReply) and the output buffers.
+    /// Home to node: the result of a forwarded system call, as a [`wire::CallReply`](crate::wire::CallReply)
+    /// and the output buffers.
     CallReply = 5,
     /// Node to home: interrupt the request `id`. That request still gets a reply: its result or `EINTR`.
     Cancel = 6,
@@ -55,7 +56,8 @@ pub enum Kind {
     /// Node to home: an operation on a descriptor held at home,
     /// [`wire::HandleHeader`](crate::wire::HandleHeader) and data.
     Handle = 9,
-    /// Home to node: [`wire::HandleReply`](crate::wire::HandleReply) and data.
+    /// Home to node: the result of an operation on a descriptor held at home, as a
+    /// [`wire::HandleReply`](crate::wire::HandleReply) and data.
     HandleReply = 10,
     /// Home to node: files that have changed; see [`invalidation`](crate::invalidation).
     Invalidate = 11,
@@ -71,7 +73,8 @@ pub enum Kind {
     DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,
-    /// Measures the link's rate. The peer's transport answers an even id with the next odd one.
+    /// A ping for measuring the link's bandwidth. The request has an even frame id; the peer's transport
+    /// replies with that id plus one.
     Probe = 17,
 }
 

@@ -22,7 +22,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// until invalidated. Replies with a zero timeout must not be cached.
 pub const FOREVER_SECONDS: u64 = 1 << 32;
 
-/// One cache invalidation.
+/// A change at home that invalidates part or all of a node's file cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change<'a> {
     /// Invalidates all cached data.

@@ -17,21 +17,22 @@ use crate::packets;
 use crate::preamble::SessionId;
 use crate::secure::Fingerprint;
 
-/// Reserved session id of a connection that redeems an invitation.
+/// Reserved session id with which home connects to present an invitation's secret, so that the node
+/// authorizes its key.
 pub const SESSION: SessionId = SessionId([0xfe; 16]);
 
 /// The prefix of an invitation's text.
 pub const SCHEME: &str = "afield://";
 
-/// Time limit for each message of the exchange.
+/// Timeout for each message while home presents an invitation to a node to have its key authorized.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The random value that proves possession of an invitation.
+/// The random secret in an invitation. Home presents it to the inviting node to have its key authorized.
 #[derive(Clone, Copy)]
 pub struct Secret(pub [u8; 16]);
 
 impl Secret {
-    /// Generates a secret from the kernel's random source.
+    /// Generates the secret for an invitation to use a node, from the kernel's random source.
     pub fn random() -> io::Result<Self> {
         let mut bytes = [0; 16];
         let filled = SystemRandom::new().fill(&mut bytes);
@@ -39,7 +40,7 @@ impl Secret {
         Ok(Self(bytes))
     }
 
-    /// Returns the hexadecimal hash that a node stores in place of the secret.
+    /// Returns the invitation secret's BLAKE3 hash in hexadecimal. A node stores this instead of the secret.
     pub fn digest(&self) -> String {
         blake3::hash(&self.0).to_string()
     }
@@ -56,7 +57,7 @@ impl Secret {
 pub struct Invitation {
     /// The addresses at which the node may be reachable, best first.
     pub addresses: Vec<String>,
-    /// The key that the node must present.
+    /// Fingerprint of the public key that the inviting node must present in the TLS handshake.
     pub key: Fingerprint,
     pub secret: Secret,
 }

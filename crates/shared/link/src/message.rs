@@ -25,14 +25,14 @@ pub const OBJECTS_MAX: usize = 1024;
 const NONE: u32 = u32::MAX;
 const MALFORMED: WireError = WireError::Malformed("message");
 
-/// A descriptor passed with outgoing messages.
+/// A descriptor that a guest sends over a UNIX socket (`SCM_RIGHTS`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PassedDescriptor {
     /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Handle(u64),
     /// A file in home's tree, which is reopened with the given flags and offset.
     File {
-        /// Absolute path.
+        /// The passed file's absolute path at home.
         path: Vec<u8>,
         /// Open flags.
         flags: u32,
@@ -58,7 +58,7 @@ pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
 }
 
-/// A message to be sent.
+/// A socket message that a guest sends with `sendmsg` or `sendmmsg`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outgoing<'a> {
     /// Destination address; `None` for NULL.
@@ -85,7 +85,8 @@ pub struct BufferSizes {
 pub struct ReceiveRequest {
     /// Buffer sizes for each message.
     pub buffers: Vec<BufferSizes>,
-    /// Handles to assign to descriptors that arrive with the messages.
+    /// The ids by which the node will refer to descriptors that the deputy receives with the messages
+    /// (`SCM_RIGHTS`).
     pub handles: Vec<u64>,
     /// Timeout of `recvmmsg`, in seconds and nanoseconds.
     pub timeout: Option<(i64, i64)>,
@@ -104,7 +105,7 @@ pub struct FileLocation {
     pub path: Vec<u8>,
 }
 
-/// A descriptor received with a message.
+/// A descriptor that a deputy has received for its guest over a UNIX socket (`SCM_RIGHTS`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
     /// The handle assigned to the descriptor, one of [`ReceiveRequest::handles`]. If `is_placeholder` is set,
@@ -174,13 +175,14 @@ struct ReceiveRequestHeader {
 struct ObjectHead {
     handle: U64,
     flags: U32,
-    /// Bit flags. 1: seekable; 2: dummy for an object that stayed on the node; 4: terminal; 8: has a path.
+    /// Flags of the received descriptor. 1: seekable; 2: a dummy memfd that stands for a descriptor kept on
+    /// the node; 4: terminal; 8: has a path.
     kind: U32,
     offset: I64,
     size: U64,
     device: U64,
     inode: U64,
-    /// Length of the path that follows.
+    /// Length in bytes of the passed file's path, which follows this header.
     path: U32,
 }
 
@@ -194,7 +196,7 @@ struct PassedHead {
     number: U64,
     offset: I64,
     flags: U32,
-    /// Length of the path that follows.
+    /// Length in bytes of the passed file's path, which follows this header.
     path: U32,
 }
 

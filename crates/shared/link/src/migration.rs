@@ -62,14 +62,16 @@ impl From<std::io::Error> for Refusal {
     }
 }
 
-/// A step in keeping the memory of a [stopped](crate::control::Node::depart) guest on home's disk.
+/// A step in swapping a [stopped](crate::control::Node::depart) guest's memory out to home's disk and back.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum SwapStep {
-    /// From now on, [`pages`](crate::control::Node::pages) sends the memory that can be released.
+    /// Begin saving: from now on, [`pages`](crate::control::Node::pages) sends the part of the guest's memory
+    /// that the node can then free.
     Save,
-    /// Discard the saved memory. The guest can still depart, as if that memory had been pre-copied.
+    /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate, as if
+    /// that memory had been pre-copied.
     Release,
-    /// Home has sent the memory back, so the guest can continue.
+    /// Resume the guest, now that home has sent back the memory that it had swapped to disk.
     Resume,
 }
 
@@ -122,9 +124,9 @@ pub struct MovedGuest {
     pub sigchld_disposition: (bool, u32),
     /// The guest may have requested a parent-death signal.
     pub death_signal: bool,
-    /// The guest's mailbox connections, whose messages can bypass home.
+    /// The guest's connections to `afield mail` message queues, whose messages can bypass home.
     pub mailboxes: Vec<MailConnection>,
-    /// Threads and mappings, in the format of `afield-image`.
+    /// The checkpoint of the guest's threads and memory mappings, encoded by `afield-image`.
     #[serde(with = "serde_bytes")]
     pub image: Vec<u8>,
 }

@@ -17,10 +17,10 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use crate::byte_stream::ByteStream;
 
-/// Maximum packet size in bytes.
+/// Maximum size in bytes of a packet tunnelled from a local socket to another machine.
 pub const PACKET_BYTES_MAX: usize = 1 << 20;
 
-/// Time between pings.
+/// Idle time after which a packet tunnel sends a keepalive.
 const PING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Time without input after which a lock holder drops its connection to the lock server.
@@ -63,7 +63,8 @@ pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duratio
     received
 }
 
-/// Forwards packets from the socket to the stream until the socket is closed.
+/// Forwards packets from the local `socket` to the remote `stream` until the socket is closed. Sends
+/// keepalives while idle.
 fn send_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Duration) -> io::Result<()> {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     loop {
@@ -124,7 +125,8 @@ pub fn await_end(stream: &dyn ByteStream, time_max: Duration) -> io::Result<()> 
     }
 }
 
-/// Forwards packets from the stream to the socket until end of stream or timeout.
+/// Forwards packets from the remote `stream` to the local `socket`, until end of stream or until nothing
+/// arrives for `silence_max`.
 fn receive_packets(stream: &dyn ByteStream, socket: &OwnedFd, silence_max: Duration) -> io::Result<()> {
     let mut packet = Vec::new();
     loop {

@@ -9,9 +9,9 @@ use crate::frame::Kind;
 /// frame of its own.
 #[derive(Debug, Default)]
 pub struct PiggybackFrames {
-    /// Payload of an [`Invalidate`](Kind::Invalidate) frame.
+    /// Invalidations for the node's caches, to send as an [`Invalidate`](Kind::Invalidate) frame.
     pub changes: Vec<u8>,
-    /// Payload of a [`Streams`](Kind::Streams) frame.
+    /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
     /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame, which reports mailbox messages that
     /// guests read without going through home.
@@ -19,7 +19,7 @@ pub struct PiggybackFrames {
 }
 
 impl PiggybackFrames {
-    /// The frames that are not empty, in sending order.
+    /// Returns the frame kind and payload of each non-empty update, in sending order.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
         [
             (Kind::DirectMessages, &self.passed[..]),

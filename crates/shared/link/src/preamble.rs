@@ -77,7 +77,7 @@ pub enum Answer {
     Unknown,
 }
 
-/// Error from the preamble exchange.
+/// Error from a connection's initial cleartext exchange of protocol version and session id.
 #[derive(Debug, Error)]
 pub enum PreambleError {
     /// The connection ended or failed.

@@ -42,13 +42,13 @@ pub enum PrefetchedRequest<'a> {
         /// The symbolic link's inode id.
         inode: u64,
     },
-    /// A read-only open.
+    /// A request to open a file or directory read-only.
     Open {
         /// The inode id of the file or directory.
         inode: u64,
-        /// The file is opened for execution.
+        /// True if the file is opened to be executed.
         executes: bool,
-        /// A directory is opened for listing.
+        /// True for opening a directory to list it; false for opening a file.
         directory: bool,
     },
     /// A check for read or execute permission.
@@ -77,14 +77,14 @@ pub enum PrefetchedRequest<'a> {
     },
 }
 
-/// One item of a prefetch payload.
+/// A FUSE reply, directory listing or read hint that home sends before the node asks for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Item<'a> {
-    /// A prefetched reply.
+    /// The reply to a FUSE request that home expects the node to make.
     Answer {
         /// The file system request that this prefetched reply answers.
         request: PrefetchedRequest<'a>,
-        /// The reply body, or a positive errno.
+        /// The body of the prefetched FUSE reply, or a positive errno.
         result: Result<&'a [u8], i32>,
     },
     /// A complete directory listing; the kernel may assume that no other names exist.

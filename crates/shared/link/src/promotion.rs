@@ -8,24 +8,29 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use crate::frame::PAYLOAD_BYTES_MAX;
 use crate::wire::{WireError, split};
 
-/// The type of kernel object to create.
+/// The type of a kernel object, such as a pipe or eventfd, to recreate on another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Kind {
     /// A pipe. `ends` are the read and write ends, and `value` is the capacity. The buffered data follows in
     /// [chunks](pieces).
     Pipe = 1,
-    /// An `eventfd`, in `ends[0]`. `value` is the count, and the flags may include `EFD_SEMAPHORE`.
+    /// An `eventfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor, `value` is the count, and the
+    /// flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty, sealable memfd, in `ends[0]`. Its name follows the request header.
+    /// An empty, sealable memfd. `ObjectSpec::ends[0]` identifies its descriptor, and its name follows that
+    /// header.
     Memory = 3,
-    /// A pair of UNIX sockets: `value` is their type (`SOCK_*`), and a [`Pair`] follows.
+    /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and their state follows that
+    /// header as a [`Pair`].
     Pair = 4,
-    /// A `timerfd`, in `ends[0]`. A [`Timer`] follows.
+    /// A `timerfd`. `ObjectSpec::ends[0]` identifies its descriptor, and its state follows that header as a
+    /// [`Timer`].
     Timer = 5,
-    /// A `signalfd`, in `ends[0]`. `value` is its signal mask.
+    /// A `signalfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor and `value` is its signal mask.
     Signals = 6,
-    /// An `epoll` instance, in `ends[0]`. A list of [`EpollEntry`] follows.
+    /// An `epoll` instance. `ObjectSpec::ends[0]` identifies its descriptor, and a list of [`EpollEntry`]
+    /// follows that header.
     Epoll = 7,
 }
 
@@ -63,7 +68,7 @@ pub struct ObjectSpec {
     pub value: U64,
 }
 
-/// The ends of a [`Kind::Pair`], in the order of [`ObjectSpec::ends`].
+/// The saved state of both sockets of a socket pair ([`Kind::Pair`]), in the order of [`ObjectSpec::ends`].
 pub type Pair = [PairEnd; 2];
 
 /// The state of one end of a socket pair.
@@ -91,7 +96,7 @@ pub struct EpollEntry {
     pub data: u64,
 }
 
-/// The state of a [`Kind::Timer`].
+/// The state needed to recreate a timerfd ([`Kind::Timer`]) on another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timer {
     /// The timer's clock (`CLOCK_*`).
@@ -102,7 +107,7 @@ pub struct Timer {
     pub next_ns: u64,
     /// The timer's period in nanoseconds; 0 for a one-shot timer.
     pub interval_ns: u64,
-    /// `TFD_TIMER_CANCEL_ON_SET`
+    /// True if the timer is cancelled when the real-time clock is set (`TFD_TIMER_CANCEL_ON_SET`).
     pub cancel_on_set: bool,
 }
 

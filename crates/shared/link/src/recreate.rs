@@ -31,8 +31,8 @@ const CAPACITY_BYTES_MAX: usize = 16 << 20;
 /// The descriptors of a recreated object, one for each end that is open.
 pub type CreatedEnds = [Option<OwnedFd>; 2];
 
-/// Creates the object described by `making` and `contents`. Returns `None` for an epoll instance, which
-/// depends on other objects.
+/// Recreates a kernel object, such as a pipe, from its description `making` and its saved `contents`. Returns
+/// `None` for an epoll instance, which depends on other objects.
 pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<CreatedEnds, Errno>>, WireError> {
     let wanted = making.ends.map(|end| end.get() != 0);
     Ok(Some(match Kind::from_wire(making.kind.get()) {

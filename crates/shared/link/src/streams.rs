@@ -10,8 +10,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, HandleOp, WireError};
 
-/// Maximum read-ahead per stream, in bytes. Half of it is the bandwidth-delay product at 1 Gbit/s and a 32 ms
-/// round trip.
+/// Maximum bytes that home sends ahead of a guest's reads, per socket or pipe. Half of it is the
+/// bandwidth-delay product at 1 Gbit/s and a 32 ms round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
 /// Low-water mark for socket and pipe read-ahead: home sends more of a stream once the node has at most this
@@ -21,11 +21,11 @@ pub const LOW_WATER_BYTES: usize = 256 << 10;
 /// Maximum size of a write that the node may send without waiting for a reply.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
 
-/// Flag: the record replaces the node's cached state of the stream.
+/// Flag: this update replaces the node's cached state of the socket or pipe.
 pub const FULL_STATE: u32 = 1;
-/// Flag: more data has arrived at home than has been sent to the node.
+/// Flag: the socket or pipe at home has received data that has not yet been sent to the node.
 pub const MORE: u32 = 2;
-/// Flag: the node must discard its cached state of the stream and ask home.
+/// Flag: the node must discard its cached state of the socket or pipe and ask home.
 pub const UNKNOWN: u32 = 4;
 
 /// Header of a record in which home sends a node the state and read-ahead data of a socket or pipe.
@@ -40,7 +40,7 @@ pub struct Head {
     /// Write credit: the limit on the cumulative [`cost`] of writes that the node may send without waiting
     /// for a reply. With the [`OUTPUT`] flag, it limits the plain byte count instead.
     pub limit: U64,
-    /// The events that the stream is ready for (`POLL*`).
+    /// The events (`POLL*`) that the socket or pipe at home is ready for.
     pub ready: U32,
     /// Any combination of the flags [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`],
     /// [`DIRECT`], [`WRITES_PENDING`] and [`OUTPUT`].
@@ -50,11 +50,11 @@ pub struct Head {
     pub length: U32,
 }
 
-/// Flag: home's kernel reported an event on the stream, so pollers must check it again.
+/// Flag: home's kernel reported an event on the socket or pipe, so guests that poll it must check it again.
 pub const EVENT: u32 = 8;
 
-/// Flag: home is holding back the stream's incoming data instead of sending it ahead. None of it is in flight
-/// to the node.
+/// Flag: home is holding back the socket's or pipe's incoming data instead of sending it ahead. None of it is
+/// in flight to the node.
 pub const WITHHELD: u32 = 16;
 
 /// Flag: the node is on home's machine and reads the socket directly. The record's data is a count of the
@@ -66,10 +66,10 @@ pub const DIRECT: u32 = 32;
 /// directly.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: the stream is an output pipe, terminal or file that the job inherited from home. The record only
-/// grants write credit; for anything but writing, the node must ask home.
+/// Flag: this update is for an output pipe, terminal or file that the job inherited from home. It only grants
+/// write credit; for anything but writing, the node must ask home.
 ///
-/// If the node has no state for the pipe or terminal yet, the record's data is its `fstat` result.
+/// If the node has no state for the pipe or terminal yet, the update's data is its `fstat` result.
 pub const OUTPUT: u32 = 512;
 
 /// Sentinel that a node sends instead of a consumed byte count, to report that it no longer has its own
@@ -79,9 +79,10 @@ pub const NOT_DIRECT: u64 = u64::MAX;
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamUpdate<'a> {
-    /// The record header.
+    /// The header, which identifies the socket or pipe and gives its readiness and write credit.
     pub head: Head,
-    /// The data that follows the header.
+    /// Data read ahead from the socket or pipe. With the `DIRECT` or `OUTPUT` flag, it holds what that flag
+    /// describes instead.
     pub data: &'a [u8],
 }
 
@@ -94,13 +95,14 @@ impl StreamUpdate<'_> {
     }
 }
 
-/// How a request on a stream is ordered against buffered writes that have not reached home's kernel.
+/// How an operation on a socket or pipe is ordered against buffered writes that have not reached home's
+/// kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     /// The request does not wait for buffered writes. Waiting could deadlock, because the peer may not accept
     /// them until the guest has read.
     Unordered,
-    /// The request runs after the buffered writes.
+    /// The operation runs only after earlier writes to the socket or pipe have reached home's kernel.
     After,
     /// The request ends the output (`shutdown`); no writes follow it.
     End,
@@ -142,7 +144,7 @@ pub fn cost(bytes: usize) -> u64 {
     PACKET + bytes + bytes / 4
 }
 
-/// Appends a stream update record to a payload.
+/// Appends one socket's or pipe's state (`head`) and read-ahead `data` to a frame payload.
 pub fn encode(payload: &mut Vec<u8>, head: Head, data: &[u8]) {
     let head = Head {
         length: (data.len() as u32).into(),

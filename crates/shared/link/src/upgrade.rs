@@ -25,8 +25,8 @@ impl Side {
         }
     }
 
-    /// Returns the older side, given that this program is `self` and its peer uses a different protocol
-    /// version.
+    /// Returns whether home or the node has the older afield, given that their protocol versions differ.
+    /// `self` is the local side.
     pub fn older(self, peer_protocol: u32) -> Self {
         if peer_protocol < PROTOCOL {
             self.peer()
@@ -35,8 +35,8 @@ impl Side {
         }
     }
 
-    /// Returns the older side, given that this program is `self` and its peer lacks the required version of
-    /// an interface.
+    /// Returns whether home or the node has the older afield, judging by an RPC interface mismatch. `self` is
+    /// the local side.
     pub fn older_by_interface(self, error: &BindError) -> Self {
         match error {
             BindError::Version { ours, theirs, .. } if theirs > ours => self,

@@ -124,8 +124,8 @@ pub struct Welcome {
     /// The node caches file contents, and wants home to append chunk hashes or inline data to open replies;
     /// see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// The first this many file systems in home's mount list appear to guests as separate devices. At least
-    /// 1, for the root.
+    /// How many of home's file systems appear to guests as separate devices, counted from the start of its
+    /// mount list. At least 1, for the root.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -191,7 +191,7 @@ pub enum Inherited {
     /// A socket given to the process that a migration's target creates for pre-copy. That process later
     /// receives the guest's descriptors through it. Never sent by home.
     Channel,
-    /// Shared memory of a process that is moved.
+    /// A migrating process's descriptor of shared memory, which the target recreates as a memfd.
     Memory(Box<crate::sharing::MemoryFile>),
     /// A duplicate of descriptor `number` of process `pid`, which migrates together with this process and is
     /// restored before it.
@@ -236,7 +236,7 @@ pub struct Spawn {
     pub ids: [u32; 6],
     /// The guest may access any System V IPC object regardless of its mode (`CAP_IPC_OWNER`).
     pub ipc_owner: bool,
-    /// The process has no children and does not adopt orphans.
+    /// True if the process has no children and does not adopt orphans.
     pub childless: bool,
     /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent,
     /// home's daemon.
@@ -249,7 +249,7 @@ pub struct Spawn {
     /// If set, `stat` in the guest reports home's device numbers, except for those that this list maps to
     /// other numbers. If `None`, it may report the node's.
     pub devices: Option<DeviceNumbers>,
-    /// Inherited descriptors.
+    /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,
 }
 
@@ -350,13 +350,13 @@ pub fn plain_error(errno: i32) -> String {
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallHeader {
-    /// Home pid of the calling process.
+    /// The calling guest's pid at home.
     pub pid: U32,
     /// Id of the calling thread, as the guest sees it.
     pub tid: U32,
     /// System call number, x86-64.
     pub number: U32,
-    /// Count of buffers, at most six.
+    /// Number of the system call's memory arguments that follow this header, at most six.
     pub buffers: U32,
     /// Argument registers. Arguments that have a buffer are ignored; descriptors of files that the deputy
     /// holds are replaced by their handles.
@@ -376,7 +376,7 @@ pub const NODE_HANDLE: u64 = 1 << 59;
 pub struct BufferHeader {
     /// Index of the system call argument, 0 to 5.
     pub argument: u8,
-    /// Direction of the transfer. 1: in; 2: out; 3: both.
+    /// How the system call uses the buffer. 1: reads it; 2: writes it; 3: both.
     pub direction: u8,
     /// Reserved; must be zero.
     pub reserved: [u8; 2],
@@ -467,8 +467,8 @@ pub enum HandleOp {
     /// Finalize a memfd created by `Make` once its contents are written: set its mode and seals (upper and
     /// lower half of `argument`), its `offset` and its open-file `flags`. Reply: 0.
     Seal = 25,
-    /// Reopen the object's file with the flags in `offset`. The new open file gets the handle in `argument`.
-    /// Reply: 0.
+    /// Reopen a file that the deputy has open, with the open flags in `offset`. The node will refer to the
+    /// new descriptor by the id in `argument`. Reply: 0.
     Reopen = 26,
     /// `fstatfs`. Reply: 0, a `fuse_statfs_out` with type and mount flags.
     FileSystem = 27,
@@ -519,7 +519,7 @@ impl HandleOp {
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct HandleHeader {
-    /// Home pid of the calling process.
+    /// The calling guest's pid at home.
     pub pid: U32,
     /// The operation, a [`HandleOp`].
     pub op: U32,
@@ -527,7 +527,7 @@ pub struct HandleHeader {
     pub handle: U64,
     /// File offset, or -1 for the open file's current position; see [`HandleOp`].
     pub offset: I64,
-    /// An operation-specific argument.
+    /// A parameter whose meaning depends on `op`, such as an `ioctl` command or the events to poll for.
     pub argument: U64,
     /// Maximum size of the reply's data.
     pub size: U32,
@@ -562,7 +562,8 @@ pub const RESTART: i32 = 512;
 pub struct HandleReply {
     /// The operation's result, or a negated errno.
     pub result: I64,
-    /// The events that the object is ready for (`POLL*`), if [`reply_flags::READY`] is set.
+    /// The events (`POLL*`) that the deputy's descriptor is ready for. Valid only if [`reply_flags::READY`]
+    /// is set.
     pub ready: U32,
     /// Flags from [`reply_flags`].
     pub notes: U32,
@@ -588,11 +589,12 @@ pub mod reply_flags {
     pub const READY: u32 = 1;
     /// Home's kernel raised `SIGPIPE`.
     pub const PIPE_SIGNAL: u32 = 2;
-    /// The object has a timeout, so the interrupted operation must not be restarted.
+    /// The descriptor has a timeout, so the interrupted call must fail with `EINTR` instead of restarting.
     pub const NO_RESTART: u32 = 4;
     /// Home's kernel raised `SIGXFSZ`.
     pub const SIZE_SIGNAL: u32 = 8;
-    /// With [`PIPE_SIGNAL`]: the object is a socket, so no signal is raised if the call partly succeeded.
+    /// Accompanies [`PIPE_SIGNAL`] for a write to a socket: the guest gets no `SIGPIPE` if the call partly
+    /// succeeded.
     pub const SOCKET: u32 = 16;
 
     /// The poll events that home watches for on a deputy's open file and reports to the node: `POLLIN`,
@@ -617,7 +619,7 @@ pub struct Buffer<'a> {
     pub argument: u8,
     /// The call reads the buffer.
     pub input: bool,
-    /// The call writes the buffer.
+    /// True if the system call writes to the buffer, so home must return its contents.
     pub output: bool,
     /// Buffer length in bytes.
     pub length: usize,

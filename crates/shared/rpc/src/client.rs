@@ -43,8 +43,8 @@ struct Call {
 struct Server {
     address: Address,
     state: State,
-    /// The latest binding (session id) that the server granted. Request and notification numbers are per
-    /// binding.
+    /// The latest session id that the server granted. Each session numbers its requests and one-way calls
+    /// separately.
     latest: Binding,
     /// Sequence number of the next request.
     next_number: u64,
@@ -62,13 +62,13 @@ struct Server {
 enum State {
     /// The client has not asked this server for a session.
     Idle,
-    /// A bind request is outstanding.
+    /// The client has asked this server for a session and awaits the reply.
     BindPending {
         retry: Time,
         backoff: Duration,
         tries: u32,
     },
-    /// The server is bound and usable.
+    /// The server has granted the client a session with this id, so calls can be sent.
     Bound(Binding),
     /// The server is unresponsive. It is retried after this time, or earlier if there is no alternative.
     Silent(Time),
@@ -129,8 +129,8 @@ impl Client {
         client
     }
 
-    /// Creates a client for a single server, skipping the bind handshake: the binding id was agreed out of
-    /// band.
+    /// Creates an RPC client for a single server without a handshake. Both sides must already have agreed on
+    /// the session id `binding`.
     pub fn bound(
         settings: Settings,
         interface: &'static Interface,

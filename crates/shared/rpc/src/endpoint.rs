@@ -423,7 +423,7 @@ struct Slot {
 }
 
 impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
-    /// Starts a call.
+    /// Starts an RPC without waiting for its result.
     #[doc(hidden)]
     pub fn begin(caller: &C, operation: u16, arguments: Vec<u8>) -> Result<Self, CallError> {
         let slot = Arc::new(Slot::default());
@@ -508,7 +508,7 @@ impl<T, C: Caller> Drop for Pending<T, C> {
 /// A request from the peer, ready to be dispatched.
 #[derive(Debug)]
 pub struct Execution {
-    /// Index of the interface among this side's exports.
+    /// Index of the requested RPC interface among those that this side serves.
     pub interface: usize,
     /// The operation number.
     pub operation: u16,

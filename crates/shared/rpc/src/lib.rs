@@ -136,11 +136,11 @@ pub struct Settings {
     /// Maximum number of calls that a client may have outstanding, and of requests that a server executes
     /// concurrently for one client session.
     pub calls_max: usize,
-    /// Maximum size in bytes of a server's reply cache for one binding.
+    /// Maximum bytes of replies that a server caches for retransmission, per client session.
     pub reply_cache_bytes_max: usize,
     /// Maximum number of bindings (sessions, one per client and interface) that a server keeps.
     pub bindings_max: usize,
-    /// Time after which a server drops a silent client's binding. `None` if the transport reports
+    /// Time after which an RPC server drops a silent client's session. `None` if the transport reports
     /// disconnections.
     pub lease: Option<Duration>,
 }

@@ -24,20 +24,20 @@ pub struct ExecutionId {
 /// An action that the code driving the server state machine must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Execute an operation, then call [`Server::complete`] unless it is a notification (number 0).
+    /// Execute an RPC, then call [`Server::complete`] unless the call has no reply (sequence number 0).
     Execute {
-        /// The id of this execution.
+        /// Identifies this request in a later `Server::complete` call or `Cancel` event.
         execution: ExecutionId,
         /// The calling client's identity.
         client: u64,
-        /// Index of the interface in the server's list.
+        /// Index of the requested RPC interface in the list passed to `Server::new`.
         interface: usize,
         /// The operation number, already validated.
         operation: u16,
         /// The marshalled arguments.
         arguments: Vec<u8>,
     },
-    /// The caller cancelled this execution. Abort it if possible; it must still be completed.
+    /// The client cancelled this request. Abort it if possible, but still call `Server::complete`.
     Cancel(ExecutionId),
     /// The client that sent these still-executing requests is gone. They need not be completed.
     Orphaned(Vec<ExecutionId>),
@@ -65,8 +65,8 @@ struct BindingState {
     /// Number of requests in this client session that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Recently seen sequence numbers of notifications, for duplicate detection. The next field does the same
-    /// for requests on an ordered transport.
+    /// Recently seen sequence numbers of one-way calls, for duplicate detection. `requests` does the same for
+    /// calls with replies on an ordered transport.
     notices: Window,
     requests: Window,
     expires: Option<Time>,
@@ -221,7 +221,7 @@ impl Server {
         }
     }
 
-    /// Drops the sessions of clients that have been silent for longer than their lease.
+    /// Drops the sessions of clients that have been silent for longer than `Settings::lease`.
     pub fn handle_time(&mut self, now: Time) {
         let over: Vec<Binding> = self
             .bindings
@@ -365,8 +365,8 @@ impl Server {
         }
     }
 
-    /// Returns the state of the session `binding` and renews its lease, if that session belongs to the client
-    /// at `from`.
+    /// Returns the state of the session `binding` and restarts its idle timeout, if that session belongs to
+    /// the client at `from`.
     fn renew_binding(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut BindingState> {
         let lease = self.settings.lease;
         let bound = self

@@ -21,7 +21,7 @@ pub enum Stage {
     Encrypted,
     /// The message has been passed to the kernel.
     Sent,
-    /// Data has been read from the kernel.
+    /// The RPC message's bytes have been read from the socket, but not yet decrypted.
     Arrived,
     /// The data has been decrypted, if the link uses encryption.
     Decrypted,
@@ -75,7 +75,7 @@ pub struct ServerTimings {
     pub decrypt: u64,
     /// Time to route the request to the RPC endpoint.
     pub dispatch: u64,
-    /// Time from dispatch until the operation starts.
+    /// Nanoseconds from the request's arrival at the RPC endpoint until its handler starts.
     pub begin: u64,
     /// Time to execute the operation.
     pub execute: u64,

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// CPU time: on a busy machine, processes also wait for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// Seconds subtracted from a job's accumulated waiting time for each second in which it is not latency-bound.
+/// Seconds subtracted from a job's accumulated wait for home, per second in which the job is not
+/// latency-bound. The job migrates home once that total reaches the cost of migrating.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
@@ -95,7 +96,7 @@ pub struct Loss {
 /// Tracks one job on a node to decide when it should migrate home.
 #[derive(Debug, Clone)]
 pub struct ReturnPolicy {
-    /// The time and counters of the last sample.
+    /// When the job was last sampled, and its round-trip counts and CPU time then.
     last: (Duration, JobCounters),
     /// The time and counters at which the job began to accumulate time spent waiting for home.
     since: (Duration, JobCounters),
@@ -121,14 +122,15 @@ impl ReturnPolicy {
         }
     }
 
-    /// Records an attempt to migrate home, successful or not. This doubles the waiting time that triggers the
-    /// next attempt.
+    /// Records an attempt to migrate the job home, successful or not. The job must lose twice as much time to
+    /// round trips before the next attempt.
     pub fn returned(&mut self, now: Duration, done: JobCounters) {
         self.returns += 1;
         self.reset(now, done);
     }
 
-    /// Resets the job's accumulated waiting time, because none of its processes can migrate home at present.
+    /// Restarts the count of time that the job has lost to round trips, because none of its processes can
+    /// migrate home at present.
     pub fn stayed(&mut self, now: Duration, done: JobCounters) {
         self.reset(now, done);
     }

@@ -1,4 +1,4 @@
-//! Memory thresholds, shared by the node that sheds guests and the home that places them.
+//! Memory thresholds that a node uses to evict guests, and that home uses to choose a new machine for them.
 
 /// Returns the available memory below which a machine with `total_bytes` is under memory pressure.
 pub fn reserve_bytes(total_bytes: u64) -> u64 {

@@ -62,7 +62,7 @@ pub struct Ticket(u64);
 /// The planner's decision on where to run a program.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Placement {
-    /// The id under which to report the program's progress.
+    /// The id under which to report the program's CPU time and exit to the planner.
     pub ticket: Ticket,
     /// The chosen machine.
     pub site: Site,
@@ -190,7 +190,8 @@ struct Machine {
     /// trips.
     start_seconds: Option<f64>,
 
-    /// The time since which every check has found capacity for another program.
+    /// Since when the machine has had enough idle CPU for another program; `None` if it did not at the last
+    /// check.
     free_since: Option<Duration>,
 }
 
@@ -204,9 +205,10 @@ struct TrackedProgram {
     memory: u64,
     /// Whether the program has spawned other programs.
     executes: bool,
-    /// The CPU time and timestamp of the last sample.
+    /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// The CPU time that this run had used when it last raised the estimate in the program's profile.
+    /// The CPU time that this process had used when it last raised the estimate for future runs of its
+    /// program. The next raise waits until this has doubled.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,

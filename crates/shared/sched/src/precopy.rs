@@ -6,13 +6,14 @@ use std::time::Duration;
 /// Maximum number of rounds, including the first.
 const ROUNDS_MAX: u32 = 16;
 
-/// No round starts once this multiple of the first round's bytes has been copied.
+/// Limit on total pre-copy traffic, as a multiple of the first round's bytes. No round starts beyond it.
 const TRAFFIC_FACTOR_MAX: u64 = 5;
 
-/// An amount of dirty memory that is never worth a round.
+/// Minimum amount of dirty memory for which another pre-copy round is considered.
 const DIRTY_BYTES_MIN: u64 = 2 << 20;
 
-/// Each round begins with a short stop. Copying its memory must take at least this many times as long.
+/// Minimum ratio of a pre-copy round's copying time to the short pause that starts the round. A smaller round
+/// is not worth the pause.
 const GAIN_FACTOR: f64 = 3.0;
 
 /// The pre-copy rounds of one migration so far.

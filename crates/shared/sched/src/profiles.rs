@@ -16,7 +16,8 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// name, options and first operand, so one Python script does not set it for all others.
 const SHARES: &str = "shares";
 
-/// Name of the profile that counts a program's completed runs at home.
+/// Key under which the usage history counts how often a program has completed at home. It is combined with
+/// the program's name.
 const HOME_RUNS: &str = "home runs";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
@@ -114,7 +115,8 @@ impl ProgramSummary {
 /// The resource usage history of a set of similar program invocations.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Profile {
-    /// The program's name. Set only in profiles keyed by name alone.
+    /// The program's name. Empty unless this history covers all invocations of that name, whatever their
+    /// arguments.
     name: String,
     runs: u32,
     executes: bool,

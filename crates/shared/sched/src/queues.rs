@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
 #[cfg(feature = "loom")]
 use loom::sync::{Mutex, MutexGuard, atomic::AtomicUsize};
 
-/// Which queue a program waits in.
+/// Selects a run queue: for programs that must run at home, or for those that can run anywhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum QueueKind {
     /// The program must run at home.

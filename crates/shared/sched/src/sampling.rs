@@ -35,7 +35,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// The interval at which to call [`round`](Self::round).
+    /// The interval at which to call [`round`](Self::round) to choose nodes to ask for their load.
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
     pub fn new(nodes: usize, seed: u64) -> Self {
@@ -45,8 +45,8 @@ impl Sampler {
         }
     }
 
-    /// Returns the nodes to query now, preferring those that were never queried. None is returned again until
-    /// [`answered`](Self::answered) or [`failed`](Self::failed) has been called for it.
+    /// Returns the nodes to ask for their load now, preferring those never asked. A node is not returned
+    /// again until [`answered`](Self::answered) or [`failed`](Self::failed) has been called for it.
     pub fn round(&mut self, now: Duration) -> Vec<usize> {
         let has_new = self.nodes.iter().any(|node| node.due.is_zero());
         let limit = if has_new { Duration::ZERO } else { now };

@@ -51,13 +51,15 @@ impl HomeStarts {
         stored
     }
 
-    /// Returns the time that `program` lost waiting for home on `node`, if it should now start at home.
+    /// Returns how long `program` waited for home when it last ran on `node`. `None` unless it should
+    /// therefore start at home.
     pub fn lost(&self, program: &Program, node: &str) -> Option<Duration> {
         let found = self.all.iter().find(|start| start.is_of(program, node));
         found.map(|start| start.lost)
     }
 
-    /// Records that `program` should start at home instead of on `node`.
+    /// Records that `program` spent the time `lost` waiting for home when it ran on `node`, so it should
+    /// start at home instead.
     pub fn note(&mut self, program: &Program, node: &str, lost: Duration) {
         self.forget(program, node);
         if self.all.len() >= STARTS_MAX {

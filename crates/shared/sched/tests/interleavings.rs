@@ -83,7 +83,8 @@ fn a_preempted_job_continues_before_a_new_one() {
     });
 }
 
-/// `list` holds its queue's lock during the callback, so a common lock would deadlock.
+/// The two run queues have separate locks. The test uses one while `list` holds the other's lock, which would
+/// deadlock with a common lock.
 #[test]
 fn one_locked_queue_does_not_block_the_other() {
     loom::model(|| {

@@ -23,7 +23,7 @@ use afield_e2e::{Arena, Mode, Place, Random, rounds};
 
 use workers::{Channel, Fleet, Site};
 
-/// Number of operations per run.
+/// Number of random file operations per seed. Concurrent tests use twice as many.
 const STEPS: usize = 60;
 
 /// Number of working directory names that successive test runs use in rotation, so that paths are reused.
@@ -84,7 +84,7 @@ tests! {
     together_far: false, 1_000, rounds(4, 50), run_together;
 }
 
-/// The seeds for a test's runs.
+/// The random seeds with which a test is repeated.
 struct Runs {
     test: &'static str,
     seeds: Vec<u64>,

@@ -77,7 +77,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns the write that produced `value`, if it is unique.
+    /// Returns the process and event index of the write that stored `value` in the file state named
+    /// `register`, if it is unique.
     fn source(&self, register: &str, value: u64) -> Option<(usize, usize)> {
         let mut writes = self
             .writes
@@ -155,7 +156,8 @@ impl<'a> History<'a> {
         self.begins[later.0][later.1][process] > index
     }
 
-    /// Returns the reason why `reader` cannot have read `value`, if any.
+    /// Returns why the happens-before order forbids the event `reader` to read `value` from the file state
+    /// named `register`, or `None` if it allows that.
     fn read_violation(&self, reader: (usize, usize), register: &str, value: u64) -> Option<String> {
         let none = Vec::new();
         let writes = self.writes.get(register).unwrap_or(&none);

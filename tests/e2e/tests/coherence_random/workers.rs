@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Timeout for a worker's reply.
 const BOUND: Duration = Duration::from_secs(60);
 
-/// Where a worker runs.
+/// The machine on which a test process performs its file operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Site {
     Home,
@@ -143,7 +143,7 @@ impl Worker {
 /// A group of workers that share a directory.
 pub struct Fleet {
     pub workers: Vec<Worker>,
-    /// Parent of the per-run directories.
+    /// The directory under which the workers' working directories are created.
     base: PathBuf,
 }
 

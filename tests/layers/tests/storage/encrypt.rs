@@ -1,4 +1,4 @@
-//! `--encrypt`.
+//! Tests of `--encrypt`.
 
 use super::{EMBEDDED_USER, TCP_ROOT, transcript};
 

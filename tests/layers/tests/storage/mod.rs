@@ -1,4 +1,4 @@
-//! The layers that change how files are stored: `--scratch` and `--encrypt`.
+//! Tests the options that change how a job's files are stored: `--scratch` and `--encrypt`.
 
 mod encrypt;
 mod scratch;
@@ -25,7 +25,8 @@ fn assign(name: &str, text: &str) -> String {
     format!("{name}='{}'\n", text.replace('\'', r"'\''"))
 }
 
-/// Returns a differential case for a script that uses the functions of `PRELUDE`.
+/// Builds a case that compares a script's results natively and under afield. The script may use the functions
+/// in `PRELUDE`.
 fn differential(script: &str) -> Case {
     Case::home_bash(&format!("{PRELUDE}{script}")).seconds(180)
 }

@@ -1,4 +1,4 @@
-//! `--scratch` and `afield changes`.
+//! Tests of `--scratch` and `afield changes`.
 
 use super::{EMBEDDED_USER, TCP_ROOT, differential, transcript};
 
@@ -131,7 +131,8 @@ fn a_user_can_try_an_installation() {
     transcript(EMBEDDED_USER, &[], script, expected);
 }
 
-/// Kills `--keep` before the first, second, ... use of each system call that changes a file, and repeats it.
+/// `afield changes --keep` can be repeated after a crash. The test kills it before each system call that
+/// changes a file, in turn.
 #[test]
 fn keep_is_repeatable_after_a_crash() {
     let script = r#"

@@ -1,4 +1,4 @@
-//! Programs that change existing files. Each runs natively and with every combination of the two layers.
+//! Tests programs that change existing files. Each runs natively and with `--scratch`, `--encrypt` or both.
 
 use afield_e2e::{Case, rounds};
 
@@ -9,7 +9,7 @@ struct Workload {
     /// Creates the files that exist before the job.
     setup: String,
     job: String,
-    /// Prints the result, and removes the files whose bytes differ from run to run.
+    /// Shell script that prints the job's result and removes the files whose contents are not reproducible.
     check: &'static str,
 }
 
@@ -23,7 +23,8 @@ impl Workload {
         differential(&(parts.concat() + script)).tools(self.tools)
     }
 
-    /// Runs the job twice: first it is discarded, then kept.
+    /// Runs the job twice with `--scratch`. The first run's changes are discarded, and the second's are
+    /// applied.
     fn scratch(&self) -> Case {
         self.case(
             r#"bash -ec "$setup"; before=$(state)
@@ -36,7 +37,8 @@ impl Workload {
         )
     }
 
-    /// Runs the job in an encrypted directory, with the option `more`, and then decrypts the result.
+    /// Builds a case that runs the job under `--encrypt` and the extra `afield run` options in `more`, then
+    /// decrypts the result.
     fn encrypted(&self, more: &str) -> Case {
         let script = r#"
             if [ -n "$AF" ]; then initialize vault; else mkdir vault; fi

@@ -37,7 +37,7 @@ pub struct TestNode {
     pub pid: u32,
     /// The request that started the job.
     pub spawn: Option<Spawn>,
-    /// All that home has sent, including prefetched replies and invalidations.
+    /// The concatenated payloads of all frames from home, including prefetched replies and invalidations.
     pub received: Vec<u8>,
     last_id: u64,
 }

@@ -1,6 +1,8 @@
-//! A node that ignores its grant reaches nothing outside it.
+//! Checks that home denies a restricted node everything outside its configured permissions, even if the node
+//! ignores them.
 //!
-//! The requests are aimed only at files, sockets and a process that the test creates. Home runs without privileges.
+//! The requests are aimed only at files, sockets and a process that the test creates. Home runs without
+//! privileges.
 
 mod link;
 mod moves;
@@ -32,7 +34,7 @@ use link::{Reply, TestNode, answer_start};
 /// The contents of the hidden files, and the name of one of them.
 const SECRET: &str = "not-for-the-node";
 
-/// The procedures that concern mailboxes, which a restricted node cannot reach.
+/// Home's RPCs for `afield mail`, which a node configured with `restrict = true` may not call.
 const FORBIDDEN_PROCEDURES: [&str; 5] = ["lent", "give_up", "returned", "mark", "part"];
 
 /// A home with a job on the test node. `work` is writable, `home/shared` is readable, and `home/private` and
@@ -146,7 +148,7 @@ impl Scene {
             .call(call, &[socket, 0, address.len() as u64], &[address])
     }
 
-    /// Describes all that is outside the grant.
+    /// Returns a snapshot of the files and the process that the node must not be able to change.
     fn outside(&self) -> String {
         let script = "find home/private home/shared work/sub/key tmp/other config -printf '%p %m %s %n %C@\n'
             cat /proc/$0/limits; cut -d' ' -f19,41 /proc/$0/stat; grep -E 'Pnd|Cpus_allowed' /proc/$0/status";
@@ -163,7 +165,8 @@ impl Scene {
         String::from_utf8_lossy(&self.node.received).contains(SECRET)
     }
 
-    /// Waits for the job to exit with `code`, and returns its messages.
+    /// Waits for the job to exit with `code`, stops the test's processes, and returns the job's standard
+    /// error.
     fn finish(mut self, code: i32) -> String {
         kill_process(Pid::from_raw(self.bystander.pid()).unwrap(), Signal::KILL).unwrap();
         self.bystander.reap();
@@ -175,7 +178,8 @@ impl Scene {
     }
 }
 
-/// Makes requests outside the grant that an unrestricted home fulfils. Returns each request's source and reply.
+/// Makes requests that a restricted node must be denied, but that succeed without restrictions. Returns each
+/// request's source text and reply.
 fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     macro_rules! replies {
         ($($request:expr;)*) => { vec![$((stringify!($request), $request)),*] };
@@ -294,7 +298,8 @@ fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     }
 }
 
-/// Without this, a malformed request would pass for a denied one.
+/// The requests that a restricted node is denied succeed without the restriction. This shows that they do not
+/// fail merely because they are malformed.
 #[test]
 fn an_unrestricted_home_fulfils_the_requests() {
     let mut scene = Scene::new(false);
@@ -413,7 +418,8 @@ fn send_every_call(s: &mut Scene) {
     }
 }
 
-/// Calls each procedure that a restricted node may use, as if the bystander were its guest.
+/// Calls each procedure that a restricted node may use, naming an unrelated process at home as if it were the
+/// node's guest.
 fn call_every_procedure(s: &mut Scene) {
     let (home, own, pid) = (&s.node.home, s.node.pid, s.bystander.pid() as u32);
     let mut pending = Vec::<Box<dyn std::any::Any>>::new();

@@ -28,8 +28,9 @@ for c in a b c .; do
 done
 rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; echo '[workspace]' >> Cargo.toml"#;
 
-/// Repeats `build` until enough faults have hit programs on nodes. Each round sends the programs in one
-/// element of `sent` there. `files` are the results, relative to the project.
+/// Repeats `build` while injecting node failures, until enough programs have been hit. Each round runs the
+/// programs in one element of `sent` on nodes. `files` are the outputs to compare with a native build,
+/// relative to the project.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
     // The Rust toolchain is in the home directory of the user who runs the tests.
     let user = !build.contains("cargo") && rustix::process::geteuid().is_root();

@@ -58,7 +58,7 @@ pub struct Process {
     pub pid: u32,
     pub parent: u32,
     pub machine: String,
-    /// A word that replaces the CPU usage of a process that cannot run.
+    /// A label such as `stop`, shown in the CPU column while the process cannot run.
     pub condition: Option<&'static str>,
     /// CPU time on the current machine.
     pub cpu: Option<Duration>,

@@ -23,8 +23,8 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Silence after which an outage is also reported on a standard error that is not a terminal. Replacing a
-/// stalled connection takes less, and should leave no trace in the output.
+/// Time without contact after which a node's outage is also reported on a standard error that is not a
+/// terminal. Replacing a stalled connection takes less time, and should leave no trace in the output.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
 
 /// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
@@ -133,7 +133,8 @@ pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> 
     }
 }
 
-/// Prints a message for each job that waits for the node. The others start again elsewhere, and say so then.
+/// Prints a message for each job that waits for the node. Jobs that restart on another machine print their
+/// own message.
 fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
     for deputy in session.all_deputies().iter().filter(|deputy| {
         deputy.pid == deputy.job && !crate::recovery::is_recoverable(session, &deputy.job_record)
@@ -143,8 +144,8 @@ fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(
     Ok(())
 }
 
-/// Handles a deputy's signal at home if the node is unreachable. Returns `true` if the signal was
-/// handled.
+/// Applies the default action of a terminating or stopping signal to a deputy if its guest's node is
+/// unreachable. Returns `false` if the caller must forward the signal to the guest instead.
 pub(crate) fn handle_signal_if_unreachable(
     session: &Session,
     deputy: &Arc<DeputyEntry>,

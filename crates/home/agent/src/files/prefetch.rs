@@ -16,7 +16,8 @@ use crate::session::{Session, SessionError};
 /// Maximum number of files (scripts and interpreters) opened for one `execve`.
 const OPENED_MAX: usize = 16;
 
-/// Tracks which program a guest runs, as far as home can observe.
+/// Tracks which executable a guest runs, so that home can prefetch that program's files. Home learns it from
+/// the node's requests to open files for execution, and so misses fully cached programs.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramTracker {
     /// The running program, if known.

@@ -181,8 +181,8 @@ pub(crate) fn finish_file(
     }
 }
 
-/// Sends the reply to a file request, with a trailer that reports file changes made while the reply was
-/// prepared.
+/// Sends the reply to a FUSE request, followed by cache invalidations for files that changed while the reply
+/// was prepared.
 fn reply_then(
     session: &Session,
     id: u64,

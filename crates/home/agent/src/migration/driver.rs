@@ -45,8 +45,8 @@ pub(super) trait Source {
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts tracking the pages that a running process writes. Also returns for how long that paused it.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
-    /// Makes the next `read` supply the pages written since the last one, if their size is in `dirty_bytes`.
-    /// Returns for how long that paused the tracked process, or `None` if no round was started.
+    /// Starts another pre-copy round if the amount of dirty memory is in `dirty_bytes`; the next `read` then
+    /// supplies those pages. Returns for how long the process was paused, or `None` if no round was started.
     fn next_round(
         &mut self,
         _pid: u32,
@@ -112,7 +112,8 @@ pub(super) trait Target {
 
 /// The reason why a migration attempt failed.
 pub(super) enum Failure {
-    /// The guest no longer matches its pre-copy, but can still migrate by stop-and-copy.
+    /// The process has changed so that its pre-copied memory is unusable. It can still migrate if all memory
+    /// is copied while it is stopped.
     Changed(String),
     /// The guest cannot be stopped for migration yet, and keeps running at the source. The memory pre-copied
     /// so far remains valid.

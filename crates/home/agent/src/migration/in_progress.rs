@@ -15,7 +15,7 @@ const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 /// The pids of the processes that are migrating, used to allow only one migration per process at a time.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveMigrations {
-    /// Each pid with the thread that has marked it.
+    /// Maps the pid of each migrating process to the thread that runs its migration.
     pids: Mutex<HashMap<u32, ThreadId>>,
     /// Signalled when a migration finishes or fails.
     changed: Condvar,
@@ -60,7 +60,8 @@ impl ActiveMigrations {
         }
     }
 
-    /// Removes the marks that the thread `owner` has set, because their processes are lost and will be recreated.
+    /// Clears the "migration in progress" state of all processes for which the thread `owner` has set it.
+    /// Those processes were lost with their node and will be recreated.
     pub(super) fn revoke(&self, owner: ThreadId) {
         lock(&self.pids).retain(|_, other| *other != owner);
         self.changed.notify_all();

@@ -40,7 +40,8 @@ impl ReceivedChunks {
     }
 }
 
-/// A node's pending reply to an RPC that paces the transfer of a migrating process's memory.
+/// A node's pending reply to a request for memory chunks of a migrating process, or for their
+/// acknowledgement. Waiting for it limits the data in flight.
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.

@@ -229,14 +229,16 @@ impl Agent {
         }
     }
 
-    /// Returns the view of a guest, or the plain view for a process at home.
+    /// Returns the isolation settings (`--hide`, `--scratch` and so on) of guest `pid`. They are empty for a
+    /// process that runs at home.
     fn view_of(&self, pid: u32) -> View {
         self.find_guest(pid)
             .map(|(_, session)| session.confinement.view().clone())
             .unwrap_or_default()
     }
 
-    /// Returns the view that a process gets by moving to a node. `environment` is that of the requesting client.
+    /// Returns the file-system layers and restrictions that a process will have after moving to a node.
+    /// `environment` is that of the requesting client.
     pub(crate) fn view_after_move(&self, pid: u32, place: &Place, environment: &[Vec<u8>]) -> View {
         let view = self.view_of(pid);
         let of_spread_job = self

@@ -16,10 +16,12 @@ use crate::session::Session;
 /// Interval between checks whether a guest on disk has been asked to terminate.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Number of those checks per search for a machine with enough memory. It grows with each failed search.
+/// Minimum and maximum delay, in units of `POLL_INTERVAL`, between searches for a machine with enough memory
+/// for a swapped-out guest. Each failed search adds one unit.
 const POLLS_PER_SEARCH: std::ops::Range<u32> = 5..150;
 
-/// Moves a guest of `bytes` off its node in the background, and replies with the outcome.
+/// Handles a node's request to free memory by removing guest `pid`, which uses `bytes`. A background thread
+/// migrates the guest or swaps it out to home's disk, and replies with the outcome.
 pub(crate) fn evict(session: &Arc<Session>, pid: u32, bytes: u64, answer: Answer<Result<(), String>>) {
     // Dropping `answer` reports a failure to the node.
     let (Some(agent), Some(deputy)) = (session.agent.get().and_then(Weak::upgrade), session.deputy(pid))

@@ -94,8 +94,9 @@ impl<'a> Refuges<'a> {
         None
     }
 
-    /// Moves a guest home, and returns the name of the machine that took it. `arrived` is called when the
-    /// process no longer depends on its node. It may then still have to wait for home's clocks.
+    /// Migrates a guest home, and returns the destination's name for messages. `arrived` is called once the
+    /// process no longer needs its node. It may then stay paused until home's monotonic clocks catch up with
+    /// its own.
     pub(super) fn move_home(
         &self,
         pid: u32,
@@ -109,8 +110,9 @@ impl<'a> Refuges<'a> {
         self.migrate(pid, Destination::Home(ReturnReason::Drained, Some(hook)), retry)
     }
 
-    /// Moves a guest of `bytes` to a node, or else home if that has enough memory or `force` is set. `arrived`
-    /// is as for [`move_home`](Self::move_home).
+    /// Migrates a guest that uses `bytes` of memory to another node, or else home if home has enough memory
+    /// or `force` is set. Returns the destination's name. `arrived` is passed to
+    /// [`move_home`](Self::move_home).
     pub(super) fn move_anywhere(
         &self,
         pid: u32,

@@ -32,7 +32,8 @@ pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
     (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
 }
 
-/// Returns the path under which a session's guests see or last saw a file, and whether it still leads there.
+/// Returns the path by which a node's guests know `file`, and `true` if that path still refers to it. For an
+/// unlinked file, it is the last known path.
 pub(super) fn path_for(session: &Session, file: &OwnedFd) -> (PathBuf, bool) {
     if let Some(shown) = session.files.shown_as(file) {
         return (shown.path, shown.is_linked);

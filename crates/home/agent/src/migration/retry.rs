@@ -55,7 +55,8 @@ impl RetryPolicy {
         Self::new(Duration::ZERO)
     }
 
-    /// Makes each attempt stop the process at once, which finishes soonest.
+    /// Disables pre-copying, so that each attempt stops the process at once. This minimizes the migration's
+    /// total time.
     pub(crate) fn without_precopy(self) -> Self {
         Self {
             may_precopy: false,

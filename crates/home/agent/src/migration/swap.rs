@@ -1,8 +1,8 @@
-//! Freezes guests to home's disk.
+//! Swaps guests out to files at home.
 //!
-//! This is a migration that stops halfway: the guest stays captured on its node, its deputy's messages are
-//! buffered, and its memory is in a file. Either the memory is written back, or a later migration reads it
-//! from the file.
+//! This is a migration that stops halfway: the guest stays stopped on its node, its deputy's messages are
+//! buffered, and its memory is in a file. To resume the guest, the memory is either written back to that node
+//! or migrated from the file to another machine.
 
 use std::sync::Arc;
 
@@ -20,14 +20,16 @@ use super::{RetryPolicy, flatten_reply, group, refuse_foreign};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 
-/// Whether a guest's memory is on home's disk or about to leave its node.
+/// Tracks whether a guest is swapped out to a file at home, and whether its node has asked home to remove it
+/// to free memory.
 #[derive(Debug, Default)]
 pub struct SwapState {
     /// The guest's memory, while it is frozen to disk.
     pub file: Option<Arc<SwapFile>>,
-    /// Home is handling the node's request to take the guest away.
+    /// True while home handles the node's request to migrate or swap out this guest because the node is short
+    /// of memory.
     pub is_evicted: bool,
-    /// A signal has asked the guest to terminate since that request.
+    /// Whether the guest has been sent a termination signal since its node asked home to take it away.
     pub is_interrupted: bool,
 }
 
@@ -96,7 +98,8 @@ pub(crate) fn resume(agent: &Arc<Agent>, pid: u32, force: bool) -> Result<Option
     Ok(Some(session.name.clone()))
 }
 
-/// Refuses to discard the memory of a process at home if it is confined, or shares its address space.
+/// Checks that a process at home can be frozen to disk. Fails if it is sandboxed, or shares its address space
+/// with another process.
 pub(crate) fn check_native(agent: &Agent, pid: u32) -> Result<(), String> {
     refuse_foreign(pid, agent.supervisor_above(pid).is_some())?;
     afield_sharing::check_address_space(pid as i32, group::all_pids().map(|pid| (pid, pid as i32)))?;

@@ -28,10 +28,12 @@ use crate::session::Session;
 /// Maximum number of guests that leave a node at the same time.
 const PARALLEL_MAX: usize = 8;
 
-/// Maximum time for which a process that has come home stays paused, leaving home's CPUs to the other moves.
+/// Maximum time for which a process that has migrated home stays paused, so that the other migrations off its
+/// node get home's CPUs.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The id under which a draining node's guests are paused. Frozen jobs have ids from 1 on.
+/// The id in the requests that pause and resume all guests of a node being evacuated. Requests that freeze a
+/// job use ids from 1 up.
 const PAUSE_ID: u64 = 0;
 
 /// Maximum number of passes over the guests that remain on a node being evacuated. The first pass never
@@ -253,9 +255,10 @@ impl Agent {
         nodes
     }
 
-    /// Prints a line on a job's standard error, unless that is its terminal. This needs the job's deputy, so a
-    /// move that may lead home is announced in advance. Programs under `--spread` are skipped, because
-    /// configure scripts take their messages for failures.
+    /// Has a job's deputy print a line on standard error, unless that is the job's terminal. Call before a
+    /// migration that may lead home, since no deputy exists afterwards.
+    ///
+    /// Programs under `--spread` are skipped, because configure scripts treat such output as a failure.
     pub(super) fn notify_stderr(&self, job: u32, text: &str) {
         if let Some((root, session)) = self.find_guest(job)
             && root.job_record.supervisor.is_none()

@@ -1,4 +1,4 @@
-//! Connects the job queue and the freezer to the agent's sessions.
+//! Gives the job queue (`afield run --queue`) and `afield freeze` access to this daemon's nodes and guests.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ impl Jobs {
         })
     }
 
-    /// Corrects the state of the listed processes that belong to frozen jobs.
+    /// Changes the state that `afield ps` shows from running to frozen for each of `processes` whose job is
+    /// frozen.
     pub(crate) fn mark_frozen(&self, processes: &mut [Process]) {
         for process in processes {
             if process.state == State::Running && self.freezer.job_of(process.pid).is_some() {
@@ -51,7 +52,7 @@ impl Jobs {
 }
 
 impl Agent {
-    /// Returns the job queue and the freezer, which exist before the first client is accepted.
+    /// Returns the state of queued and frozen jobs. It is initialized before the first client is accepted.
     pub(crate) fn jobs(&self) -> &Jobs {
         self.jobs.wait()
     }

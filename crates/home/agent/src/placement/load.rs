@@ -16,8 +16,8 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// A query that fails after this long has exceeded the time limit of one step, such as connecting. It is
-/// repeated if the client allows more time.
+/// A query for a node's load that fails after at least this time is assumed to have timed out, for example in
+/// connecting. It is repeated if the client's deadline allows.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {

@@ -49,7 +49,7 @@ const RATE_MIN: f64 = 12.5e6;
 const COMPUTING_PART: f64 = 0.5;
 
 /// Delay, in network round trips, between migrating the first of a job's guests home and migrating the rest.
-/// Most short-lived children exit within it.
+/// Short-lived children usually exit meanwhile.
 const SHORT_TRIPS: u32 = 16;
 
 /// How long a job is monitored before the lowest round-trip time measured is trusted as the network's
@@ -72,8 +72,8 @@ pub(crate) struct MonitoredJob {
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
     pub(crate) returns: u32,
-    /// The process that sends CPU-bound programs back to the node once the job has migrated home. This field
-    /// is set from the start if that process is the parent of the job's first process.
+    /// The helper process that sends the job's CPU-bound programs back to the node after the job has migrated
+    /// home. It is started on demand, unless the job began as its child.
     pub(crate) return_supervisor: Option<ReturnSupervisor>,
 }
 
@@ -121,9 +121,11 @@ struct Trips {
 }
 
 impl Trips {
-    /// Adds the job's round trips since the previous sample to the running totals, and returns the totals. A
-    /// decrease is ignored: a guest that migrates takes its counts along, and one that exits during sampling
-    /// is counted twice in that sample.
+    /// Adds the increase in the job's round-trip counters since the last call to the totals, and returns the
+    /// totals.
+    ///
+    /// A decrease is ignored. It occurs when a guest migrates away with its counts, or after an exiting guest
+    /// was counted twice.
     fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);
@@ -249,7 +251,8 @@ impl<'a> JobMonitor<'a> {
         first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
     }
 
-    /// Records that the job's next run should start at home, if this run lost time by running on the node.
+    /// If waiting for round trips made this job slower on the node, records that the same command should
+    /// start at home next time.
     fn note_loss(&self, done: &JobCounters, time: Duration) {
         let lost = done.lost(time, self.round_trip_max);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
@@ -277,9 +280,11 @@ impl<'a> JobMonitor<'a> {
         guests
     }
 
-    /// Returns the current round-trip time to the node, including delays from machine load. Unless the
-    /// network is known to be slow, the value is capped below the threshold for migrating home. It is zero
-    /// before the first measurement, and `None` if the link takes no measurements.
+    /// Returns the round-trip time to the node, for deciding whether the job should migrate home. It is zero
+    /// before the first measurement, and `None` if the link takes none.
+    ///
+    /// The time includes delays from busy CPUs, so it is capped below the migration threshold unless the
+    /// network itself is known to be slow.
     fn sample_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;
         let now = self.began.elapsed();
@@ -299,8 +304,8 @@ impl<'a> JobMonitor<'a> {
         })
     }
 
-    /// Adds the running guests' CPU time to `done`. Returns their resident memory in bytes and the pids of
-    /// those currently CPU-bound.
+    /// Queries the node for the resource usage of `guests`, and adds their CPU time to `done`. Returns their
+    /// total resident memory in bytes, and the pids of those that were CPU-bound since the last query.
     fn sample_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut JobCounters) -> (u64, Vec<u32>) {
         // If the query fails, the next sample retries it.
         let mut uses = self.session.node.uses().unwrap_or_default();

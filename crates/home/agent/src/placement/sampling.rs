@@ -136,7 +136,8 @@ fn capacity(session: &Session) -> Capacity {
     }
 }
 
-/// Asks a node for its load and for the progress of the job's programs, and passes both to the supervisor.
+/// Asks a node for its load and for the CPU time of a `--spread` job's programs, and sends both to the
+/// process that schedules that job.
 fn report(supervisor: &Supervisor, index: usize, session: &Session) {
     // Without an answer, the planner's last report simply ages.
     if let Ok(mut load) = session.load() {

@@ -41,7 +41,8 @@ const PENDING_MAX: usize = 256 << 10;
 pub struct Supervisor {
     socket: UnixStream,
     outgoing: Mutex<Outgoing>,
-    /// The view of the job's programs on each of its nodes.
+    /// The isolation settings of the job's programs on each node, including that node's configured access
+    /// limits.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
     /// Set if the job is confined at home.

@@ -121,11 +121,13 @@ pub struct EntryStatus {
     /// Guards that keep the guest's working directory reachable in home's file server. At startup they also
     /// cover the directories above it.
     pub directory: Vec<WorkingDirectoryPin>,
-    /// The directory that a guest with a view has last changed to. Its deputy may not have followed yet.
+    /// The directory of the guest's latest `chdir`, which the deputy may not have entered yet. Set only for a
+    /// guest with isolation settings such as `--hide`, whose relative paths home's daemon resolves.
     pub entered: Option<Arc<OwnedFd>>,
-    /// The number of the session whose view the deputy has received.
+    /// The number of the session whose access restrictions have been sent to the deputy.
     pub confined_by: Option<u64>,
-    /// Signals forwarded to the node before the deputy dequeued them.
+    /// Terminal signals that were sent to the guest early, when another deputy reported the same signal. This
+    /// deputy's own report of each is then dropped.
     pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
@@ -440,7 +442,7 @@ pub enum SendError {
     /// The channel failed for a local reason, not because the deputy exited.
     #[error(transparent)]
     Channel(ChannelError),
-    /// More data is queued than a guest can have in flight.
+    /// The queue of frames for the deputy exceeds what a well-behaved node can have in flight.
     #[error("the node floods a deputy")]
     Flood,
 }

@@ -20,9 +20,8 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Home watches guests' parent processes and resource limits, to invalidate a node's cached `getppid` and
-/// `prlimit` results. This is the maximum number watched of each. Checking one takes a fraction of a
-/// microsecond.
+/// Maximum number of parent processes, and of resource limits, that home watches in order to invalidate a
+/// node's cached `getppid` and `prlimit` results. Checking one takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
 /// Files that report `POLLPRI` after the host or domain name is set in any namespace.

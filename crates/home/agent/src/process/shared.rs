@@ -21,7 +21,8 @@ use crate::session::{Outstanding, Session, SessionError};
 /// other.
 const OBJECTS_MAX: usize = 16384;
 
-/// The bits that are set in the ids of [`SharedObjects::fetch`], so that they collide with no other request's.
+/// High bits set in the id of each request that [`SharedObjects::fetch`] sends to a deputy, to keep those ids
+/// distinct from all others.
 const FETCH_ID: u64 = 3 << 61;
 
 /// Maximum time to wait for a deputy to send a descriptor.
@@ -131,8 +132,8 @@ pub(crate) fn store(
     }
 }
 
-/// Sends a deputy a duplicate of the descriptor `handle`, if it was passed between guests and the deputy
-/// lacks it.
+/// Sends a deputy a duplicate of the open file with id `handle`, which another guest has passed to its guest.
+/// Does nothing if the file was not passed or the deputy already has it.
 pub(crate) fn lend(session: &Session, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
     if lock(&deputy.status).lent.contains(&handle) {
         return Ok(());

@@ -90,8 +90,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Inherits from the parent process whether pre-forking of deputies is disabled, and whether it always
-    /// extends to grandchildren.
+    /// Copies the parent process's settings for forking deputies in advance: whether that is disabled, and
+    /// whether deputies are also forked for grandchildren.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;

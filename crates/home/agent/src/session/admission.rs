@@ -1,4 +1,5 @@
-//! Applies a session's view to the requests that its node sends to deputies.
+//! Checks a node's requests against the job's and the node's access rules, and resolves their paths, before
+//! deputies execute them.
 
 use std::borrow::Cow;
 use std::os::fd::OwnedFd;
@@ -25,13 +26,14 @@ use crate::process::deputies::DeputyEntry;
 /// Maximum number of paths in one request. Each takes a descriptor in the agent and in the deputy.
 const PATHS_MAX: usize = 256;
 
-/// Returns whether a session's view limits requests, or changes what their paths lead to.
+/// Returns whether a session's forwarded calls need access checks (as with `--hide`) or path translation (as
+/// with `--encrypt`) before a deputy executes them.
 fn is_filtered(session: &Session) -> bool {
     let view = session.confinement.view();
     view.confines() || !view.encrypt.is_empty() || view.private_tmp.is_some()
 }
 
-/// Sends a deputy the view of its session, unless it already has it.
+/// Sends a deputy the access restrictions of its session, unless it already has them.
 pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), SessionError> {
     if is_filtered(session) {
         // The lock keeps another thread's request from overtaking the message.
@@ -48,7 +50,8 @@ pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), Ses
     Ok(())
 }
 
-/// Checks a pending call or descriptor operation. Returns the payload for the deputy, or answers the request.
+/// Checks a forwarded call or descriptor operation against the guest's access rules. Returns the payload to
+/// pass to the deputy, or `None` if the request was answered here, for example with a denial.
 pub(super) fn admit<'a>(
     session: &Session,
     deputy: &DeputyEntry,
@@ -105,8 +108,8 @@ pub(super) fn admit<'a>(
     Ok(None)
 }
 
-/// Answers `getcwd` if the deputy would return the path at which a layer stores the directory. Returns false for
-/// all other requests.
+/// Answers `getcwd` with the path that the guest sees, if the directory is stored elsewhere at home, as with
+/// `--scratch`. Returns `false` if the request is left to the deputy.
 fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Result<bool, SessionError> {
     let size = match CallHeader::ref_from_prefix(&frame.payload) {
         Ok((header, _)) if frame.kind == Kind::Call && header.number.get() == nr::GETCWD => {
@@ -157,7 +160,8 @@ fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Resu
     Ok(true)
 }
 
-/// Returns an `O_PATH` descriptor of an inode that a deputy may open with `flags`, or an errno.
+/// Checks that a guest may open the FUSE inode `inode` with `flags`. Returns an `O_PATH` descriptor through
+/// which its deputy can do so, or an errno.
 pub(super) fn open(
     session: &Session,
     deputy: &DeputyEntry,

@@ -1,4 +1,5 @@
-//! The view that a session's guests have of home, and the reports of what their node is denied.
+//! Holds the isolation settings (`--hide`, `restrict = true` and so on) of one node connection, and reports
+//! denied requests to the user.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -32,11 +33,13 @@ thread_local! {
 #[derive(Debug, Default)]
 pub struct ShownDenials(Mutex<HashSet<Denial>>);
 
-/// The part of a session that applies its view.
+/// Enforces the isolation settings of one node connection: its jobs' options, such as `--hide`, and the
+/// node's configured access limits.
 #[derive(Debug, Default)]
 pub struct Confinement {
     pub(crate) guard: Arc<Guard>,
-    /// The session, and the number of references to it while it is idle.
+    /// The session that these access rules belong to, and its `Arc` strong count when unused. A higher count
+    /// shows that it is in use.
     owner: Arc<OnceLock<(Weak<Session>, usize)>>,
 }
 
@@ -58,7 +61,8 @@ impl Confinement {
         }
     }
 
-    /// Records the session that this part belongs to, once its threads have started.
+    /// Records the owning session and its current `Arc` strong count, as the baseline for detecting that it
+    /// is unused. Call once the session's threads have started.
     pub(crate) fn attach(&self, session: &Arc<Session>) {
         session.files.set_owner(Arc::<Session>::downgrade(session));
         let _ = self
@@ -70,7 +74,8 @@ impl Confinement {
         self.guard.view()
     }
 
-    /// Returns whether a thread other than its own holds the session, as a starting job, a move or a spread job does.
+    /// Returns whether the session's `Arc` strong count shows that it is in use, for example by a starting
+    /// job, a migration or a `--spread` job.
     pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
         self.owner
             .get()
@@ -78,7 +83,8 @@ impl Confinement {
     }
 }
 
-/// Runs `serve` for a request of guest `pid`. If the node's grant denies it, tells the job's user once.
+/// Runs `serve` for a request of guest `pid`. If the node's restrictions deny the request, tells the job's
+/// user once.
 pub(super) fn reporting<T>(
     session: &Session,
     pid: u32,

@@ -20,10 +20,10 @@ pub struct EndReason {
 pub struct EndState(Mutex<Option<EndReason>>);
 
 impl EndState {
-    /// Marks the session as ended. Returns false if it had ended before.
+    /// Marks the session with a node as ended. Returns `false` if it had already ended.
     ///
-    /// The deputy table must be locked: every deputy is then either registered before the end, and dismissed
-    /// by the event loop, or refused after it.
+    /// The deputy table must be locked, so that no deputy misses the end: the event loop notifies those
+    /// already registered, and later ones are refused.
     pub fn set(&self, _deputies: &LockedDeputies<'_>, reason: EndReason) -> bool {
         let mut state = lock(&self.0);
         let is_first = state.is_none();

@@ -181,7 +181,7 @@ pub struct Session {
     mounts: AnnouncedMounts,
     /// The service that exports home's files to the node.
     pub files: FileService,
-    /// Limits what the node and its guests may ask of home.
+    /// The access rules for home's files, network and processes that apply to this node and its guests.
     pub(crate) confinement: Confinement,
     pub(crate) poller: Poller,
     pub(crate) deputies: DeputyTable,
@@ -195,12 +195,13 @@ pub struct Session {
     /// without round trips.
     pub(crate) streams: Arc<Streams>,
     pub(crate) ended_jobs: EndedJobs,
-    /// Queue of process events for the event log.
+    /// The queue through which guests' starts, migrations and exits reach the log that `afield log` shows.
     pub(crate) journal: Arc<Journal>,
     load_cache: LoadCache,
     /// Tracks whether the node is reachable.
     pub(crate) contact: Reachability,
-    /// Records guests' changes to files, and refuses those of guests that home has given up.
+    /// Logs guests' changes to files so that they can be undone, and rejects changes from guests that home
+    /// has abandoned.
     pub(crate) recovery: Recovery,
     /// The agent that owns this session.
     pub(crate) agent: OnceLock<Weak<Agent>>,

@@ -44,7 +44,7 @@ pub enum Outstanding {
     /// A request to a deputy for a duplicate of the descriptor with this handle, so that the agent can do
     /// read-ahead and write-behind on it.
     Stream(Arc<DeputyEntry>, u64),
-    /// A system call that waits while a guest is migrated home.
+    /// A system call that cannot run on the node, and stays unanswered while a guest migrates home for it.
     Homeward(Arc<DeputyEntry>),
 }
 

@@ -49,7 +49,8 @@ impl Poller {
         Ok(Self { epoll, wake })
     }
 
-    /// Reports [`Ready::Streams`] whenever `source` becomes readable.
+    /// Watches `source`, which signals activity on the sockets and pipes that home buffers for guests. When
+    /// it becomes readable, the event loop gets [`Ready::Streams`].
     pub fn add_streams(&self, source: BorrowedFd<'_>) -> Result<()> {
         epoll::add(
             &self.epoll,

@@ -165,8 +165,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Records in the journal the coordination service's mailbox messages that the node delivered directly to
-    /// guests, bypassing home.
+    /// Queues for the event log the node's report of mailbox messages that it delivered directly to guests.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -687,7 +686,8 @@ impl Session {
     }
 }
 
-/// Returns the error for a node that sends more stream requests than guests can have in flight.
+/// Returns the protocol error for a node that has queued more requests behind a descriptor's buffered writes
+/// than its guests can have in flight.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }

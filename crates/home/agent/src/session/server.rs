@@ -279,8 +279,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Queues an event for the thread that runs home's coordination service. The event concerns `end`, an
-    /// endpoint of a mailbox connection that home has delegated to the node.
+    /// Queues a node's report for home's mailbox server thread. `end` identifies the mailbox connection
+    /// concerned, whose messages the node delivers without going through home.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

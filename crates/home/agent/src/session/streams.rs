@@ -37,7 +37,8 @@ impl Deputy for DeputyEntry {
     }
 }
 
-/// The hook that supplies invalidations and stream updates before each frame on the link.
+/// Supplies the data sent ahead of each frame to the node: cache invalidations, and the read-ahead data and
+/// state changes of sockets and pipes.
 #[derive(Debug)]
 pub(crate) struct LinkPiggyback {
     pub facts: Arc<Facts>,
@@ -57,7 +58,8 @@ impl Piggyback for LinkPiggyback {
 }
 
 impl Session {
-    /// Requests a stream's descriptor from a deputy, to start read-ahead and write-behind.
+    /// Asks a deputy for a duplicate of its open file `handle`, so that home's daemon can read ahead and
+    /// buffer writes on it for the guest.
     pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
         let id = self
             .pending
@@ -113,7 +115,8 @@ impl Session {
         thread.spawn(inspect).map(drop)
     }
 
-    /// Sends pending stream updates to the node.
+    /// Sends the node new read-ahead data and state changes of the sockets and pipes that home buffers for
+    /// guests. Whatever cannot be sent now is left to the event loop.
     pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
         if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
             self.streams.wake_event_loop();

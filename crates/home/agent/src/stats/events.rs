@@ -1,4 +1,5 @@
-//! Reports the life of each guest to the event log and, in a spread job, to the job's supervisor.
+//! Reports guests' starts, `execve` calls, migrations and exits to the event log and, with `--spread`, to the
+//! process that schedules the job's programs.
 
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -29,7 +30,8 @@ pub enum Departure {
     Home,
 }
 
-/// Logs why a job runs on this node. A supervisor logs the reasons for the programs that it dispatches.
+/// Logs why this node was chosen for a job. Does nothing for a program placed by the `--spread` scheduler,
+/// which logs its own reason.
 pub(crate) fn placed(session: &Session, deputy: &DeputyEntry, request: &RunRequest) {
     let reason = match request.is_named {
         _ if request.supervisor.is_some() => return,
@@ -41,7 +43,8 @@ pub(crate) fn placed(session: &Session, deputy: &DeputyEntry, request: &RunReque
     log(session, Kind::Place, deputy, &text);
 }
 
-/// Reports a deputy that has joined a session.
+/// Logs the start of a new guest, and reports a fork to any `--spread` scheduler. Does nothing for a guest
+/// that arrives by migration.
 pub(crate) fn registered(session: &Session, deputy: &DeputyEntry) {
     if let Some(parent) = deputy.forked_by {
         log(session, Kind::Start, deputy, &format!("forked by {parent}"));
@@ -57,7 +60,8 @@ pub(crate) fn registered(session: &Session, deputy: &DeputyEntry) {
     }
 }
 
-/// Reports whether a node could execute a job's first program.
+/// Handles the result of starting a job on a node. If its program is running, notifies any `--spread`
+/// scheduler; otherwise records the failure for the event log.
 pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
     match is_running {
         true => notify(deputy, GuestEvent::Started),
@@ -65,7 +69,8 @@ pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
     }
 }
 
-/// Reports that a guest has executed the command that its deputy's entry now holds.
+/// Reports a guest's `execve` to the event log and any `--spread` scheduler, except the one that starts the
+/// job. `deputy` must already hold the new command line.
 pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
     let mut status = lock(&deputy.status);
     if !std::mem::take(&mut status.awaits_first_exec) {
@@ -88,19 +93,21 @@ pub(crate) fn restored(session: &Session, deputy: &DeputyEntry) {
     log(session, Kind::Start, deputy, &text);
 }
 
-/// Logs why a guest is about to be moved to the node `to`, when its own node has asked for that.
+/// Logs that a guest is about to be moved to the node `to` at the request of its current node.
 pub(crate) fn evicts(agent: &Agent, pid: u32, to: &str) {
     let text = format!("its node is draining or short of memory, and {to} has capacity");
     agent.journal.record(Kind::Place, pid, text);
 }
 
-/// Reports a completed move to the job's supervisor.
+/// Reports the destination and downtime of a guest's migration to the process that schedules its job's
+/// programs, if there is one.
 pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
     let (to, pause) = (moved.to.clone(), moved.pause);
     notify(deputy, GuestEvent::Moved { to, pause });
 }
 
-/// Reports a guest's exit. It is logged once the deputy has exited too.
+/// Records a guest's exit status, and sends it with the guest's resource usage to any `--spread` scheduler.
+/// The exit is logged once the deputy has exited too.
 pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage: &Usage) {
     lock(&deputy.status).departure = Some(Departure::Exited(status));
     if let Some(supervisor) = &deputy.job_record.supervisor {
@@ -112,7 +119,7 @@ pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage
     }
 }
 
-/// Reports a deputy that has been removed from its session.
+/// Reports to the event log and the job's supervisor that a deputy has left its session.
 pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
     let status = lock(&deputy.status);
     let how = match status.departure {
@@ -143,7 +150,8 @@ fn notify(deputy: &DeputyEntry, event: GuestEvent) {
     }
 }
 
-/// Sends a link's traffic counters to a job's supervisor. The embedded node has none.
+/// Reports the bytes sent to and received from a node to the scheduler of a `--spread` job. Does nothing for
+/// a node on the home machine, which has no such counters.
 pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
     if let Some(status) = session.writer.status() {
         let _ = supervisor.send(&ToSupervisor::Traffic(Traffic {

@@ -1,4 +1,5 @@
-//! Decides how each open file description at home will be recreated, and names those that cannot be.
+//! Records in a checkpoint how to recreate each file, pipe or socket that is open at home, and lists for the
+//! user those that a restore will lose.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -30,7 +31,7 @@ pub(super) struct OpenFile {
     pub identity: (u64, u64),
     pub flags: u32,
     pub offset: i64,
-    /// The pid and descriptor number of the first user, for messages.
+    /// The pid and descriptor number of the first process found to have the file open, for messages.
     holder: (u32, u32),
     file_type: FileType,
     /// The target of the link in `/proc/PID/fd`.
@@ -40,7 +41,8 @@ pub(super) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Examines `file`. `seen_flags` are the flags as the process sees them, since a node tracks some itself.
+    /// Reads the type, flags and offset of `file` for a checkpoint. `O_NONBLOCK` and `O_APPEND` come from
+    /// `seen_flags`, the process's own flags, because a node tracks those two without updating home.
     pub fn new(file: OwnedFd, holder: (u32, u32), seen_flags: u32) -> Result<Self, Error> {
         let what = format!("descriptor {}", holder.1);
         let status = rustix::fs::fstat(&file).context(&what)?;
@@ -108,7 +110,8 @@ impl OpenFile {
         })
     }
 
-    /// Saves a pipe if each of its ends is either among `all` or closed.
+    /// Captures this pipe and its unread data. Returns `None` unless each end is closed or among `all`, the
+    /// open files of the checkpointed processes.
     fn pipe(&self, all: &[Self]) -> Option<Object> {
         let end = |has_access: fn(u32) -> bool| {
             all.iter()
@@ -132,7 +135,8 @@ impl OpenFile {
         })
     }
 
-    /// Saves a connected UNIX socket whose peer is among `all` or closed. Also returns the peer's identity.
+    /// Captures a connected pair of UNIX sockets, and returns it with the peer's device and inode number.
+    /// Returns `None` unless the peer is closed or among `all`, the open files of the checkpointed processes.
     fn socket_pair(&self, all: &[Self]) -> Option<(Object, (u64, u64))> {
         let identity = (self.identity.0, unix_peer(self.identity.1)?);
         let peer = all.iter().find(|other| other.identity == identity);

@@ -18,7 +18,8 @@ use crate::{Writer, tree};
 /// counters, are often removed at exit or at boot.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The first stream number for copies of files. Lower numbers are pids.
+/// The lowest stream number that tags a checkpoint's records of file contents. Lower numbers are pids, and
+/// tag process memory.
 const COPY_STREAMS: u64 = 1 << 32;
 
 /// Hashes of files by path, size and modification time, so that periodic checkpoints read each library once.
@@ -79,7 +80,8 @@ impl Files {
         Ok(self.entries.len() - 1)
     }
 
-    /// Returns the index of a file that a process has open with `flags` at `offset`.
+    /// Adds a file that a process has open with `flags` at `offset` to the checkpoint's file table, and
+    /// returns its index there.
     pub fn add_open(&mut self, file: &OwnedFd, flags: u32, offset: i64) -> Result<usize, Error> {
         let index = self.add(file).context("an open file")?;
         let (saved, _) = &mut self.entries[index];
@@ -92,7 +94,7 @@ impl Files {
         Ok(index)
     }
 
-    /// Returns the index of a mapped file.
+    /// Adds a memory-mapped file to the checkpoint's file table, and returns its index there.
     pub fn add_mapped(&mut self, file: &OwnedFd, is_writable: bool) -> Result<usize, Error> {
         let index = self.add(file).context("a mapped file")?;
         let (saved, _) = &mut self.entries[index];
@@ -101,7 +103,8 @@ impl Files {
         Ok(index)
     }
 
-    /// Marks the files to which the ancestors of process `root` print too, such as the log of a script.
+    /// Records which saved files are also the standard output or error of an ancestor of process `root`. Such
+    /// a file may be an enclosing script's log, which a restore must not truncate.
     pub fn find_sharers(&mut self, root: u32) {
         for pid in std::iter::successors(tree::parent(root), |pid| tree::parent(*pid)) {
             for index in tree::outputs(pid).filter_map(|identity| self.by_inode.get(&identity)) {
@@ -111,7 +114,8 @@ impl Files {
         }
     }
 
-    /// Copies the files that may not outlive the processes into the checkpoint.
+    /// Copies into the checkpoint the files that may be gone by the time of a restore: unlinked files, POSIX
+    /// shared memory, and small files that are both mapped and written.
     pub fn copy_volatile(&mut self, writer: &mut Writer) -> Result<(), Error> {
         for (saved, file) in self.entries.iter_mut().filter(|(saved, _)| saved.is_regular()) {
             let is_small = saved.is_mapped && saved.is_written && saved.size <= SMALL_FILE_BYTES_MAX;

@@ -28,9 +28,10 @@ use crate::{Writer, tree};
 pub struct Recorder {
     state: State,
     files: Files,
-    /// The sources of `State::descriptions`, in the same order.
+    /// The open file behind each entry of `State::descriptions`, in the same order.
     open: Vec<OpenFile>,
-    /// Detects reads from the pipe that is the processes' standard input, from the capture on.
+    /// Detects reads from the pipe that is the processes' standard input, made after their state was
+    /// captured.
     pub input: Option<ReadWatch>,
 }
 
@@ -49,8 +50,10 @@ impl Recorder {
         }
     }
 
-    /// Adds a process, as described for a migration. `resolve` returns a duplicate of the descriptor behind an
-    /// [`Inherited::Handle`], or any descriptor of the file behind an [`Inherited::File`].
+    /// Adds a stopped process to the checkpoint, given the state that a migration would send.
+    ///
+    /// `resolve` opens its files at home. For an [`Inherited::Handle`] it must duplicate the original
+    /// descriptor; for an [`Inherited::File`], any descriptor of the file will do.
     pub fn add(
         &mut self,
         (guest, image): (MovedGuest, Image),

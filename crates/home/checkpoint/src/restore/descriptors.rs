@@ -21,7 +21,8 @@ use crate::state::{Description, Kind, Process, State, Target, TerminalModes, rea
 /// Open files for one process, each with the descriptor number that it shall have.
 pub(super) type Table = Vec<(u32, OwnedFd)>;
 
-/// Returns the descriptor number at which a process gets its image's first file, above all of its own.
+/// Returns the first descriptor number to use for a process's mapped files during a restore. It is above all
+/// of the process's own descriptors.
 pub(super) fn first_mapped(process: &Process) -> u32 {
     process
         .descriptors
@@ -37,7 +38,8 @@ pub(super) fn set_aside(state: &State, file: impl AsFd) -> Result<OwnedFd, Error
     rustix::io::fcntl_dupfd_cloexec(file, base).context("its descriptors exceed `ulimit -Hn`")
 }
 
-/// Returns a table for each process. For a restore on a node, it has only the deputy's descriptors.
+/// Reopens a checkpoint's descriptors, and returns one descriptor table per process. For a restore on a node,
+/// the tables hold only the files that stay at home with the deputies.
 pub(super) fn open_all(
     state: &State,
     files: &Files<'_>,
@@ -105,8 +107,8 @@ pub(super) fn open_all(
     Ok(tables)
 }
 
-/// Finds the open file descriptions that a deputy still has, by their index. Its other files are closed, which
-/// releases their locks and addresses.
+/// Returns the open files that a deputy can reuse when it restores its job after a node failure, by their
+/// index in the checkpoint. Closes its other files, which releases their locks and socket addresses.
 fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, OwnedFd> {
     let (mut inherited, mut survivors) = (std::mem::take(&mut resumption.inherited), HashMap::new());
     for (index, description) in state.descriptions.iter().enumerate() {
@@ -138,9 +140,11 @@ fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, 
 struct Opener<'a> {
     state: &'a State,
     files: &'a Files<'a>,
-    /// The ends of the objects created so far, by index.
+    /// The descriptors of the pipes, socket pairs and similar objects recreated so far, by their index in the
+    /// checkpoint.
     objects: HashMap<usize, [Option<OwnedFd>; 2]>,
-    /// Whether the caller is a deputy that has lost its node, whose descriptors 0 and 1 have no meaning.
+    /// True if a deputy is restoring its job after a node failure, false in `afield restore`. A deputy's
+    /// descriptors 0 and 1 are not the job's standard input and output.
     is_resumed: bool,
 }
 
@@ -157,7 +161,8 @@ impl Opener<'_> {
             .context("dup")
     }
 
-    /// Opens a description. Returns `None` if one of the command's standard streams takes its place.
+    /// Reopens the checkpoint's open file description `index`, or reuses `survivor` if the deputy still has
+    /// it open. Returns `None` if standard input, output or error of `afield restore` replaces it.
     fn description(&mut self, index: usize, survivor: Option<OwnedFd>) -> Result<Option<OwnedFd>, Error> {
         let Description {
             flags,

@@ -1,4 +1,5 @@
-//! Checks that a checkpoint's files are usable, recreates the copied ones, and cuts back the appended ones.
+//! Prepares files for a restore: checks that they are usable, recreates those stored in the checkpoint, and
+//! truncates those appended to since.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,12 +16,13 @@ use crate::record::{digest, tail_digest};
 use crate::state::{Kind, SavedFile, State, Target, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
 
-/// Other processes that still write to a checkpoint's files. They are invisible from a new pid namespace.
+/// Records whether a checkpoint's files are still written by the original processes or an enclosing script.
+/// Determine this before entering a new pid namespace, which hides those processes.
 pub(super) struct Writers {
-    /// A saved process whose original is still running.
+    /// The pid of a checkpointed process that is still running, if any.
     original: Option<u32>,
-    /// The indices of the files that are the log of an enclosing script. They are treated like a terminal, because
-    /// cutting them back would remove the script's own output.
+    /// Indices of the saved files to which an enclosing script also writes its output. Like terminals, they
+    /// are not rewound on restore, since truncating them would remove the script's output.
     pub logs: Vec<usize>,
 }
 
@@ -128,7 +130,8 @@ impl<'a> Files<'a> {
         Ok(file)
     }
 
-    /// Fails if a process would continue its output after a gap.
+    /// Fails if a file that is open for writing is shorter than at the checkpoint, because further writes
+    /// would leave a hole. Only warns if the file is open for appending.
     pub fn check_length(&self, index: usize, file: &OwnedFd, flags: u32) -> Result<(), Error> {
         let saved = item(self.saved, index)?;
         let (name, size) = (shown(&saved.path), saved.size);

@@ -15,9 +15,11 @@ use crate::{Checkpoint, Error, Process, State};
 
 /// The copies of a process's thread ids in its memory.
 pub(super) struct ThreadIds {
-    /// Whether each thread has its id at its `clear_child_tid` address, as with glibc.
+    /// True if each thread stores its id at its `clear_child_tid` address, as with glibc. A restore can then
+    /// assign new ids and patch them in there.
     are_patchable: bool,
-    /// Addresses and values of the words that may be a lock's owner field.
+    /// The words in the process's memory that equal one of its thread ids, by address. Each may be the owner
+    /// field of a mutex.
     pub lock_owners: BTreeMap<u64, u32>,
 }
 
@@ -44,12 +46,12 @@ impl ThreadIds {
 /// The relation between the restoring command and the checkpoint's first process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// The command becomes that process.
+    /// `afield restore` itself becomes the restored process.
     InPlace,
-    /// The process is the command's child.
+    /// The restored process is a child of `afield restore`.
     Child,
-    /// The command's child is the init of new namespaces, and the process's parent. The text says what they
-    /// are needed for.
+    /// The restored process runs in new namespaces, whose init is its parent and a child of `afield restore`.
+    /// The text says why the namespaces are needed.
     Namespaces(&'static str),
 }
 

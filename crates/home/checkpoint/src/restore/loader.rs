@@ -1,4 +1,5 @@
-//! Gives the empty processes of a restore their memory and threads, at home or through the agent on a node.
+//! Loads a checkpoint's memory and threads into newly forked processes at home, or has home's daemon restore
+//! them on a node.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -24,20 +25,23 @@ pub(super) struct Loader<'a> {
     pub options: &'a Options,
     /// The credentials for processes that are restored at home.
     pub credentials: Credentials,
-    /// One entry for each of the checkpoint's processes, as in `channels`.
+    /// For each saved process, the copies of its thread ids found in its memory, which need patching if the
+    /// ids change. In the same order as `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
     /// Whether appended files have yet to be cut back, which must not happen if the node is unreachable.
     pub rewinds_files: bool,
 }
 
-/// Adapts a migration's refusal to `afield restore`.
+/// Converts the reason for a refused migration into an error that suggests `afield restore --force` instead
+/// of `afield move --force`.
 pub(super) fn reword(why: &str) -> Error {
     Error::Refused(why.replace("`afield move --force` moves", "`afield restore --force` restores"))
 }
 
 impl Loader<'_> {
-    /// Waits for the processes to be set up, restores them, and lets them run.
+    /// Waits until the processes forked for a restore are ready, restores the checkpoint into them or onto a
+    /// node, and resumes the saved programs.
     pub fn load(&self, files: Files<'_>) -> Result<(), Error> {
         let (state, options) = (&self.checkpoint.state, self.options);
         let ready = self
@@ -74,7 +78,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Returns the restored threads, which are still stopped.
+    /// Makes each forked process execute its saved program, and restores its memory and threads with ptrace.
+    /// Returns the threads, which are still stopped.
     fn load_at_home(&self, ready: &[(u32, Inventory)]) -> Result<Vec<ThreadId>, Error> {
         let processes = &self.checkpoint.state.processes;
         let mut threads = Vec::new();

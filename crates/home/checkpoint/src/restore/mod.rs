@@ -47,9 +47,11 @@ pub struct Options {
     pub nodes: Vec<(Place, String)>,
     /// Restore even if the CPU lacks features that the programs may use.
     pub force: bool,
-    /// Give even a single process its former pid.
+    /// If true, a checkpoint of a single process is restored with its original pid, instead of taking over
+    /// the pid of `afield restore`.
     pub keep_pids: bool,
-    /// Use written files as they are, whatever their length.
+    /// If true, files that the processes were writing are neither checked against nor truncated to their
+    /// length at the checkpoint.
     pub keep_files: bool,
     pub runtime: RuntimeDir,
     /// Arguments that start afield as the agent.

@@ -1,4 +1,5 @@
-//! The namespaces in which restored processes get their former ids and clocks without privilege.
+//! Sets up the user, pid and time namespaces that let an unprivileged restore keep the processes' original
+//! pids and monotonic clocks.
 
 use std::os::fd::AsFd;
 use std::{fs, io};
@@ -17,7 +18,8 @@ fn unavailable(purpose: &str, error: io::Error) -> Error {
     ))
 }
 
-/// Creates pid and time namespaces for the caller's children. Returns whether that took a user namespace.
+/// Creates a pid namespace and, if the clocks need one, a time namespace for the caller's children. Returns
+/// `true` if the caller was unprivileged and had to enter a new user namespace first.
 pub(super) fn create(state: &State, purpose: &str) -> Result<bool, Error> {
     let needs_user = !super::ids::is_privileged();
     let (user, group) = (
@@ -62,8 +64,8 @@ pub(super) fn mount_proc(purpose: &str) -> Result<(), Error> {
     mount().map_err(|error| unavailable(purpose, error))
 }
 
-/// Returns the directory for an agent inside the namespaces. It must not take the place of the user's main
-/// agent, because it sees other pids.
+/// Returns a separate runtime directory for an afield daemon in the restored processes' pid namespace. That
+/// daemon sees different pids, so it must not replace the user's main one.
 pub(super) fn runtime(outer: &RuntimeDir) -> Result<RuntimeDir, Error> {
     outer.prepare().map_err(ClientError::from)?;
     Ok(outer.of_own_view())

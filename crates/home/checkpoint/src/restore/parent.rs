@@ -37,8 +37,8 @@ fn fork() -> Result<Option<u32>, Error> {
     }
 }
 
-/// Forks the init of a new pid namespace, and returns only there. An init cannot die of a signal of its own, so
-/// it gets a pipe on which to report the wait status that the command shall have.
+/// Forks the init of a new pid namespace. Only the child returns; the parent waits and exits with the wait
+/// status written to the returned pipe. The pipe is needed because an init cannot kill itself with a signal.
 pub(super) fn become_init() -> Result<OwnedFd, Error> {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context("pipe")?;
     // An init discards the signals that it neither handles nor blocks.
@@ -51,7 +51,8 @@ pub(super) fn become_init() -> Result<OwnedFd, Error> {
     die(i32::from_ne_bytes(status))
 }
 
-/// Waits for `child`, and exits as it did. An init passes its pipe from [`become_init`].
+/// Waits for `child`, and exits with its status. The init of a pid namespace instead writes the status to
+/// `report`, the pipe from [`become_init`], before it exits.
 pub(super) fn wait_for(child: u32, report: Option<OwnedFd>) -> ! {
     let status = relay(child, report.as_ref());
     let Some(report) = report.filter(|_| std::process::id() == 1) else {
@@ -104,7 +105,8 @@ fn relay(child: u32, kept: Option<&OwnedFd>) -> i32 {
     }
 }
 
-/// If `pid` is a restoring command or its init, returns the child that it stands for.
+/// If `pid` is a waiting `afield restore` command or the init of its pid namespace, returns the child to
+/// which it forwards signals.
 fn represented(pid: u32) -> Option<u32> {
     let name = proc::read(&format!("{pid}/comm")).ok()?;
     let inner: u32 = name.trim_end().strip_prefix(NAME_PREFIX)?.parse().ok()?;

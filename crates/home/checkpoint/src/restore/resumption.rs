@@ -17,16 +17,17 @@ const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 /// The open files and other state with which a job's first deputy restores the job after losing its node.
 #[derive(Debug)]
 pub struct Resumption {
-    /// The files that the deputy had open.
+    /// The files that this process had open as a deputy when its guest was lost. The restore reuses those
+    /// that match the checkpoint.
     pub(super) inherited: Vec<OwnedFd>,
     pub effects: Effects,
-    /// A message to print once standard error has been cut back.
+    /// A message to print once the job's standard error has been truncated to its length at the checkpoint.
     pub announcement: String,
 }
 
 impl Resumption {
-    /// Takes over all open descriptors of the calling process, and makes number `stderr` its standard error.
-    /// Kills the job's other processes.
+    /// Prepares a former deputy to restore its job's checkpoint. Takes ownership of all its descriptors,
+    /// makes descriptor `stderr` its standard error, and kills the job's other processes.
     pub fn begin(stderr: RawFd) -> Result<Self, Error> {
         let mut numbers = afield_link::open_files::numbers_in("/proc/self/fd").context("/proc")?;
         numbers.retain(|number| process::is_open(*number as RawFd));
@@ -51,7 +52,8 @@ impl Resumption {
         })
     }
 
-    /// Tells the user about the restore, and about the standard streams that cannot be rewound.
+    /// Prints that the job is resuming from its checkpoint. Adds a warning if piped output will be repeated,
+    /// or if consumed standard input cannot be read again.
     pub(super) fn announce(&self, state: &State) {
         let is_external = |stream| {
             let mut descriptions = state.descriptions.iter().enumerate();

@@ -1,8 +1,8 @@
-//! Creates the processes into which a checkpoint is restored.
+//! Forks the processes into which a checkpoint is restored.
 //!
-//! Each has a socket to the loader. It reads the loader's pid there, sets itself up and sends a [`Report`].
-//! When more data arrives, it executes the saved program at home, or afield as a deputy. It exits if the socket
-//! closes first. All signals stay blocked.
+//! Each has a socket to the process that will load its memory. It reads that process's pid, sets itself up,
+//! sends a [`Report`] and waits. When more data arrives, it executes the saved program or, for a restore on a
+//! node, afield as a deputy. It exits if the socket closes first. All signals stay blocked.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
@@ -27,21 +27,24 @@ use crate::reading::mapping_flags;
 use crate::state::{Process, State, Target, as_path, shown};
 use crate::sys;
 
-/// A skeleton's pid and the descriptors that it would hold as a deputy, or the reason why its setup failed.
+/// The message that a process forked for a restore sends after its setup: its pid and the descriptors that it
+/// would keep as a deputy, or an error.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
 /// The open files and settings that restored processes inherit from the restoring command.
 pub(super) struct Skeletons<'a> {
     state: &'a State,
     files: &'a Files<'a>,
-    /// Each process with its open files and its socket to the loader.
+    /// Each saved process, with its reopened descriptors and a socket to the process that will load its
+    /// memory.
     members: Vec<(&'a Process, Table, OwnedFd)>,
     is_home: bool,
     has_user_namespace: bool,
 }
 
 impl<'a> Skeletons<'a> {
-    /// Also returns the loader's socket to each process.
+    /// Prepares to fork the processes into which a checkpoint is restored. Also returns a socket to each, for
+    /// use by the process that will load their memory.
     pub fn new(
         state: &'a State,
         files: &'a Files<'a>,
@@ -95,7 +98,8 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
-    /// Turns the calling process into the skeleton for the saved process `pid`.
+    /// Sets up the calling process as the empty process into which the saved process `pid` is restored, and
+    /// forks its children.
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {
@@ -172,7 +176,7 @@ impl<'a> Skeletons<'a> {
         Ok(inventory)
     }
 
-    /// Opens the descriptors that a process at home shares with no other, and its mapped files.
+    /// Reopens the mapped files and unshared descriptors of a process that is restored at home.
     fn open_own(&self, process: &Process) -> Result<(), Error> {
         let place = |file: OwnedFd, number: u32| match file.as_raw_fd() == number as i32 {
             true => {
@@ -224,6 +228,7 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
+    /// Executes the saved program for a restore at home, or afield as a deputy for a restore on a node.
     /// Returns only if `execve` fails.
     fn execute(&self, process: &Process, channel: &OwnedFd) {
         let string = |text: String| CString::new(text).unwrap_or_default();

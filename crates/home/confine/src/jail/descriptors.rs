@@ -30,12 +30,12 @@ fn is_read_only(file: &OwnedFd) -> Result<bool> {
 }
 
 impl Jail {
-    /// Returns whether process `pid` runs in this jail.
+    /// Returns whether process `pid` runs in this job's sandbox at home, judging by its root directory.
     pub fn contains(&self, pid: u32) -> bool {
         self.root_of(pid).is_ok()
     }
 
-    /// Opens the root directory of process `pid`. Fails unless it is the jail's.
+    /// Opens `/proc/PID/root` with `O_PATH`. Fails if the process is not in this sandbox.
     fn root_of(&self, pid: u32) -> Result<OwnedFd> {
         let root = fs::open(
             format!("/proc/{pid}/root"),
@@ -46,8 +46,8 @@ impl Jail {
         Ok(root)
     }
 
-    /// Returns the descriptor to send to the jailed deputy `pid` in place of `file`. If the jail has no equivalent,
-    /// returns one on which file operations fail.
+    /// Returns an equivalent of `file` that does not lead out of the mount namespace of the sandboxed deputy
+    /// `pid`. If there is none, returns a dummy descriptor on which file operations fail.
     pub fn import(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
         self.equivalent(pid, file)
             .or_else(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC))

@@ -1,4 +1,5 @@
-//! The seccomp filter of a jail, for the calls that neither namespaces nor Landlock contain.
+//! The seccomp filter of the sandbox for a job's processes at home. It blocks the ways out that namespaces
+//! and Landlock leave open.
 
 use std::mem::offset_of;
 
@@ -12,8 +13,8 @@ const X32_FIRST: u32 = 1 << 30;
 /// Calls whose arguments a filter cannot inspect. Programs fall back to older calls on `ENOSYS`.
 const UNAVAILABLE: &[u32] = &[nr::IO_URING_SETUP, nr::OPENAT2];
 
-/// Calls that reach the user's keys, the kernel's state or files outside the mount namespace, or change the root
-/// directory, by which the agent recognizes the job's processes.
+/// System calls that the sandbox denies. They reach the user's keyrings, kernel state or files outside the
+/// mount namespace, or they change the root directory, by which home's daemon recognizes sandboxed processes.
 const DENIED: &[u32] = &[
     nr::KEYCTL,
     nr::ADD_KEY,

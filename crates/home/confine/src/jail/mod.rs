@@ -26,18 +26,19 @@ use rustix::process::{getegid, geteuid};
 
 use crate::paths::resolve;
 
-/// The confinement of a spread job's processes at home.
+/// A sandbox for the processes that a `--spread` job runs at home. It is needed if the job uses an untrusted
+/// node, which could alter their code.
 #[derive(Debug, Clone)]
 pub struct Jail {
-    /// The grants of all the job's restricted nodes.
+    /// The access limits that the sandbox enforces: those of all the job's nodes that have `restrict = true`.
     pub view: View,
     /// The directory of the agent's socket for this job. It has the same path inside and outside the jail.
     pub directory: PathBuf,
 }
 
 impl Jail {
-    /// Prepares a jail for the job that this process supervises. `runtime` is the agent's directory, which `view`
-    /// must hide.
+    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the socket directory
+    /// of home's daemon, which the access rules in `view` must hide.
     pub fn create(view: View, runtime: &Path) -> io::Result<Jail> {
         let directory = resolve(&std::path::absolute(runtime)?)
             .path
@@ -49,7 +50,8 @@ impl Jail {
         Ok(Jail { view, directory })
     }
 
-    /// Removes the directory with the job's socket. Processes that outlive the job stay confined.
+    /// Removes the directory of the socket through which the sandboxed job reaches home's daemon. Processes
+    /// that outlive the job stay sandboxed.
     pub fn remove(&self) {
         // Both the supervisor and the agent do this, because either may be killed.
         let _ = fs::remove_dir_all(&self.directory);
@@ -109,8 +111,10 @@ impl Jail {
         self.view.restrictions.first().map_or("", |grant| &grant.node)
     }
 
-    /// Call when process `first` has entered the jail and not yet executed the command. Returns a function to call with
-    /// the job's wait status, which removes the jail and returns notices for the user.
+    /// Returns a cleanup function for the job's sandbox. It takes the job's wait status, removes the sandbox
+    /// and returns warnings for the user, for example about discarded files in `/tmp`.
+    ///
+    /// Call after process `first` has entered the sandbox, and before it executes the command.
     pub fn watch(self, first: u32) -> impl FnOnce(i32) -> Vec<String> {
         let temporary = fs::File::open(format!("/proc/{first}/root/tmp"));
         let list = move || -> BTreeSet<CString> {

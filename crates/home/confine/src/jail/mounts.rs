@@ -1,7 +1,7 @@
-//! Builds the root file system of a jail from the rules of a view.
+//! Builds the root file system of the sandbox for a job's processes at home, from the job's access rules.
 //!
-//! Granted trees are bind mounts. The directories that lead to them are recreated in a read-only tmpfs, the skeleton.
-//! An entry of the skeleton also covers each hidden path inside a granted tree.
+//! Accessible directory trees are bind mounts. Their ancestors are recreated in a read-only tmpfs, the
+//! skeleton. A path inside such a tree is hidden by mounting an entry of that tmpfs over it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::OwnedFd;
@@ -18,14 +18,15 @@ use rustix::mount::{
 use super::{Jail, context, sys};
 use crate::grant::DEVICES;
 
-/// What a path in the jail shows.
+/// The kind of mount that backs a path in the sandbox.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// A read-only directory with only the entries that lead to granted files.
+    /// A read-only tmpfs directory that contains only the entries on the way to files that the job may
+    /// access.
     Skeleton,
     /// An empty, writable tmpfs in place of a shared temporary directory.
     Temporary,
-    /// Home's own files.
+    /// Home's real file or directory, bind-mounted with the given access.
     Bound(Access),
 }
 
@@ -34,8 +35,8 @@ struct Builder<'a> {
     guard: Guard,
     /// The future root directory.
     root: PathBuf,
-    /// Writable directories that become read-only because a read-only path in them does not exist, and so cannot be a
-    /// mount point.
+    /// Directories that are mounted read-only although the rules allow writing. Each would contain a
+    /// read-only path that does not exist yet, and so cannot be protected by a mount of its own.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }
@@ -110,7 +111,7 @@ pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 impl<'a> Builder<'a> {
-    /// Returns where `path` of the jail is while the jail is being built.
+    /// Translates a path inside the sandbox to its location before `pivot_root`.
     fn target(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
@@ -124,7 +125,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Gives `path` its access in the jail. Its parent must have been placed, unless that is hidden.
+    /// Mounts, recreates or hides `path` in the sandbox, as its access rules require. Call for the parent
+    /// directory first, unless that is hidden.
     fn place(&mut self, path: &'a Path) -> io::Result<()> {
         // Like an entry of a temporary directory, the root needs both a mount point and a mount.
         let parent = path
@@ -185,7 +187,8 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Mounts an empty directory of the skeleton on `target`, or else a socket, which not even root can open.
+    /// Hides `target` by mounting over it: an empty directory if `is_directory` is set, and otherwise a
+    /// socket file, which not even root can open.
     fn cover(&self, target: &Path, is_directory: bool) -> io::Result<()> {
         let name = if is_directory {
             self.placed.len().to_string()

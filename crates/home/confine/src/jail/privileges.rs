@@ -1,7 +1,7 @@
-//! The capabilities and Landlock rules of a jail.
+//! Drops capabilities and applies Landlock rules in the sandbox for a job's processes at home.
 //!
-//! Landlock keeps a job from changing its mounts, from tracing or signalling other processes, and from opening files
-//! through a descriptor that belongs to another mount namespace.
+//! Landlock keeps a job from changing its mounts, from tracing or signalling other processes, and from
+//! opening files through a descriptor that belongs to another mount namespace.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ use rustix::fs::{self, FileType, OFlags};
 use rustix::io::{Errno, FdFlags, fcntl_getfd};
 use rustix::thread::{self, CapabilitySet};
 
-/// Creates a ruleset that lets a process reopen only its inherited files. Fails if the kernel cannot enforce `view`.
+/// Creates a Landlock ruleset that so far allows only reopening the process's inherited files. Fails if the
+/// kernel lacks a Landlock feature that the access rules in `view` need.
 pub(super) fn ruleset(view: &View) -> io::Result<RulesetCreated> {
     let lacks = |what: &'static str| move |_: RulesetError| io::Error::other(what);
     let mut ruleset = Ruleset::default()
@@ -70,8 +71,8 @@ pub(super) fn ruleset(view: &View) -> io::Result<RulesetCreated> {
     Ok(ruleset)
 }
 
-/// Adds the jail's root directory to `ruleset` and applies it. Where the kernel can check that, UNIX sockets are
-/// reachable only below the `writable` paths.
+/// Allows access below the sandbox's root directory, and enforces the Landlock `ruleset` on this process. If
+/// the kernel supports it, UNIX sockets are reachable only below the `writable` paths.
 pub(super) fn enforce(ruleset: RulesetCreated, writable: &[PathBuf]) -> Result<(), RulesetError> {
     let all = AccessFs::from_all(ABI::V9);
     ruleset

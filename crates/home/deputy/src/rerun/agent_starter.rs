@@ -1,4 +1,5 @@
-//! Restarts a killed agent on behalf of a confined job, whose deputy may not execute programs.
+//! Restarts a killed agent on behalf of a job with access restrictions, whose deputy may not execute
+//! programs.
 
 use std::io;
 use std::os::fd::AsRawFd;

@@ -1,4 +1,5 @@
-//! Enters a deputy's operations on open files in the program's journal, and replays those of a lost run.
+//! Records a guest's I/O on its deputy's open files. If the program is restarted after a node failure,
+//! replays the input that it had read and skips the output that it had written.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -20,8 +21,8 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
         .is_some_and(|server| Some(server.id) == file_id(file))
 }
 
-/// Returns whether all I/O on an inherited file must go through deputies. The agent neither counts job-server
-/// tokens nor replays input.
+/// Returns whether I/O on an inherited file must go through deputies instead of being streamed by the agent.
+/// This applies to make's job-server pipe, and to input that is being replayed to a restarted program.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
     is_job_server(file) || outstanding() > Some(0)
@@ -42,7 +43,8 @@ fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
 }
 
 impl Operation {
-    /// Returns whether the target is a read-only regular file, which can simply be rewound.
+    /// Returns whether the operation is on a read-only regular file. Reads from it need no recording, since
+    /// the file can be rewound if the program is restarted.
     fn is_input_file(&self) -> bool {
         self.handle.kind == FileKind::Regular && !self.handle.is_writable_non_socket()
     }
@@ -59,8 +61,9 @@ impl Operation {
     }
 }
 
-/// Examines an operation before it is executed. Returns its outcome if it repeats one of a lost run. For a
-/// write that repeats only a part, sets `operation.delivered`.
+/// Checks whether a restarted program is repeating I/O that it did before its node failed. If so, returns the
+/// outcome to reply with instead of executing the operation. If only the start of a write is repeated, stores
+/// that length in `operation.delivered`.
 pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     let journal = journal()?;
     let replayed = |is_input| {
@@ -107,7 +110,8 @@ pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     None
 }
 
-/// Records what an executed operation has done.
+/// Logs the data that a completed operation read or wrote, in case the program is restarted after a node
+/// failure. Other side effects are logged as obstacles to a restart.
 pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
     let (Some(journal), Ok(count)) = (journal(), outcome.result.map(|count| count as usize)) else {
         return;
@@ -143,8 +147,9 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
-    /// Replies to an operation that repeats one of a lost run. After the last such read, offers the pipe for
-    /// read-ahead, unless children that the agent would not know about may share it.
+    /// Replies with the recorded `outcome` to a read or write that a program repeats after being restarted.
+    /// Once all recorded input is replayed, lets home's daemon read ahead on the pipe, unless child processes
+    /// may share it.
     pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
         if operation.op == HandleOp::Read
             && self.root.is_some()
@@ -162,8 +167,8 @@ impl Deputy {
         self.answer_operation(id, outcome.result, &outcome.data);
     }
 
-    /// Exits with 125 instead of the wait status `status` if the program's reader has received output from a
-    /// lost run that this run did not repeat.
+    /// Exits with 125 instead of the wait status `status` if a restarted program did not reproduce the output
+    /// that its earlier run had already delivered.
     pub(crate) fn fail_if_diverged(&self, status: i32) {
         if let Some(root) = &self.root
             && libc::WIFEXITED(status)

@@ -20,30 +20,36 @@ use crate::Deputy;
 
 /// The state that a program inherited from the process that is now its deputy.
 pub(crate) struct InitialState {
-    /// The description of the process that the node received.
+    /// The request that started the program on the node, with its initial descriptors, working directory,
+    /// limits and signal settings.
     pub(crate) spawn: Spawn,
-    /// The number that the agent added to the handles in `spawn`.
+    /// The id that home's daemon assigned to the first inherited open file. The file ids in `spawn` are
+    /// relative to it.
     pub(crate) handle_first: u64,
 }
 
-/// Inherited files that the guest has closed and a rerun would need.
+/// Inherited files that the guest has closed, kept open in case the program is restarted after a node
+/// failure.
 ///
-/// A guest closes its files just before it exits or is killed along with its node. They are really closed
-/// once the node has confirmed that the guest is still running, since a peer may wait for the end of file.
+/// A guest also closes its files when it exits or is killed along with its node. Once the node confirms that
+/// the guest still runs, the deputy closes them too, since a peer may be waiting for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
-    /// The handles of the inherited files. Empty except in a first deputy that keeps a journal.
+    /// The ids of the open files that the program inherited. Empty unless this deputy serves the first
+    /// process of a job that can be restarted after a node failure.
     inherited: Mutex<Range<u64>>,
     files: Mutex<HashMap<u64, Arc<OwnedFd>>>,
 }
 
 impl RetainedFiles {
-    /// Starts retaining the files that the program has inherited.
+    /// Starts keeping inherited files open after the guest closes them, in case the program is restarted
+    /// after a node failure. Their ids begin at `handle_first`.
     pub(crate) fn enable(&self, handle_first: u64) {
         *lock(&self.inherited) = handle_first..handle_first + DESCRIPTORS_MAX as u64;
     }
 
-    /// Keeps a file that the guest has closed, if it is inherited and the program can still run again.
+    /// Keeps an inherited file open after the guest closes it, if the program could still be restarted after
+    /// a node failure.
     pub(crate) fn retain(&self, handle: u64, file: &Arc<OwnedFd>) {
         if let Some(journal) = journal()
             && lock(&self.inherited).contains(&handle)
@@ -54,7 +60,8 @@ impl RetainedFiles {
         }
     }
 
-    /// Closes the retained files, except for the job server, whose end of file no process waits for.
+    /// Closes the inherited files that were kept open for a rerun. The pipe of make's job server stays open,
+    /// since no process waits for it to close.
     pub(crate) fn release(&self) {
         let closed = lock(&self.files)
             .extract_if(|_, file| !is_job_server(file.as_fd()))
@@ -69,7 +76,8 @@ impl RetainedFiles {
 }
 
 impl InitialState {
-    /// Gives this process its initial descriptors, working directory, limits and signal settings.
+    /// Resets the deputy's descriptors, working directory, resource limits and signal settings to those that
+    /// the program started with, so that the program can be restarted.
     pub(super) fn restore(&self, deputy: Arc<Deputy>) -> io::Result<()> {
         let descriptors = self.restore_descriptors(&deputy);
         // Its descriptors are closed already, and their numbers are in use again.
@@ -126,7 +134,8 @@ impl InitialState {
         Ok(())
     }
 
-    /// Returns an inherited file, positioned for reading it again.
+    /// Returns the open file for one of a program's inherited descriptors, in order to restart the program.
+    /// An input file is rewound to its initial offset.
     fn open(&self, deputy: &Deputy, object: &Inherited) -> io::Result<Arc<OwnedFd>> {
         let open = |path: &[u8], flags| {
             rustix::fs::open(path, OFlags::from_bits_retain(flags), Mode::empty()).map(Arc::new)

@@ -25,29 +25,33 @@ use crate::{Loss, move_to_high_fd};
 pub use agent_starter::keep_agent_running;
 use initial::InitialState;
 
-/// The start of the reason for a loss if the agent is gone, rather than a node.
+/// The prefix of the error message for a job that was lost because the agent died, rather than a node.
 pub const AGENT_DIED: &str = "the agent died";
 
 /// Time that a child deputy has to finish its calls and exit before it is killed.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The journal of the program that this process serves, or why it has none. Forked deputies inherit it.
+/// The log of the program's side effects, needed to restart it after a node failure, or the error from
+/// creating that log. Forked deputies inherit it.
 static JOURNAL: OnceLock<Result<Journal, String>> = OnceLock::new();
 
 /// The job server that the program has inherited, if any.
 static JOB_SERVER: OnceLock<JobServer> = OnceLock::new();
 
-/// Returns the record of the program's effects, if it may have to run again.
+/// Returns the log of the program's side effects at home, or `None` if none is kept. It is needed to restart
+/// the program after a node failure.
 pub(crate) fn journal() -> Option<&'static Journal> {
     JOURNAL.get()?.as_ref().ok()
 }
 
-/// Returns the memfd of the program's journal. Only the job's first deputy has it open.
+/// Returns the memfd that logs the program's side effects for a restart after a node failure. Only the deputy
+/// of the job's first process has it open.
 pub(crate) fn journal_fd() -> Option<BorrowedFd<'static>> {
     journal().map(AsFd::as_fd)
 }
 
-/// Creates the journal for a program that inherits `descriptors`, unless an earlier run has.
+/// Creates the log of side effects that lets a program be restarted after a node failure, and registers the
+/// inherited `descriptors` in it. A restarted program keeps its existing log.
 pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
     JOURNAL.get_or_init(|| {
         let journal = Journal::create(policy, move_to_high_fd).map_err(|error| error.to_string())?;
@@ -72,12 +76,14 @@ pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
     });
 }
 
-/// Returns whether the program has input or output of a lost run to repeat, which only a deputy can replay.
+/// Returns whether the restarted program has yet to repeat input or output of its earlier run. Only a deputy
+/// can replay that I/O.
 pub(crate) fn is_replaying() -> bool {
     journal().is_some_and(Journal::is_replaying)
 }
 
-/// Returns whether a lost program may be executed directly at home. Otherwise it needs a node.
+/// Returns whether a program whose node has failed may be restarted natively at home. It needs a node and a
+/// deputy if it has I/O to replay or access rules to obey.
 pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
@@ -104,8 +110,9 @@ pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
 }
 
 impl Loss {
-    /// Undoes the lost run and returns what was lost, worded for the user. Exits if the program may not run
-    /// again.
+    /// Prepares to restart a program after its node or home's daemon has failed: undoes its file changes and
+    /// resets this process to `initial`. Returns a message that says what failed. Exits if the program may
+    /// not be restarted.
     pub(crate) fn rewind(mut self, initial: &InitialState) -> String {
         let Some(journal) = journal() else {
             if let Some(Err(reason)) = JOURNAL.get() {

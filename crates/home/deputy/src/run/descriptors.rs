@@ -21,7 +21,8 @@ use crate::Handles;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Inventory {
     descriptors: Vec<Descriptor>,
-    /// The descriptor number behind each handle, indexed by handle.
+    /// The descriptor numbers of the open files that stay with the deputy. Entries of `descriptors` refer to
+    /// those files by their index here.
     numbers: Vec<RawFd>,
 }
 
@@ -148,8 +149,8 @@ impl Inventory {
         })
     }
 
-    /// Builds the deputy's handle table and closes all other descriptors except `own`, which belong to
-    /// afield. Also returns the handle of standard error.
+    /// Moves the inherited open files into the deputy's table, with ids from `handle_first` up. Closes all
+    /// other descriptors except afield's `own`. Returns the table and the id of standard error.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,

@@ -53,7 +53,8 @@ pub struct Job {
     /// Number of nodes that can be started with the login command configured in `place`. The job may run on
     /// any of them.
     pub instances: u32,
-    /// What the job may see and change at home.
+    /// The job's isolation settings, from options such as `--hide`, `--no-network`, `--scratch` and
+    /// `--encrypt`.
     pub view: afield_view::View,
     /// Report each unsupported system call to the user once.
     pub verbose: bool,
@@ -67,7 +68,8 @@ pub struct Job {
     /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
     /// migrating home requires.
     pub parent: Option<Parent>,
-    /// When the job runs again if its node or the agent is lost. If `None`, its effects are not recorded.
+    /// The policy for restarting the job if its node or home's daemon fails. With `None`, the side effects
+    /// that a restart must undo or replay are not recorded.
     pub rerun: Option<Policy>,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
@@ -77,10 +79,11 @@ pub struct Job {
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
-/// How the caller should start a job that `run` declined to start.
+/// What the caller of `run` must do next if the job was not started as requested, or has to be restarted.
 #[derive(Debug, Clone)]
 pub enum AlternativeStart {
-    /// Start at home. Carries the time that the job's last run on a node spent waiting for round trips.
+    /// Run the command natively at home, because it was slow when last run on the node. Holds the time that
+    /// it then spent waiting for round trips to home.
     AtHome(Duration),
     /// Start again on any machine: the job was lost for the given reason, and [`Job::rerun`] allows it.
     Again(String),
@@ -176,12 +179,13 @@ pub fn run(job: &Job) -> AlternativeStart {
     process::exit(error.status())
 }
 
-/// Why [`attempt`] returned. The process is in its initial state in both cases.
+/// Why [`attempt`] did not run the program to its end. Either way, the calling process has the descriptors
+/// and other state that it had before the call.
 #[derive(Debug)]
 pub enum Stopped {
     /// The program was not executed, because of this error.
     NotStarted(String),
-    /// The program was lost for this reason, and may run again.
+    /// The program's node or agent was lost, for the given reason. The program may be started again.
     Lost(String),
 }
 
@@ -672,7 +676,8 @@ impl Title {
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,
-    /// The channel on which the supervisor receives processes that migrate home.
+    /// The socket on which the parent receives the pid and seccomp listener of each process that migrates
+    /// home, in order to intercept its `execve` calls.
     pub channel: Arc<OwnedFd>,
 }
 

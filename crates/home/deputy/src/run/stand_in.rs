@@ -23,13 +23,14 @@ use crate::{Terminal, move_to_high_fd};
 /// descriptor number of the channel to the agent.
 pub const SUBCOMMAND: &str = "stand-in";
 
-/// The agent's first message to a migrated process that is becoming a deputy.
+/// The state that home's daemon sends to a process whose program has migrated to a node, so that the process
+/// can serve as its deputy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DeputyHandoff {
     /// The process's open descriptors.
     pub inventory: Inventory,
-    /// The first handle that the agent allocated for this process's open files. The handles in `inventory`
-    /// are relative to it.
+    /// The first of the ids by which the node refers to this process's open files at home. The ids in
+    /// `inventory` are relative to it.
     pub handle_first: u64,
     /// The command name for `ps`. `arguments` holds the NUL-terminated arguments.
     pub name: Vec<u8>,

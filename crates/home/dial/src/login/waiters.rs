@@ -93,7 +93,8 @@ impl Requester for Client {
     }
 }
 
-/// The clients waiting for logins, by node and session index.
+/// The clients, such as `afield run`, that wait for a login to a node through ssh or another command. They
+/// are grouped by node and by which of home's sessions with that node they need.
 #[derive(Default)]
 pub struct Logins {
     nodes: Mutex<HashMap<(Place, u32), Weak<Waiters>>>,

@@ -1,8 +1,9 @@
-//! The end of every chain: system calls on home's file system.
+//! Executes file operations as system calls on home's file system, after layers such as encryption or
+//! copy-on-write have processed them.
 //!
 //! Each call acts on a descriptor and at most one path component, and never follows a symbolic link. Where a
-//! call has no variant for `O_PATH` descriptors, it uses the link in `/proc/thread-self/fd`, which resolves to
-//! the inode itself.
+//! call has no variant for `O_PATH` descriptors, it uses the link in `/proc/thread-self/fd`, which resolves
+//! to the inode itself.
 
 use std::ffi::{CStr, CString, OsString};
 use std::os::fd::{AsFd, OwnedFd};

@@ -25,7 +25,8 @@ macro_rules! operations {
         /// [`lower_entry`](Self::lower_entry) and passes them on. A check in those two methods therefore
         /// covers every operation that the layer does not override.
         pub trait Layer: Debug + Send + Sync {
-            /// Returns the file that stands for `file` in the next layer, or refuses the request.
+            /// Translates `file` into the file on which the next lower file-system layer should operate, such
+            /// as its encrypted form. An error fails the request.
             fn lower<'a>(&self, _next: Next<'_>, file: &'a File, _intent: Intent) -> Result<Cow<'a, File>> {
                 Ok(Cow::Borrowed(file))
             }
@@ -68,7 +69,8 @@ macro_rules! operations {
 }
 
 operations! {
-    /// Returns the root directory, given the directory that home exports.
+    /// Returns the directory that guests see as `/`. `exported` is the real root directory that home serves
+    /// to nodes.
     fn root(&self, next, exported: OwnedFd) -> Result<File> {
         next.root(exported)
     }
@@ -127,8 +129,9 @@ operations! {
         next.list(&*self.lower(next, directory, Intent::Read)?)
     }
 
-    /// Returns the translation for names in change notifications about a directory, if it needs one. A layer
-    /// applies its own translation to the results of the next layer's.
+    /// Returns a function that converts the file names in a directory's fanotify events into those that
+    /// guests see, or `None` if they need no conversion. Each file-system layer converts the results of the
+    /// layer below it.
     fn name_map(&self, next, directory: &File) -> Result<Option<NameMap>> {
         next.name_map(&*self.lower(next, directory, Intent::Inspect)?)
     }

@@ -36,27 +36,29 @@ pub type Result<T> = std::result::Result<T, Errno>;
 /// would.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
-/// A layer's position in a chain. Requests pass through the levels in this order.
+/// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
+/// passes through the kinds in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Records requests as guests make them. This disables prefetching, so that the first use of each file
-    /// reaches home.
+    /// Layers that record requests as guests make them, such as the audit log. This disables prefetching, so
+    /// that the first use of each file reaches home.
     Observe,
-    /// Decides which files exist for guests.
+    /// Layers that decide which files guests can see.
     Visibility,
-    /// Decides which files guests may change.
+    /// Layers that decide which files guests may change.
     Permission,
-    /// Substitutes one directory for another.
+    /// Layers that substitute one directory for another, such as a private `/tmp`.
     Redirect,
-    /// Translates names and contents.
+    /// Layers that transform file names and contents, such as encryption.
     Translate,
-    /// Decides where changes are stored.
+    /// Layers that decide where changes are stored, such as the copy-on-write layer.
     Store,
-    /// Records requests as they reach home's file system.
+    /// Layers that record requests as they reach home's file system, such as the undo log.
     Journal,
 }
 
-/// An ordered list of layers. Clones share the layers.
+/// The stack of file-system layers, such as access rules, encryption and copy-on-write, through which guests'
+/// requests reach home's files. Clones share the layers.
 #[derive(Debug, Clone, Default)]
 pub struct Chain {
     layers: Vec<(Level, Arc<dyn Layer>)>,
@@ -64,13 +66,14 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Adds a layer below those that already have this level.
+    /// Inserts a file-system layer into the stack at `level`. Requests reach it after the layers that were
+    /// added earlier at the same level.
     pub fn register(&mut self, level: Level, layer: Arc<dyn Layer>) {
         let index = self.layers.partition_point(|(other, _)| *other <= level);
         self.layers.insert(index, (level, layer));
     }
 
-    /// Returns a reference to the chain that does not keep its layers alive.
+    /// Returns a weak reference to this stack of file-system layers, like `Arc::downgrade`.
     pub fn downgrade(&self) -> WeakChain {
         WeakChain {
             layers: self
@@ -82,7 +85,8 @@ impl Chain {
         }
     }
 
-    /// Returns the entry point for operations that are made on behalf of no guest.
+    /// Returns the entry point for file operations that pass through all file-system layers but are not made
+    /// for any guest.
     pub fn top(&self) -> Next<'_> {
         Next {
             layers: &self.layers,
@@ -123,7 +127,8 @@ pub struct WeakChain {
 }
 
 impl WeakChain {
-    /// Returns the chain, unless all of its clones have been dropped.
+    /// Returns a strong reference to the stack of file-system layers, or `None` if all strong references have
+    /// been dropped.
     pub fn upgrade(&self) -> Option<Chain> {
         let layers = self
             .layers

@@ -18,16 +18,17 @@ use super::Result;
 /// keeps state for a file must share it among them.
 pub type File = Arc<dyn Object>;
 
-/// A layer's representation of a file. `as_fd` returns an `O_PATH` descriptor of the file at home that
-/// currently stores it, which the file service watches for changes.
+/// A file as represented by one file-system layer, such as encryption or copy-on-write. `as_fd` returns an
+/// `O_PATH` descriptor of its current backing file at home, which is watched for changes.
 pub trait Object: AsFd + Any + Debug + Send + Sync {
-    /// Returns the original of a file that a layer has copied, or of a directory that it merges with other
-    /// entries. The file service also watches a directory's original.
+    /// Returns home's original file if copy-on-write has copied it, or home's original directory if guests
+    /// see it merged with a copy. An original directory is also watched for changes.
     fn origin(&self) -> Option<BorrowedFd<'_>> {
         None
     }
 
-    /// Returns true if only the job's own guests use the file, so that its node may keep the data.
+    /// Returns true if the file is in a job's private `/tmp`. Only that job's guests use it, so its data may
+    /// stay on the node instead of being written to home.
     fn is_private(&self) -> bool {
         false
     }
@@ -42,8 +43,8 @@ impl dyn Object {
 
 /// An open regular file. `as_fd` returns the open file at home that currently stores its data.
 pub trait Handle: AsFd + Debug + Send + Sync {
-    /// Returns the translation of the file's data, if guests see other bytes than those stored. Such data is
-    /// never hashed or offered to a node's on-disk cache.
+    /// Returns the interface for reading and writing the file if guests see other bytes than those on disk,
+    /// as with encryption. Such data is never hashed or offered to a node's on-disk cache.
     fn contents(&self) -> Option<&dyn Contents> {
         None
     }
@@ -66,8 +67,8 @@ impl Handle for OwnedFd {
     }
 }
 
-/// The data of an open file that a layer translates. Methods are called concurrently; the file service has
-/// checked the access mode.
+/// Reads and writes an open file whose data guests see in another form than is on disk, such as the plaintext
+/// of an encrypted file. Methods are called concurrently; the caller has checked the access mode.
 pub trait Contents {
     /// Reads at `offset`. Returns the number of bytes, which is 0 at the end of the file.
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
@@ -88,7 +89,7 @@ pub trait Contents {
 /// A name in a directory, which need not exist. It is a single path component other than `.` and `..`.
 #[derive(Debug, Clone)]
 pub struct Entry<'a> {
-    /// The directory that contains the name.
+    /// The directory that contains the entry.
     pub directory: Cow<'a, File>,
     /// The last component of the path.
     pub name: Cow<'a, CStr>,
@@ -122,24 +123,24 @@ pub type NameMap = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 /// The use that a request is about to make of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// Read its metadata or, for a directory, look up a name.
+    /// Read the file's metadata, or look up a name in a directory.
     Inspect,
-    /// Read its data, listing or link target.
+    /// Read the file's data, directory listing or link target.
     Read,
-    /// Change its data, metadata or, for a directory, entries.
+    /// Change the file's data or metadata, or a directory's entries.
     Change,
 }
 
 /// The use that a request is about to make of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryIntent {
-    /// Look it up.
+    /// Look the entry up.
     Find,
-    /// Create it, or fail if it exists.
+    /// Create the entry, or fail if it exists.
     Add,
-    /// Unlink it, or rename it to another name.
+    /// Unlink the entry, or rename it.
     Remove,
-    /// Rename another entry to it.
+    /// Rename another entry over this one.
     Replace,
 }
 

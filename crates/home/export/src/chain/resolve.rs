@@ -1,4 +1,5 @@
-//! Path resolution through a chain, for paths that do not come from a node's kernel one component at a time.
+//! Path resolution through the file-system layers, for paths that do not come from a node's kernel one
+//! component at a time.
 
 use std::ffi::CString;
 

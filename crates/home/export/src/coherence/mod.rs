@@ -110,9 +110,9 @@ const READS_MAX: usize = 1000;
 /// reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a node may keep data of a file that other processes have open for writing, before a reply with
-/// data of another such file invalidates it. Without this delay, a program that needs pages of several such
-/// files at once would livelock.
+/// Applies to files that other processes have open for writing: a reply with data of one such file
+/// invalidates the node's cached data of the others only if that data is at least this old. Otherwise a
+/// program that needs pages of several at once would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
@@ -141,7 +141,8 @@ pub trait InodeAccess: Send + Sync {
     /// Returns a regular file's current attributes, if available without opening anything.
     fn current_attributes(&self, node: u64) -> Option<Attributes>;
 
-    /// Returns the translation for the names in a directory's events, if layers change or hide any.
+    /// Returns the function that translates file names in a directory's fanotify events, if layers rename or
+    /// hide any of its entries.
     fn name_map(&self, _directory: u64) -> Option<NameMap> {
         None
     }
@@ -204,8 +205,8 @@ struct Listener {
     /// Inodes whose data the node received while other processes could change it without a fanotify event,
     /// each with the time it was sent. The node's copies have yet to be invalidated.
     hot: HashMap<u64, Instant>,
-    /// The end of the change log when the last frame was sent, before the invalidations for `hot` were
-    /// appended. `hot` lists the files that can change without a fanotify event.
+    /// The end of the log of file changes just before the last frame's invalidations of `hot` were appended.
+    /// Those concern files that can change without a fanotify event, and are not repeated after a reply.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -213,7 +214,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Logs a change to home's files in the form in which the session's layers present it.
+    /// Queues a cache invalidation for the node, converting a changed file name into the one that guests see.
+    /// If the name is hidden from guests, only its directory's attributes are invalidated.
     fn report(&mut self, change: Change<'_>) {
         if let Change::Name { directory, name } = change
             && let Some(map) = self
@@ -259,7 +261,7 @@ pub struct Coherence {
     group: OwnedFd,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
-    /// Events with this pid are the agent's own.
+    /// The agent's pid, by which it recognizes the fanotify events that it has caused itself.
     pid: i32,
     /// Whether the agent runs as root.
     root: bool,
@@ -588,7 +590,8 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns the sessions that may have modified files since the last call with `forget` set.
+/// Returns the numbers of the node sessions that are executing a file-modifying request or have completed
+/// one, and so may have caused fanotify events. `forget` clears the record of completed requests.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         let done = match forget {

@@ -84,7 +84,8 @@ impl Session {
         LogPosition(self.end.get())
     }
 
-    /// Returns a guard to hold while executing a request that may modify files.
+    /// Returns a guard to hold while executing a node's request that may modify files, so that the resulting
+    /// fanotify events can be attributed to that node.
     pub fn changing(&self) -> ChangeGuard<'_> {
         self.author.active.fetch_add(1, Ordering::SeqCst);
         ChangeGuard(&self.author)
@@ -360,7 +361,8 @@ impl Drop for Session {
     }
 }
 
-/// Supplies a session's pending invalidations to its link.
+/// The hook that home calls before sending a frame to a node, to send that node's pending file cache
+/// invalidations first.
 #[derive(Debug)]
 struct InvalidationSource {
     coherence: Arc<Coherence>,

@@ -48,7 +48,7 @@ pub struct Mark {
 pub enum Writers {
     /// The file has not yet been tested for writers.
     Unknown,
-    /// No other process can write without first opening the file, which raises an event.
+    /// No other process can write to the file without first opening it, which raises a fanotify event.
     None,
     /// Another process has, or may have, the file open for writing.
     Some,
@@ -122,8 +122,9 @@ impl Mark {
         }
     }
 
-    /// Returns how often the cached `writers` value has been invalidated. Sample it before testing for
-    /// writers, so that a stale result is discarded.
+    /// Returns a counter that advances whenever the cached answer to whether other processes may write to the
+    /// file is invalidated. Read it before testing for writers, and discard the test's result if it has
+    /// changed.
     pub fn writers_generation(&self) -> u64 {
         self.writers_generation.load(Ordering::SeqCst)
     }

@@ -134,7 +134,7 @@ type Hashes = Arc<[Hash]>;
 #[derive(Debug, Default)]
 struct Table {
     files: HashMap<Stamp, Hashes>,
-    /// Eviction order, oldest first.
+    /// The file versions with cached hashes, oldest first, for eviction.
     order: VecDeque<Stamp>,
     hashes: usize,
     /// Files queued for background hashing.

@@ -122,7 +122,8 @@ impl<'a> Record<'a> {
 }
 
 impl Listing {
-    /// Buffers the part of a layer's listing that follows the cookie `position`.
+    /// Refills the buffer from `entries`, a complete directory listing, instead of from `getdents64`. Only
+    /// entries after the `readdir` offset `position` are included.
     fn replace(&mut self, entries: &[Listed], position: u64) {
         let all = entries.iter().map(|entry| (cookie_after(&entry.name), entry));
         let mut rest: Vec<_> = all.filter(|(cookie, _)| *cookie > position).collect();
@@ -314,7 +315,8 @@ fn is_recently_changed(stat: &Statx) -> bool {
     age <= RECENT_CHANGE_SECONDS
 }
 
-/// Returns the position that follows `name` in a listing that a layer supplies.
+/// Returns the `readdir` offset of the entry after `name`, for listings that a layer supplies. It is a hash
+/// of the name, so it stays valid when the directory changes.
 fn cookie_after(name: &CStr) -> u64 {
     match name.to_bytes() {
         b"." => 1,

@@ -45,7 +45,7 @@ const STATX_WANTED: StatxFlags = StatxFlags::BASIC_STATS
 pub struct Identity {
     /// Mount ID.
     pub mount: u64,
-    /// `st_dev`, major number in the high half.
+    /// The file system's device number, with the major number in the upper 32 bits.
     pub device: u64,
     inode: u64,
     birth_seconds: i64,
@@ -98,7 +98,7 @@ impl PathDescriptor {
         chain::Entry::new(&self.file, name)
     }
 
-    /// Returns the file's original, if a layer now stores the file elsewhere.
+    /// Returns the original file at home, if a copy-on-write layer has replaced it with a copy.
     pub(crate) fn copied_from(&self) -> Option<BorrowedFd<'_>> {
         self.file
             .origin()
@@ -129,11 +129,13 @@ struct Location {
 pub struct Watch {
     /// The fanotify mark on the file that stores the inode.
     pub mark: Option<Arc<Mark>>,
-    /// Whether `mark` is on a layer's copy of the file.
+    /// True if the fanotify mark is on a copy-on-write copy of the file rather than on home's original.
     pub is_on_copy: bool,
-    /// The mark on the original of a merged directory.
+    /// The fanotify mark on home's original directory, if guests see its entries merged with those of a
+    /// copy-on-write copy.
     pub origin: Option<Arc<Mark>>,
-    /// The layers' translation of the names in a directory's events.
+    /// The function that translates the file names in this directory's fanotify events into those that guests
+    /// see.
     pub names: Option<NameMap>,
 }
 
@@ -168,9 +170,11 @@ pub struct Inode {
     reader: Mutex<Weak<OpenFile>>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
-    /// The errno with which storing data that the node had kept has failed, until it is reported; otherwise 0.
+    /// The errno of a failed write of data that was until then stored only on the node. 0 if none has failed,
+    /// or once the error is reported.
     pub spill_error: AtomicI32,
-    /// Whether data is missing from the file, because the node's last attempt to send it failed.
+    /// True if this private temporary file lacks data at home, because the last attempt to write back the
+    /// data held on the node failed.
     pub is_incomplete: AtomicBool,
     /// Whether the file passes assembly text between the children of a compiler driver.
     pub is_intermediate: AtomicBool,
@@ -206,8 +210,8 @@ impl Inode {
         lock(&self.location).as_ref().map(|place| place.name.clone())
     }
 
-    /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if a layer has
-    /// copied the file since it was marked.
+    /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if there is none, or
+    /// if it is on an original that copy-on-write has since replaced with a copy.
     pub fn mark(&self) -> Option<Arc<Mark>> {
         let is_copy = self.resident().is_some_and(|file| file.copied_from().is_some());
         let watch = self.watch();
@@ -240,7 +244,8 @@ impl Inode {
             || self.resident().is_some_and(|resident| resident.file.is_private())
     }
 
-    /// Fails with `EIO` if home could not store all of the file's data.
+    /// Fails with `EIO` if this private temporary file lacks data at home, because writing back the data held
+    /// on the node failed.
     pub fn check_complete(&self) -> Result<()> {
         match self.is_incomplete.load(Ordering::Relaxed) {
             true => Err(Errno::IO),
@@ -305,7 +310,7 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 /// shard.
 #[derive(Debug)]
 pub struct InodeTable {
-    /// The layers through which inodes are reached.
+    /// The file-system layers through which all operations on these inodes pass.
     pub chain: Chain,
     /// The session that uses this table.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
@@ -589,7 +594,7 @@ impl InodeTable {
         }
     }
 
-    /// Caches `file` unless the inode already has one, and returns the cached descriptor.
+    /// Caches `file` as the inode's descriptor unless one is cached already. Returns the cached descriptor.
     pub fn cache_descriptor(&self, node: &Inode, file: File) -> Arc<PathDescriptor> {
         self.budget.record_open(file.as_fd());
         let fresh = Arc::new(PathDescriptor {

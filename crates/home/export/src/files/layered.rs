@@ -1,4 +1,5 @@
-//! Connects the file service to its chain of layers, and to the other sessions that share the chain.
+//! Connects home's file server to its stack of file-system layers, such as encryption and copy-on-write, and
+//! to the sessions of other nodes that use the same stack.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,7 +17,8 @@ use super::{FileService, Result};
 use crate::chain::{File, Intent, Level, Next};
 use crate::coherence::InodeAccess;
 
-/// The inode tables of the sessions that share a chain: one for each node on which a job runs.
+/// The inode tables of the sessions that share a stack of file-system layers. There is one session for each
+/// node on which a job runs.
 #[derive(Debug, Default)]
 pub(crate) struct Peers(RwLock<Vec<Weak<InodeTable>>>);
 
@@ -48,7 +50,8 @@ impl FileService {
         let _ = self.inodes.owner.set(session);
     }
 
-    /// Returns true if no other session that shares the chain has guests.
+    /// Returns true if no other node session that shares this one's file-system layers, such as a job's
+    /// private `/tmp`, currently has guests.
     pub(super) fn is_alone(&self) -> bool {
         let peers = self.inodes.chain.peers.all();
         let others = peers.iter().filter(|table| !Arc::ptr_eq(table, &self.inodes));
@@ -57,7 +60,7 @@ impl FileService {
             .any(|session| session.has_guests())
     }
 
-    /// Returns an `O_PATH` descriptor of what stores a file that a guest has mapped, given the inode number that
+    /// Returns an `O_PATH` descriptor of the backing file of a guest's mapping, given the inode number that
     /// the guest sees and its current or last path. Only files that the node has looked up can be found.
     pub fn find_mapped(&self, path: &Path, inode: u64) -> Option<OwnedFd> {
         path.ancestors()
@@ -71,12 +74,14 @@ impl FileService {
             .and_then(|device| self.find_in_use(device, inode))
     }
 
-    /// Returns the top of the chain for a request of guest `pid`.
+    /// Returns the entry point for file operations on behalf of guest `pid`. They pass through all
+    /// file-system layers, such as access rules and encryption.
     pub fn layers_for(&self, pid: u32) -> Next<'_> {
         self.inodes.chain.enter(pid, &self.credentials)
     }
 
-    /// Returns the top of the chain for the service's own bookkeeping.
+    /// Returns the entry point for the file server's own operations, which pass through all file-system
+    /// layers but are not made for any guest.
     pub(super) fn layers(&self) -> Next<'_> {
         self.layers_for(0)
     }
@@ -87,8 +92,8 @@ impl FileService {
             .resolve(&self.descriptor(ROOT_INODE)?.file, path, follow)
     }
 
-    /// Returns an `O_PATH` descriptor of an inode for the deputy of guest `pid`, if the layers allow direct
-    /// access with this intent.
+    /// Returns an `O_PATH` descriptor with which the deputy of guest `pid` can access an inode directly.
+    /// Fails if a file-system layer, such as the access rules, forbids the use that `intent` names.
     pub fn expose(&self, pid: u32, node: u64, intent: Intent) -> std::result::Result<OwnedFd, i32> {
         let expose = || {
             self.inodes.get(node)?.check_complete()?;
@@ -103,7 +108,8 @@ impl FileService {
         Ok(descriptor)
     }
 
-    /// Returns true if the layers may be hiding `name` in a watched directory.
+    /// Returns true if the entry `name` of a directory watched by fanotify may be invisible to guests even if
+    /// it exists at home.
     pub(super) fn is_hidden(&self, directory: u64, name: &[u8]) -> bool {
         self.inodes
             .name_map(directory)
@@ -121,7 +127,8 @@ impl FileService {
             })
     }
 
-    /// Finds the file that a layer stores in `backing`, among those that the chain's sessions are using.
+    /// Returns the guest-visible file whose data is in `backing`, which may be its ciphertext or
+    /// copy-on-write copy. Searches only the files in use by sessions that share these file-system layers.
     pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -138,7 +145,8 @@ impl FileService {
         })
     }
 
-    /// Describes the file that a layer stores in `backing`. Returns `None` if guests see `backing` itself.
+    /// Given a backing file at home, such as a ciphertext or copy-on-write copy, returns the path and inode
+    /// number that guests see for it. Returns `None` if no file-system layer maps a file to it.
     pub fn shown_as(&self, backing: impl AsFd) -> Option<ShownFile> {
         let (layers, file) = (self.layers(), self.stored_in(backing)?);
         let (path, stat) = (layers.path(&file).ok()?, layers.stat(&file).ok()?);
@@ -170,8 +178,9 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Reports a change to an inode, or to its entry `name`, to the other sessions that share the chain.
-    /// They may be watching only an original that a layer has left untouched.
+    /// Invalidates an inode's contents, or its directory entry `name`, in the other node sessions that share
+    /// these file-system layers. They may get no fanotify event, because they watch the original and only a
+    /// copy has changed.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -197,7 +206,8 @@ impl FileService {
     }
 }
 
-/// How guests see a file that a layer stores under another name.
+/// The path and inode number that guests see for a file that home stores under another name, as with
+/// encryption or copy-on-write.
 #[derive(Debug)]
 pub struct ShownFile {
     /// The file's current or last path.

@@ -34,7 +34,7 @@ pub enum LockKind {
     Unlock,
 }
 
-/// A lock request that must block.
+/// A file-lock request that has to wait for a conflicting lock to be released.
 #[derive(Debug)]
 pub struct LockWait {
     unique: u64,

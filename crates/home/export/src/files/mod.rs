@@ -139,7 +139,8 @@ pub enum Outcome {
         /// Range and type of the lock, with whence `SEEK_SET`.
         lock: libc::flock,
     },
-    /// Send the reply after the deputy of `pid` has released any record locks it holds for (`owner`, `node`).
+    /// The guest is closing a descriptor. Send the reply once its deputy has released the POSIX record locks
+    /// that `owner` holds on inode `node`.
     Flush {
         /// Home pid of the caller.
         pid: u32,
@@ -189,7 +190,7 @@ pub struct FileService {
     session: Option<coherence::Session>,
     /// Whether open replies carry file hashes or contents, which they do if the node has a content cache.
     sends_contents: bool,
-    /// Memory shared with a node on the home machine.
+    /// Shared memory that carries the data of file reads and writes, if the node runs on the home machine.
     area: Option<Area>,
     /// Channel for passing file descriptors to a node on the home machine.
     fd_channel: Option<Arc<FdChannel>>,
@@ -377,8 +378,8 @@ impl FileService {
         self.watched.load(Ordering::Relaxed) & events != 0
     }
 
-    /// Returns an `O_PATH` descriptor of the file that stores an inode, without asking the layers. Use
-    /// [`expose`](Self::expose) if it is to be read or changed for a guest.
+    /// Returns an `O_PATH` descriptor of an inode's backing file at home, bypassing access rules and all
+    /// other file-system layers. Use [`expose`](Self::expose) if it is to be read or changed for a guest.
     pub fn path_descriptor(&self, node: u64) -> std::result::Result<OwnedFd, i32> {
         let copy = || rustix::io::fcntl_dupfd_cloexec(&*self.descriptor(node)?, 0);
         copy().map_err(Errno::raw_os_error)

@@ -136,7 +136,7 @@ impl FileService {
                 (Arc::clone(&parent), stat, Cacheability::default())
             }
             _ => match self.find(layers, parent.id, &directory, name) {
-                // Not cached, so that each job that is denied this file is told.
+                // Not cached, so that the denial is reported to each job that looks this file up.
                 Err(Errno::NOENT)
                     if self.is_hidden(parent.id, name.to_bytes()) && open_path(&*directory, name).is_ok() =>
                 {

@@ -52,7 +52,8 @@ const CREATE_ATTEMPTS_MAX: usize = 100;
 /// An open regular file.
 #[derive(Debug)]
 pub struct OpenFile {
-    /// The open file as the top layer presents it.
+    /// The open file as guests see it, with any file-system layers such as encryption or copy-on-write
+    /// applied.
     pub handle: Box<dyn Handle>,
     /// Whether the file is open for reading.
     reads: bool,
@@ -78,8 +79,9 @@ impl AsFd for OpenFile {
 }
 
 impl OpenFile {
-    /// Returns a layer's translation of the data, if any, after checking the access mode: the layer may have
-    /// opened the stored file with more rights than the guest has.
+    /// Returns the layer's interface for reading and writing transformed data, such as plaintext, if the file
+    /// has one. Checks the access mode first, because the layer may have opened the stored file with more
+    /// rights than the guest has.
     pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
         let is_allowed = if for_writing { self.writes } else { self.reads };
         match self.handle.contents() {

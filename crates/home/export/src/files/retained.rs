@@ -1,5 +1,5 @@
-//! Home's side of private temporary files whose data stays on the node. Such a file is one hole of the right
-//! size until the node spills its data.
+//! Home's side of private temporary files whose data stays on the node. At home, such a file is sparse and
+//! has only the right size until the node sends its data.
 
 use std::ffi::CStr;
 use std::os::unix::fs::FileExt;
@@ -35,7 +35,7 @@ impl FileService {
             && session().is_some_and(|session| session.is_compiler(pid))
     }
 
-    /// Updates a file's size and modification time for a write whose data the node has kept.
+    /// Updates a file's size and modification time for a write whose data is stored only on the node.
     pub(super) fn write_retained(
         &self,
         node: u64,
@@ -68,8 +68,8 @@ impl FileService {
         Ok(Outcome::Reply)
     }
 
-    /// Stores data that the node has kept so far. Only the final, empty request has a reply, which covers all
-    /// of them.
+    /// Writes to a private temporary file the data that was so far stored only on the node. The node sends a
+    /// series of these requests. Only the final, empty one gets a reply, which reports any write error.
     pub(super) fn write_spilled(&self, request: &mut Request<'_>, record: &WriteRequest) -> Result<Outcome> {
         let data = request.data(record.size)?;
         let node = self.inodes.get(request.header.node);
@@ -96,7 +96,7 @@ impl FileService {
     }
 }
 
-/// Writes into a private file without changing its size, mode or modification time.
+/// Writes into a file in a job's private `/tmp` without changing its size, mode or modification time.
 fn fill(file: &File, data: &[u8], offset: u64) -> Result<()> {
     let before = stat_descriptor(file)?;
     if u32::from(before.stx_mode) & libc::S_IFMT != libc::S_IFREG {

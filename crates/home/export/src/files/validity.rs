@@ -19,8 +19,8 @@ use super::{FileService, Result};
 use crate::chain::File;
 use crate::coherence::{self, LogPosition, Mark, Writers};
 
-/// Returns the cache timeout for a FUSE reply: unlimited if the reply stays valid until home invalidates it
-/// (`holds`), otherwise zero.
+/// Returns the cache timeout for a FUSE reply, in seconds. It is unlimited if `holds` is true, meaning that
+/// home will invalidate the reply when it becomes stale, and zero otherwise.
 pub(super) fn cache_timeout(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
@@ -34,7 +34,8 @@ pub(super) struct Cacheability {
     pub contents: bool,
 }
 
-/// Per-request state that determines which invalidations must follow the reply.
+/// The state recorded when a file request begins, so that changes that race with it can be sent as
+/// invalidations after its reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
     begun: LogPosition,

@@ -26,7 +26,7 @@ const COMMANDS_MAX: usize = 64;
 /// A party that keeps a job frozen. The job continues when no holder is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// `afield freeze`.
+    /// The user, who ran `afield freeze`.
     User,
     /// The job queue, which has preempted the job.
     Queue,
@@ -41,9 +41,9 @@ enum Command {
         to_disk: bool,
         reply: Reply,
     },
-    /// Removes one holder, or all of them.
+    /// Withdraw one party's request to keep the job frozen, or all requests if `None`.
     Thaw(Option<Holder>, Reply),
-    /// A process of the job may be running again, on another machine.
+    /// Scan the job's processes again at once, because one has migrated and may be running.
     Refresh,
 }
 

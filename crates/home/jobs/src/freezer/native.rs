@@ -14,7 +14,7 @@ use crate::{Cluster, SwapFile};
 pub(super) struct Native {
     pid: u32,
     held: StoppedProcess,
-    /// The signals that were already pending when it was stopped.
+    /// The signals that were already pending when the process was stopped.
     pending: u64,
     swapped: Option<(Swap, SwapFile)>,
 }

@@ -16,10 +16,12 @@ use super::machine::Machine;
 use super::sampling::FullNodes;
 use super::{Dispatcher, JobQueue};
 
-/// Interval between rounds while there are jobs and none arrives or exits.
+/// Interval between scheduling passes while the queue has jobs. A job's arrival or exit starts a pass at
+/// once.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Each round visits all waiting jobs. This delay per waiting job limits the CPU time spent on long queues.
+/// Sleep time per waiting job between scheduling passes. Each pass visits all waiting jobs, so this limits
+/// the CPU time spent on long queues.
 const REST_PER_JOB: Duration = Duration::from_micros(20);
 
 /// Home's load is computed from two samples of CPU time, which must be this far apart.
@@ -28,7 +30,8 @@ const HOME_SAMPLE_SPAN: std::ops::Range<Duration> = Duration::from_millis(125)..
 /// Once a job has been queued this long, home runs queued jobs one at a time even if it has no idle CPU.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Jobs stop waiting to continue on a node that has been closed this long. A drain has moved them elsewhere.
+/// Time after a node stops accepting jobs at which its preempted jobs stop waiting for a CPU there. A drain
+/// has moved them elsewhere by then.
 const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches jobs to nodes, for the life of the process.

@@ -14,8 +14,8 @@ use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_sched::QueueKind;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// A job is sent its position at most once in this time per job ahead of it. The messages per second thus
-/// grow only with the logarithm of the queue's length.
+/// Minimum interval between queue-position updates to a job, multiplied by the number of jobs ahead of it.
+/// The total message rate thus grows only with the logarithm of the queue's length.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Job {
@@ -25,11 +25,12 @@ pub(super) struct Job {
     pub(super) nodes: Arc<[(Place, String)]>,
     pub(super) since: SystemTime,
     pub(super) priority: AtomicI32,
-    /// Counts up with each job that enters the queue, or enters it again.
+    /// The job's sequence number, assigned each time it enters the queue.
     pub(super) ticket: AtomicU64,
     /// The node on which the job has started, or `None` for home. A preempted job continues there.
     pub(super) machine: OnceLock<Option<Place>>,
-    /// `None` once the job has started or was removed.
+    /// The connection to the command that waits for the job's turn. `None` once the job has started or was
+    /// removed.
     client: Mutex<Option<Client>>,
 }
 
@@ -86,7 +87,8 @@ impl Job {
         }
     }
 
-    /// Sends the waiting command its last message. Returns `false` if it no longer waits.
+    /// Sends the final status to the `afield run --queue` command that waits for this job's turn. Returns
+    /// `false` if the command is no longer waiting.
     pub(super) fn finish(&self, status: QueueStatus) -> bool {
         lock(&self.client)
             .take()

@@ -27,13 +27,16 @@ use crate::Holder;
 /// Minimum idle fraction at which a CPU counts as free.
 const CPU_PART_MIN: f64 = 0.6;
 
-/// Time for which a job runs without a CPU of its own after `SIGCONT`, to handle pending signals.
+/// Time for which a job may run after `SIGCONT` although no CPU is free, so that it can handle pending
+/// signals.
 const CONTINUED_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Time for which a preempted job runs without a CPU of its own after a signal has asked it to terminate.
+/// Time for which a preempted job may run although no CPU is free, so that it can handle a termination
+/// signal.
 const TERMINATING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Preempted jobs keep their memory, so time slices start no new job beyond this many per running one.
+/// Number of preempted jobs per running job at which time slicing stops starting new jobs. Preempted jobs
+/// still occupy memory.
 const PREEMPTED_PER_CPU_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +45,8 @@ enum State {
     Running(Instant),
     /// A signal has stopped the job, or the user has frozen it.
     Stopped,
-    /// The job runs without a CPU of its own, and is preempted at this time unless one becomes free.
+    /// The job was continued by `SIGCONT` although no CPU is free. It is preempted at this time unless one
+    /// becomes free.
     Continued(Instant),
     /// The job is frozen and waits in a run queue.
     Preempted,
@@ -159,8 +163,8 @@ impl<'a> Machine<'a> {
         });
     }
 
-    /// Hands out `free` CPUs: to continued jobs, then to waiting ones whose tickets are below `ticket`.
-    /// Returns whether no CPU is left.
+    /// Assigns `free` idle CPUs, first to jobs resumed by `SIGCONT`, then to waiting jobs whose queue
+    /// sequence number is below `ticket`. Returns true if no CPU is left.
     pub(super) fn fill(&mut self, mut free: f64, ticket: u64) -> bool {
         for run in &mut self.runs {
             let State::Continued(deadline) = run.state else {
@@ -188,8 +192,8 @@ impl<'a> Machine<'a> {
         free < CPU_PART_MIN
     }
 
-    /// Gives the CPUs of running jobs to the waiting jobs that are entitled to them, among those whose tickets
-    /// are below `ticket`. Jobs of the lowest priority give way first.
+    /// Preempts running jobs, lowest priority first, in favour of waiting jobs. Only waiting jobs with a
+    /// sequence number below `ticket` are considered.
     pub(super) fn preempt(&mut self, ticket: u64) {
         let queue = self.queue;
         let Some(lowest) = self.lowest_priority() else {

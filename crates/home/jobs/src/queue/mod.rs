@@ -1,8 +1,8 @@
 //! The job queue behind `afield run --queue`.
 //!
-//! Waiting jobs cost a socket each, and no thread. Two dispatchers take them from the [`RunQueues`]
-//! concurrently: one fills the nodes, the other home (`dispatch`). They share no lock but those of the queues.
-//! Each owns the jobs that it has started, and preempts them (`machine`).
+//! A waiting job costs one socket and no thread. Two threads (module `dispatch`) take jobs from the
+//! [`RunQueues`] concurrently: one starts them on nodes, the other at home. They share only the queues'
+//! locks. Each tracks and preempts the jobs that it has started (module `machine`).
 
 mod devices;
 mod dispatch;
@@ -34,13 +34,14 @@ const WAITING_MAX: u64 = 16_384;
 /// Total size of the command lines in a listing of the queue, which has to fit into one frame.
 const LISTED_BYTES_MAX: usize = 7 << 20;
 
-/// The state that one dispatcher shares with other threads.
+/// The shared state of a thread that starts queued jobs, either at home or on nodes.
 struct Dispatcher {
     /// An eventfd that wakes the dispatcher.
     event: OwnedFd,
-    /// The dispatcher has found no free CPU for the waiting jobs whose tickets are below this one.
+    /// This thread has found no free CPU for the waiting jobs whose queue sequence number is below this
+    /// value. The other job-starting thread uses it to tell when its turn has come for a job.
     passed: AtomicU64,
-    /// Whether any job that it has started still exists.
+    /// True while any job that this thread has started from the queue has not yet exited.
     has_jobs: AtomicBool,
 }
 
@@ -114,7 +115,7 @@ impl JobQueue {
         self.home.wake();
     }
 
-    /// Puts a job behind the others of its priority, or before them if `is_first` is set.
+    /// Puts a job behind the other waiting jobs of the same priority, or before them if `is_first` is set.
     fn enqueue(&self, job: &Arc<Job>, is_first: bool) {
         // The ticket is drawn last, so that a dispatcher cannot pass a job that it has not seen.
         job.ticket.store(u64::MAX, Ordering::SeqCst);
@@ -179,7 +180,7 @@ impl JobQueue {
             .flat_map(|kind| self.queues.list(kind, |job, _| Arc::clone(job)))
     }
 
-    /// Tells the jobs for which no machine had a free CPU their positions, and drops those that have exited.
+    /// Sends each waiting job its position in the queue, and removes the jobs that have exited.
     fn report(&self) {
         let (closed, passed) = (
             lock(&self.closed).clone(),

@@ -8,13 +8,15 @@ use std::time::Instant;
 
 use afield_proto::place::Place;
 
-/// Maximum number of full nodes that are asked in one round.
+/// Maximum number of nodes, among those last seen without a free CPU, that the job queue asks for their load
+/// in one scheduling pass.
 const SAMPLE_MAX: usize = 16;
 
 /// The nodes that could take no further job when they were last asked.
 #[derive(Default)]
 pub(super) struct FullNodes {
-    /// The time of each node's last answer, and the number of queued jobs that ran there afterwards.
+    /// For each node without a free CPU, when it last reported its load, and how many jobs from the queue
+    /// were running there afterwards.
     nodes: HashMap<Place, (Instant, usize)>,
 }
 
@@ -23,8 +25,9 @@ impl FullNodes {
         self.nodes.insert(place, (Instant::now(), running));
     }
 
-    /// Returns those of the `wanted` nodes that may have a free CPU, and the full ones with the oldest answers.
-    /// `running` gives the current number of queued jobs on a node, or `None` if the node must be asked.
+    /// Chooses which `wanted` nodes to ask for their load: all that may have a free CPU, and the busy ones
+    /// that were asked longest ago. `running` returns how many jobs from the queue now run on a node, or
+    /// `None` to force a query.
     pub(super) fn select(
         &mut self,
         wanted: &HashMap<Place, String>,

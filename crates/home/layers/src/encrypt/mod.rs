@@ -63,7 +63,7 @@ struct Encrypt {
 /// A file in an encrypted tree.
 #[derive(Debug)]
 struct Inode {
-    /// The encrypted file in the next layer.
+    /// The underlying file, which holds the ciphertext.
     stored: File,
     file_type: FileType,
     cipher: Arc<Cipher>,
@@ -95,7 +95,8 @@ impl Located for Inode {
 }
 
 impl Encrypt {
-    /// Returns the inode of a file in this layer's tree.
+    /// Returns the encryption state of `file`, or `None` if the file is outside this encrypted directory
+    /// tree.
     fn inode(&self, file: &File) -> Option<Arc<Inode>> {
         Inode::of(file).filter(|inode| Arc::ptr_eq(&inode.cipher, &self.cipher))
     }

@@ -1,4 +1,5 @@
-//! Copies home's files into the store before they are changed.
+//! Copy-up for `--scratch`: copies a file into the copy-on-write store before a job changes it, so that
+//! home's original stays intact.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -14,15 +15,17 @@ use super::Scratch;
 use super::inode::{Found, Inode};
 use crate::tree::{Located, lock};
 
-/// The descriptor of the copy that replaces a reader's descriptor of home's file.
+/// The descriptor that an open file switches to once the layer has copied the original. Unset until then.
 pub(super) type Redirection = OnceLock<OwnedFd>;
 
-/// One of home's files that is open read-only. It reads from the copy once there is one.
+/// A file that is open read-only under copy-on-write. Reads go to home's original until the file is copied
+/// for modification, and to the copy afterwards.
 #[derive(Debug)]
 struct Reader {
     lower: Box<dyn Handle>,
     upper: Arc<Redirection>,
-    /// Whether locks are taken on the copy. It is decided once, so that an unlock finds its lock.
+    /// True if file locks are taken on the copy-on-write copy, false if on home's original. It is decided on
+    /// first use, so that an unlock reaches the same file as its lock.
     locks_copy: OnceLock<bool>,
     inode: Arc<Inode>,
     layer: Weak<Scratch>,
@@ -35,7 +38,8 @@ impl AsFd for Reader {
 }
 
 impl Handle for Reader {
-    /// Copies a writable file first, because a later writer will lock the copy.
+    /// Returns the descriptor on which to take file locks. A file with write permission is first copied into
+    /// the copy-on-write store, because a later writer will lock the copy.
     fn lockable(&self) -> Result<BorrowedFd<'_>> {
         let locks_copy = self.locks_copy.get_or_init(|| {
             if let Some(layer) = self.layer.upgrade()
@@ -79,7 +83,8 @@ impl Scratch {
         }))
     }
 
-    /// Returns an inode's file in the store, copying it there if necessary. Checks no permissions.
+    /// Returns the copy-on-write store's version of a file, first copying home's original if necessary. A new
+    /// copy is empty unless `with_data` is set. Checks no permissions.
     pub(super) fn copy_up(&self, next: Next<'_>, inode: &Arc<Inode>, with_data: bool) -> Result<File> {
         if inode.merged().is_none() || inode.is_directory() && inode.upper.get().is_some() {
             return Ok(inode.current().clone());
@@ -105,7 +110,8 @@ impl Scratch {
         Ok(optional(self.find(next, &parent, &name))?.filter(|found| Arc::ptr_eq(&found.inode, inode)))
     }
 
-    /// Copies a file other than a directory, without giving the copy a name in the tree.
+    /// Copies a non-directory into the copy-on-write store and switches its open readers to the copy. Does
+    /// not yet link the copy at the original's path.
     fn copy_file(&self, inode: &Inode, with_data: bool) -> Result<File> {
         let readers = lock(&inode.readers);
         if let Some(upper) = inode.upper.get() {
@@ -126,7 +132,8 @@ impl Scratch {
         Ok(inode.upper.get_or_init(|| host_file(copy)).clone())
     }
 
-    /// Copies a directory and those above it, without their entries. The caller holds the lock on names.
+    /// Copies a directory and its ancestors into the copy-on-write store, without their entries. The caller
+    /// must hold the `names` lock.
     pub(super) fn copy_directory(&self, next: Next<'_>, directory: &Arc<Inode>) -> Result<File> {
         let missing: Vec<_> = directory
             .ancestors()
@@ -152,8 +159,8 @@ impl Scratch {
         Ok(directory.current().clone())
     }
 
-    /// Copies the entry that was just found and everything below it, and hides the originals. The caller
-    /// holds the lock on names and has the service's credentials.
+    /// Copies the file or directory tree `top` into the copy-on-write store, and hides home's originals from
+    /// jobs. The caller must hold the `names` lock and run with the file server's own credentials.
     pub(super) fn take_over(&self, next: Next<'_>, top: Found) -> Result<()> {
         let mut directories = Vec::new();
         let mut found = Some(top);

@@ -1,4 +1,5 @@
-//! The merged tree of home's (lower) and the store's (upper) files: lookups, attributes and listings.
+//! Lookups, attributes and directory listings for `--scratch`. As in overlayfs, jobs see the copy-on-write
+//! store's (upper) files laid over home's (lower) files.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -21,21 +22,26 @@ use crate::tree::{Key, Located, Location, component, lock};
 /// file service uses the higher bits.
 const STORE_INODE_BIT: u64 = 1 << 47;
 
-/// A file as jobs see it: home's, the store's, or home's together with its copy.
+/// A file as jobs see it through the copy-on-write layer: a file at home, a file in the layer's store, or a
+/// file at home together with its copy.
 #[derive(Debug)]
 pub(super) struct Inode {
-    /// The identity that jobs see.
+    /// The mount, device and inode number under which jobs see this file.
     pub key: Key,
     pub file_type: FileType,
-    /// False for a directory that only leads to a tree that the layer covers.
+    /// True if changes to this file go into the copy-on-write store. False for a directory that only lies on
+    /// the path to a copy-on-write directory tree.
     pub is_covered: bool,
-    /// The file that the lookup found.
+    /// The file found when this inode was first looked up: either home's file or one in the copy-on-write
+    /// store.
     first: File,
-    /// Whether `first` is home's file. Cleared when a directory is renamed or removed.
+    /// True if `first` is an original at home rather than a file in the copy-on-write store. Cleared when a
+    /// directory is renamed or removed, so that the original's entries no longer show.
     pub has_lower: AtomicBool,
-    /// The file in the store.
+    /// This file's version in the copy-on-write store. Unset while only home's original exists.
     pub upper: OnceLock<File>,
-    /// The open files that read home's file, and must switch to its copy. Locked during the copy.
+    /// The read-only opens of home's original, which must switch to the copy-on-write copy once it exists.
+    /// Locked while the file is being copied.
     pub readers: Mutex<Vec<Weak<Redirection>>>,
     location: Location<Self>,
 }
@@ -54,12 +60,13 @@ impl Inode {
         }
     }
 
-    /// Returns home's file, if the inode was found there.
+    /// Returns home's original file. Returns `None` if the inode was found only in the copy-on-write store,
+    /// or is a directory that has been renamed or removed.
     pub fn merged(&self) -> Option<&File> {
         self.has_lower.load(Ordering::Acquire).then_some(&self.first)
     }
 
-    /// Returns the file in the store if there is one, and home's otherwise.
+    /// Returns this file's version in the copy-on-write store if there is one, and home's original otherwise.
     pub fn current(&self) -> &File {
         self.upper.get().unwrap_or(&self.first)
     }
@@ -91,15 +98,17 @@ impl Located for Inode {
     }
 }
 
-/// The result of a lookup in the merged tree.
+/// The result of looking up a name in both the copy-on-write store and home's file system.
 pub(super) struct Found {
     pub inode: Arc<Inode>,
-    /// The attributes of home's file, if the name still leads to it or is merged with it.
+    /// The attributes of home's original file or directory at this path. `None` if there is none, or if the
+    /// copy-on-write store hides or replaces it.
     pub at_home: Option<Statx>,
 }
 
 impl Scratch {
-    /// Looks up a name in the store, then at home. The caller holds the lock on names.
+    /// Looks up a name in the copy-on-write store, then in home's original directory. The caller must hold
+    /// the `names` lock.
     pub(super) fn find(&self, next: Next<'_>, parent: &Arc<Inode>, name: &CStr) -> Result<Found> {
         let search = |directory: Option<&File>| {
             let file = directory.map_or(Ok(None), |directory| {
@@ -144,7 +153,8 @@ impl Scratch {
         Ok(Found { inode, at_home })
     }
 
-    /// Returns the inode for home's file at `path`. `upper` is the copy with which a directory is merged.
+    /// Returns the copy-on-write inode for `lower`, home's original file at `path`. For a directory, `upper`
+    /// is its copy, if any; jobs see the entries of both.
     pub(super) fn wrap_lower(
         &self,
         path: &Path,
@@ -171,7 +181,8 @@ impl Scratch {
         inode
     }
 
-    /// Returns the inode for a file that a guest has just created in the store.
+    /// Registers and returns an inode for `upper`, a file that a guest has just created in the copy-on-write
+    /// store as `name` in `parent`.
     pub(super) fn wrap_new(
         &self,
         next: Next<'_>,
@@ -185,8 +196,8 @@ impl Scratch {
         Ok(inode)
     }
 
-    /// Returns the identity that jobs see for a file in the store: its original's, or else a new one on the
-    /// file system of `parent`.
+    /// Returns the mount and inode identity that jobs see for a file in the copy-on-write store. A copy has
+    /// its original's identity. A new file appears to be on the file system of `parent`.
     fn upper_key(&self, parent: &Inode, stored: FileId) -> Key {
         let (mount, FileId { device, .. }) = parent.key;
         if let Some(key) = lock(&self.inherited).get(&stored.inode) {
@@ -211,7 +222,7 @@ impl Scratch {
         )
     }
 
-    /// Returns the attributes that jobs see.
+    /// Returns a file's attributes as `stat` reports them inside a job.
     pub(super) fn attributes(&self, next: Next<'_>, inode: &Inode) -> Result<Statx> {
         let (mount, id) = inode.key;
         let Some(upper) = inode.upper.get() else {
@@ -253,7 +264,8 @@ impl Scratch {
         Ok(stat)
     }
 
-    /// Lists a directory as jobs see it, without checking permissions. The caller holds the lock on names.
+    /// Lists a directory's entries in the copy-on-write store, together with home's entries that are not
+    /// hidden. Checks no permissions. The caller must hold the `names` lock.
     pub(super) fn listing(&self, next: Next<'_>, directory: &Inode) -> Result<Vec<Listed>> {
         let mut entries = HashMap::new();
         if let Some(lower) = directory.merged() {

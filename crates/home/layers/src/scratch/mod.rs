@@ -39,7 +39,8 @@ use rustix::io::Errno;
 use crate::tree::{Key, Located, Table, component};
 use inode::Inode;
 
-/// Trees whose files are kernel interfaces, which a copy could not stand for.
+/// Directory trees that the copy-on-write layer leaves alone, because their files are kernel interfaces and
+/// cannot be copied.
 const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// The one directory of ordinary files below `/dev`.
@@ -69,11 +70,13 @@ struct Scratch {
     /// The file service's user ID.
     user: u32,
     store: Store,
-    /// Makes a change to both the upper tree and the journal atomic for lookups.
+    /// Held while both the store's directory tree and its journal are changed, so that lookups see the two
+    /// changes as one.
     names: RwLock<()>,
     inodes: Table<Inode>,
-    /// The identities of copies, by upper inode number, where a lookup could not derive them: for renamed
-    /// directories and for files that are mount points.
+    /// Maps the inode number of a copy-on-write copy to its original's mount and inode, which jobs must keep
+    /// seeing. Needed only where a lookup cannot derive them: for renamed directories and for files that are
+    /// mount points.
     inherited: Mutex<HashMap<u64, Key>>,
 }
 
@@ -86,13 +89,14 @@ impl Scratch {
         self.names.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether changes to `path` go into the store.
+    /// Returns true if changes to `path` go into the copy-on-write store instead of modifying home's files.
     fn covers(&self, path: &Path) -> bool {
         self.options.roots.iter().any(|root| path.starts_with(root))
             && (path.starts_with(SHARED_MEMORY) || !KERNEL_TREES.iter().any(|tree| path.starts_with(tree)))
     }
 
-    /// Returns whether the entry `name` of `directory` is covered by the layer, or leads to a tree that is.
+    /// Returns whether the entry `name` of `directory` is inside a copy-on-write tree, or is an ancestor of
+    /// one.
     fn serves(&self, directory: &Inode, name: &CStr) -> bool {
         if directory.merged().is_none() || directory.is_covered && directory.location().get().is_some() {
             return true;
@@ -110,19 +114,22 @@ impl Scratch {
                 .any(|tree| tree.starts_with(&path))
     }
 
-    /// Returns the directory of an entry that this layer serves.
+    /// Returns the inode of the directory that contains `entry`, or `None` if the entry is neither inside a
+    /// copy-on-write directory tree nor on the path to one.
     fn parent(&self, entry: &Entry<'_>) -> Option<Arc<Inode>> {
         Inode::of(&entry.directory).filter(|directory| self.serves(directory, &entry.name))
     }
 }
 
-/// Returns the entry at home for one that the layer does not serve.
+/// Returns the entry with the same name in home's original directory. Used for entries to which copy-on-write
+/// does not apply.
 fn at_home<'a>(entry: &'a Entry<'_>) -> Entry<'a> {
     let lower = entry.directory.downcast::<Inode>().and_then(Inode::merged);
     Entry::new(lower.unwrap_or(&entry.directory), &entry.name)
 }
 
-/// Returns the inode of a file whose changes go into the store.
+/// Returns the copy-on-write inode of `file`, or `None` if changes to the file go directly to home's file
+/// system.
 fn covered(file: &File) -> Option<Arc<Inode>> {
     Inode::of(file).filter(|inode| inode.is_covered)
 }
@@ -142,7 +149,8 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Prepares the creation of an entry. All other operations on entries are overridden.
+    /// Prepares to create `entry`: copies its directory into the copy-on-write store, and returns the same
+    /// name in that copy. Only creation gets here, because all other operations on entries are overridden.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
         let Some(parent) = self.parent(entry) else {
             return Ok(at_home(entry));
@@ -296,7 +304,8 @@ impl Layer for Scratch {
         next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
     }
 
-    /// Copies a writable file or directory first, because guests will change only the copy.
+    /// Returns a descriptor to watch with inotify. A writable file or directory is first copied into the
+    /// store, because guests will change only the copy.
     fn watchable(&self, next: Next<'_>, file: &File) -> Result<OwnedFd> {
         if let Some(inode) = covered(file)
             && matches!(inode.file_type, FileType::RegularFile | FileType::Directory)

@@ -1,4 +1,4 @@
-//! Removes and renames entries of the merged tree.
+//! Removes and renames directory entries in the copy-on-write layer.
 
 use std::ffi::CStr;
 use std::sync::Arc;
@@ -95,8 +95,9 @@ impl Scratch {
         target.map_or(Ok(()), |target| self.after_removal(next, &target))
     }
 
-    /// Checks the type and emptiness of one of home's files that is about to be removed or replaced. A
-    /// directory is copied, so that the kernel denies new entries once the copy is removed.
+    /// Makes the file type and empty-directory checks of `unlink`, `rmdir` or `rename` for an original at
+    /// home, which copy-on-write only hides. A directory is also copied, so that the kernel denies new
+    /// entries once the copy is removed.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),
@@ -108,7 +109,8 @@ impl Scratch {
         }
     }
 
-    /// Hides home's file for an entry that was removed or replaced.
+    /// Records in the copy-on-write store that a job has removed or replaced a path, so that jobs no longer
+    /// see home's original there.
     fn after_removal(&self, next: Next<'_>, Found { inode, at_home }: &Found) -> Result<()> {
         if let Some(original) = at_home {
             self.store.hide(&inode.path(), original)?;

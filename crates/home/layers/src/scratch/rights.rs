@@ -1,7 +1,7 @@
-//! The permission checks that home's kernel cannot make on files in the store.
+//! Enforces the permissions of home's original files on their copy-on-write copies, where the kernel cannot.
 //!
-//! Without privilege, the copy of another user's file belongs to the file service's user, who could do
-//! anything with it. Copies also lose a read-only mount and the immutable flag.
+//! Without privilege, the copy of another user's file belongs to the user who runs afield, who could do
+//! anything with it. A copy is also not protected by the original's read-only mount or immutable flag.
 
 use afield_export::chain::{Next, Result};
 use rustix::fs::{Access, Mode, StatxAttributes};
@@ -28,18 +28,20 @@ fn acts_as(owners: [u32; 2]) -> Option<bool> {
 }
 
 impl Scratch {
-    /// Returns whether a file belongs to another user than its copy does or would.
+    /// Returns whether a file belongs to another user, so that a copy cannot keep its owner. Always false for
+    /// root.
     pub(super) fn is_foreign(&self, next: Next<'_>, inode: &Inode) -> Result<bool> {
         Ok(self.user != 0 && self.attributes(next, inode)?.stx_uid != self.user)
     }
 
-    /// Returns whether jobs may treat other users' files at this place as their own.
+    /// Returns whether `inode` is in a tree where jobs may change other users' files as if they owned them.
     fn is_granted(&self, inode: &Inode) -> bool {
         let path = inode.path();
         self.options.writable.iter().any(|tree| path.starts_with(tree))
     }
 
-    /// Refuses a change that would succeed on the copy but not on home's file.
+    /// Fails if home's original is write-protected in a way that its copy-on-write copy would not be: by a
+    /// read-only mount, the immutable flag, or another user's ownership.
     pub(super) fn check_change(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         match inode
             .merged()
@@ -50,7 +52,8 @@ impl Scratch {
         }
     }
 
-    /// Checks the permission to write to a file or change a directory's entries, before anything is copied.
+    /// Checks that the caller may write to a file or change a directory's entries. Call before copying the
+    /// file into the copy-on-write store.
     pub(super) fn check_write(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         self.check_change(next, inode)?;
         if !self.is_foreign(next, inode)? {
@@ -60,7 +63,8 @@ impl Scratch {
         mode.contains(Mode::WUSR).then_some(()).ok_or(Errno::ACCESS)
     }
 
-    /// Refuses a change that only a file's owner may make, if the copy would have another owner.
+    /// Fails with `EPERM` if the file belongs to another user and is outside the trees that the job may
+    /// change regardless of owner.
     pub(super) fn check_owner(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         match self.is_foreign(next, inode)? && !self.is_granted(inode) {
             true => Err(Errno::PERM),

@@ -66,13 +66,13 @@ impl Status {
     }
 }
 
-/// An entry of the undo log. A `Status` is the file's before the change.
+/// An entry of the undo log. A `Status` holds the file's attributes before the change.
 #[derive(Debug, Serialize, Deserialize)]
 enum Change {
     Created(OsString),
-    /// The log holds the file's contents or link target.
+    /// The file at this path was removed. The undo log holds its contents or link target.
     Removed(OsString, Status),
-    /// The log holds the file's contents.
+    /// The file at this path was truncated. The undo log holds its previous contents.
     Truncated(OsString, Status),
     Renamed {
         from: OsString,
@@ -83,7 +83,8 @@ enum Change {
     Touched(OsString, Status),
     /// The program has created, linked or opened this file, and may be changing it.
     Owned(Identity),
-    /// The program has closed a file in this state, so later changes are another process's.
+    /// The program closed a file, which then had these attributes. Any later change was made by another
+    /// process.
     Closed(Status),
 }
 

@@ -16,29 +16,35 @@ use super::{Change, Identity, Status, append, check_space, is_used_early};
 use crate::journal::Word;
 use crate::{Journal, Severity};
 
-/// Writes the undo log of one run of a program, on whichever nodes its processes are.
+/// Logs how to undo a program's changes to home's files, so that it can be restarted if its node is lost. It
+/// covers all of the program's processes, on any node, until the next restart.
 #[derive(Debug)]
 pub struct Recorder {
     journal: Arc<Journal>,
-    /// The number of the run. The log belongs to another recorder once the program has started again.
+    /// The program's restart count when this undo-log writer was created. The writer stops logging once the
+    /// count changes.
     attempt: u64,
-    /// Locked during each change, so that the log has the order of the changes.
+    /// The files that the program may change without further undo-log entries. Locked during each change, so
+    /// that changes are logged in order.
     owned: Mutex<Owned>,
 }
 
 /// The files that a program may change without further entries in the undo log.
 #[derive(Debug, Default)]
 struct Owned {
-    /// The directory entries that it has created.
+    /// The directory entries that the program has created.
     names: HashSet<PathBuf>,
-    /// The files that it has created or truncated, and how often it has each open for writing.
+    /// The files that the program has created or truncated, each with its number of handles that are open for
+    /// writing.
     contents: HashMap<Identity, u32>,
-    /// The existing files to which it has made hard links. A change to one could not be undone by name.
+    /// The existing files to which the program has made hard links. A change to such a file cannot be undone
+    /// by path.
     linked: HashSet<Identity>,
 }
 
 impl Recorder {
-    /// Creates the recorder for the run that is about to start.
+    /// Creates the writer that logs in `journal` how to undo the file changes of a program that is about to
+    /// start or restart.
     pub fn new(journal: Journal) -> Self {
         Self {
             attempt: journal.reruns(),
@@ -62,7 +68,8 @@ impl Recorder {
         );
     }
 
-    /// Rules out a rerun if a change could not be recorded. The change is made regardless.
+    /// Returns the value of a step in writing the undo log. On error, records that the program cannot be
+    /// restarted automatically and returns `None`; the file change goes ahead regardless.
     fn check<T, E: Into<io::Error>>(&self, result: std::result::Result<T, E>) -> Option<T> {
         let reason = |error: E| format!("its changes to files cannot be undone: {}", error.into());
         result
@@ -105,7 +112,7 @@ impl Recorder {
         self.check(next.entry_path(entry)).unwrap_or_default()
     }
 
-    /// Records that `create` adds a directory entry.
+    /// Runs `create`, which adds the directory entry `entry`, and records the addition in the undo log.
     fn add<T>(&self, next: Next<'_>, entry: &Entry<'_>, create: impl FnOnce() -> Result<T>) -> Result<T> {
         self.transaction(|owned| {
             // If the agent died before withdrawing the log entry, the existing file would be removed.
@@ -136,7 +143,7 @@ impl Recorder {
         }
     }
 
-    /// Records that `open` makes the contents of an existing file writable.
+    /// Runs `open`, which opens an existing file for writing, and records that in the undo log.
     fn rewrite<T>(
         &self,
         next: Next<'_>,
@@ -166,7 +173,8 @@ impl Recorder {
         })
     }
 
-    /// Wraps a file that was opened for writing, to log its state when it is closed.
+    /// Wraps a file that was opened for writing, so that its attributes are added to the undo log when it is
+    /// closed. A rollback uses them to detect later changes by other processes.
     fn track(self: Arc<Self>, file: &File, handle: Box<dyn Handle>) -> Box<dyn Handle> {
         let Some(stat) = self.check(Next::HOST.stat(file)) else {
             return handle;
@@ -183,7 +191,8 @@ impl Recorder {
     }
 }
 
-/// A file that a recorded program has open for writing.
+/// A file that a restartable program has open for writing. Its attributes are added to the program's undo log
+/// when it is closed.
 #[derive(Debug)]
 struct Written {
     handle: Box<dyn Handle>,
@@ -214,8 +223,8 @@ impl Drop for Written {
     }
 }
 
-/// The lowest layer of a file service. It enters each change in the undo log of the guest that makes it. The
-/// function returns the recorder for a guest's pid, if it has one.
+/// The lowest file-system layer, which logs how to undo each change that a restartable guest makes to home's
+/// files. `F` maps a guest's pid to its undo-log writer, if it has one.
 pub struct RecordingLayer<F>(pub F);
 
 impl<F> fmt::Debug for RecordingLayer<F> {
@@ -229,7 +238,8 @@ impl<F: Fn(u32) -> Option<Arc<Recorder>>> RecordingLayer<F> {
         self.0(next.pid()).filter(|recorder| recorder.is_recording())
     }
 
-    /// Rules out a rerun unless the caller has created `file`.
+    /// Rules out an automatic restart of the calling program, unless it created `file` itself. Call for
+    /// attribute changes that cannot be undone.
     fn require_new(&self, next: Next<'_>, file: &File) {
         if let Some(recorder) = self.recorder(next)
             && let Some(path) = recorder.check(next.path(file))

@@ -1,4 +1,5 @@
-//! Applies an undo log backwards.
+//! Reverts a program's changes to home's files, newest first, so that it can be restarted after its node is
+//! lost.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -117,22 +118,26 @@ impl<'a> Location<'a> {
     }
 }
 
-/// Tells a lost program's files from those of other processes while its changes are undone.
+/// The state for undoing a lost program's file changes. It distinguishes that program's files from those of
+/// other processes.
 #[derive(Default)]
 struct Rollback {
-    /// The files that the program has made or changed, with their state when it closed them.
+    /// The files that the program being rolled back created or changed, each with its attributes when the
+    /// program closed it, if it did.
     owned: HashMap<Identity, Option<Status>>,
     /// Maps each file that was recreated from the log to the removed original.
     originals: HashMap<Identity, Identity>,
 }
 
 impl Rollback {
-    /// Returns the identity under which the log knows a file.
+    /// Returns a file's identity as recorded in the undo log. For a file that the rollback has recreated,
+    /// this is the removed original's.
     fn logged(&self, status: &Status) -> Identity {
         *self.originals.get(&status.identity).unwrap_or(&status.identity)
     }
 
-    /// Fails unless `found` describes `file` as the program left it.
+    /// Fails if another process has replaced `file`, or has changed its size or mtime since the program being
+    /// rolled back closed it. `found` holds the current attributes.
     fn expect(&mut self, found: &Status, file: Identity) -> io::Result<()> {
         let closed = self.owned.get_mut(&file).and_then(Option::take);
         let is_unchanged =
@@ -143,8 +148,8 @@ impl Rollback {
         }
     }
 
-    /// Removes a file that the program created. If that `is_last` in the log, the agent died before it could
-    /// log the file's identity.
+    /// Removes a file that the program created, unless another file has replaced it. `is_last` skips that
+    /// check for the undo log's last entry, where the agent died before it could log the file's identity.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

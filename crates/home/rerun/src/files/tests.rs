@@ -1,4 +1,4 @@
-//! Makes changes through the recording layer and undoes them.
+//! Tests that log a simulated program's file changes and then roll them back.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -14,7 +14,8 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use super::{Recorder, RecordingLayer, undo};
 use crate::{Journal, Policy};
 
-/// A temporary directory with some files, and a recorded program that changes them.
+/// Test fixture: a temporary directory with some files, and a simulated program whose changes to them go into
+/// an undo log.
 struct Program {
     root: PathBuf,
     chain: Chain,

@@ -77,7 +77,8 @@ pub trait Deputy: Send + Sync {
     fn parent(&self) -> Option<u32>;
     /// Returns whether a signal or readiness event has yet to be forwarded to the guest.
     fn has_pending_events(&self) -> bool;
-    /// Returns the record of the guest's effects, if its program may have to run again.
+    /// Returns the record of the guest's side effects at home, if its program may be restarted after its node
+    /// is lost.
     fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
         None
     }
@@ -97,8 +98,8 @@ const DESCRIPTORS_PART: u64 = 4;
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// Maximum number of batches of stream updates that a thread sends in a row before it leaves the rest to the
-/// event loop.
+/// Maximum number of messages with read-ahead data, readiness and write credit that a thread sends to a node
+/// in a row. The event loop sends the rest.
 const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
@@ -106,9 +107,9 @@ const EVENTS: usize = 64;
 /// A user of a stream that keeps it open: a guest, a child that is being forked, or the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// The guest with this pid.
+    /// The guest with this pid has the stream open.
     Guest(u32),
-    /// The future child of the pending fork request with this id.
+    /// The child that the pending fork request with this id will create, and that will inherit the stream.
     Fork(u64),
     /// The agent, while it holds a duplicate of the stream's descriptor that one guest is passing to another.
     Agent,
@@ -120,16 +121,18 @@ pub enum Holder {
 struct Entry {
     holders: HashSet<Holder>,
     local: Option<SocketAddr>,
-    /// Only guests hold the stream, and no urgent data has arrived.
+    /// Whether the stream is eligible for read-ahead and write-behind: only guests have it open, and no TCP
+    /// urgent data has arrived.
     own: bool,
     /// The stream is a pipe, terminal or file that the job inherited from home.
     inherited: bool,
     /// A guest holding the stream has migrated away.
     taken_along: bool,
     transfers: u32,
-    /// Number of outstanding requests on the stream.
+    /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
     asked: u32,
-    /// Id of the latest request on the stream.
+    /// Id of the node's latest request on this socket, pipe, terminal or file. It accompanies each state
+    /// report to the node, to show which request the report follows.
     after: u64,
     /// The stream's descriptor has been requested from the deputy.
     wanted: bool,
@@ -159,9 +162,9 @@ struct StreamTable {
     deputies: HashMap<u32, Weak<dyn Deputy>>,
     /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
     dirty: HashMap<u64, bool>,
-    /// Closed streams that the node may still believe it can write to without waiting, as pairs of handle and
-    /// last request id. They count toward `flows` until the node is sent an invalidation, so that a guest
-    /// migrating there cannot use the stale write credit.
+    /// The handle and last request id of each closed socket, pipe, terminal or file for which the node may
+    /// still hold write credit. They count toward `flows` until that credit is revoked, so that a guest
+    /// migrating there cannot use it.
     withdrawn: Vec<(u64, u64)>,
     /// Streams whose buffered writes have drained, so that the requests queued behind them can proceed.
     free: VecDeque<u64>,
@@ -183,8 +186,8 @@ pub struct Streams {
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Number of threads currently in `send_updates`. While there are any, unsent stream updates need not
-    /// wake the event loop.
+    /// Number of threads that are sending the node read-ahead data, readiness and write credit in
+    /// `send_updates`. While it is nonzero, unsent updates need not wake the event loop.
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
@@ -218,19 +221,19 @@ impl Streams {
         })
     }
 
-    /// Returns the descriptors for the event loop to watch: stream events, and wakeups from other threads.
-    /// Wakeups need their own descriptor, because any thread that writes to the link consumes the stream
-    /// events.
+    /// Returns two descriptors for the event loop to poll: the epoll instance for guests' sockets, pipes and
+    /// terminals, and an eventfd for wakeups. The eventfd is separate because any thread that sends to the
+    /// node consumes the epoll events.
     pub fn event_fds(&self) -> [BorrowedFd<'_>; 2] {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
 
-    /// Returns whether no streams are tracked.
+    /// Returns true if the table holds no socket, pipe, terminal or file of any guest.
     pub fn is_empty(&self) -> bool {
         self.entries.load(Ordering::Acquire) == 0
     }
 
-    /// Returns whether stream updates remain to be sent to the node.
+    /// Returns true if read-ahead data, readiness or write credit may still have to be sent to the node.
     pub fn is_unfinished(&self) -> bool {
         self.unfinished.load(Ordering::Acquire)
     }
@@ -329,14 +332,14 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Stops holding back guest output until deputy `pid` confirms the agent's earlier commands. Called when
-    /// that deputy has exited or been stopped and so cannot confirm them.
+    /// Releases buffered guest output from waiting for deputy `pid` to confirm earlier commands. Call when
+    /// that deputy has exited or been stopped, and so cannot confirm them.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Stops holding back buffered output for the deputy commands that `is_left` rejects. Each command is
-    /// given as the deputy's pid and a sequence number.
+    /// Releases buffered guest output from waiting for the deputy commands for which `is_left` returns false.
+    /// Its argument is the deputy's pid and the command's sequence number.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -704,7 +707,8 @@ impl Streams {
         tells
     }
 
-    /// Appends pending stream updates for the node to `payload`.
+    /// Appends to `payload` the node's new read-ahead data, readiness and write credit for each socket, pipe,
+    /// terminal or file that has changed, and invalidations for closed ones.
     fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
@@ -770,14 +774,15 @@ impl Streams {
         known.dirty = left;
     }
 
-    /// Wakes the session's event loop to process streams.
+    /// Wakes the event loop that serves this node, so that it sends pending read-ahead data and write credit,
+    /// and forwards requests that waited for buffered writes.
     pub fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Calls `tell`, which sends the node one batch of stream updates, until none remain, `ROUNDS_MAX` is
-    /// reached, or it returns `false` because it cannot send now. Returns whether updates remain for the
-    /// event loop to send.
+    /// Sends the node pending read-ahead data, readiness and write credit by calling `tell` once per batch,
+    /// at most `ROUNDS_MAX` times. `tell` returns `false` if it cannot send now. Returns true if some remain
+    /// for the event loop to send.
     pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
@@ -795,7 +800,8 @@ impl Streams {
         Ok(self.is_unfinished())
     }
 
-    /// Collects pending stream events from epoll.
+    /// Drains the epoll events of guests' sockets, pipes and terminals without blocking, and flags each
+    /// affected one so that its new state is sent to the node.
     fn poll_events(&self, known: &mut StreamTable) {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
@@ -818,8 +824,9 @@ impl Streams {
         }
     }
 
-    /// Collects the updates that precede the next frame on the link. Stream data may refer to a change of a
-    /// file, so `add_changes` runs after the data is read, although its result is sent first.
+    /// Collects what to send to the node before the next frame: socket and pipe data and state, and file
+    /// invalidations from `add_changes`. The data may refer to a changed file, so the invalidations are
+    /// collected last, although they are sent first.
     pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
         self.write_updates(&mut news.streams);
         add_changes(news);

@@ -22,7 +22,8 @@ use crate::backlog::{DeferredFrame, Disposition, Request};
 pub enum Cancelled {
     /// The request was still queued behind buffered writes, and has been removed from the queue.
     Deferred(Kind),
-    /// The request is being forwarded to the deputy right now.
+    /// The cancelled request has left the queue in which it waited for buffered writes, and is being
+    /// forwarded to the deputy right now.
     Passing,
 }
 
@@ -232,8 +233,9 @@ impl Streams {
         Some(Cancelled::Deferred(kept.kind))
     }
 
-    /// Records that request `id` is about to be answered. If no other request on its stream is outstanding,
-    /// the stream's state is sent to the node before the reply.
+    /// Records that the node's request `id` on a socket, pipe, terminal or file is about to be answered. If
+    /// no other request on that file is outstanding, its readiness, read-ahead data and write credit are sent
+    /// before the reply.
     pub fn answered(&self, id: u64) {
         if self.is_empty() {
             return;

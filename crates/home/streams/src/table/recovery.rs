@@ -1,4 +1,5 @@
-//! Records and discards stream data for programs that may have to run again ([`afield_rerun`]).
+//! Supports restarting a program whose node is lost ([`afield_rerun`]): records its I/O on inherited pipes,
+//! terminals and files, and discards a lost guest's unwritten output.
 
 use std::os::fd::AsFd;
 
@@ -9,7 +10,7 @@ use super::{Holder, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    /// Has the transfers on an inherited stream recorded, if its guests keep a journal.
+    /// Starts recording an inherited stream's data, if a guest that has it open may have to run again.
     pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
         let mut holders = self
             .entries
@@ -39,8 +40,8 @@ impl Streams {
             .is_some_and(|entry| entry.inherited)
     }
 
-    /// Drops a lost guest's unwritten output, and the requests and the exit that wait for it. They would mix
-    /// with those of its next run.
+    /// Drops a lost guest's unwritten output, which would mix with the output of its next run. Also drops the
+    /// requests and the exit notification that are queued behind that output.
     pub fn discard(&self, pid: u32) {
         let mut table = lock(&self.table);
         table.exits.retain(|exit| exit.pid != pid);

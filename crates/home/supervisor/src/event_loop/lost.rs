@@ -1,4 +1,4 @@
-//! Places the programs of a lost node again ([`crate::rerun`]).
+//! Chooses new machines for the programs of a lost node ([`crate::rerun`]).
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -14,13 +14,15 @@ use crate::rerun::{ANSWER_BYTES, Question};
 use crate::sys::{self, Notification};
 
 impl Supervisor {
-    /// Returns what `call` asks, if it is not a real `execve` but comes from the deputy of a lost program.
+    /// Decodes a deputy's request for a machine on which to restart a program whose node was lost. The
+    /// request is a dummy `execve` with a token as its fourth argument; returns `None` for a real one.
     pub(super) fn question_in(&self, call: &Notification) -> Option<Question> {
         let is_asked = |question: &Question| call.arguments[3] == !self.bypass_token ^ *question as u64;
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)
     }
 
-    /// Chooses a machine for a lost program. If that is a node, passes it to the caller.
+    /// Chooses a machine on which to restart a program whose node was lost. If that is a node, writes the
+    /// parameters for starting it there into the requesting deputy's memory.
     pub(super) fn place_again(
         &mut self,
         call: &Notification,

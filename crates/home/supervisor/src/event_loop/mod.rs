@@ -51,7 +51,7 @@ const RETURNED: u64 = 4 << 32;
 /// Epoll token for replies from an earlier job's standby process, which lends that job's seccomp listener to
 /// this supervisor.
 const LOAN: u64 = 5 << 32;
-/// Epoll token for the exits of short programs, which wake the supervisor only for a timeline.
+/// Epoll token for the exits of short-lived programs. It is registered only if a timeline is recorded.
 const SHORT_EXITS: u64 = 15 << 32;
 
 /// The set of processes under a supervisor's control. The supervisor chooses a machine for each program that
@@ -94,7 +94,8 @@ pub(crate) enum Step {
     Executing { path: Vec<u8>, is_compiler: bool },
     /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
-    /// The process is executing afield through the injected `execve`.
+    /// The process has been patched to execute afield, which will start its program on a node. Holds the
+    /// state to restore if that `execve` fails.
     Redirected(Box<Undo>),
     /// The supervisor is stopping the process to inject a `prctl` call that lets the agent trace and migrate
     /// it.
@@ -494,7 +495,7 @@ impl Supervisor {
         Duration::ZERO
     }
 
-    /// Passes the end of a program, which used `cpu` at home, to the reports.
+    /// Records a program's exit, and the `cpu` time that it used at home, for the job's summary and timeline.
     fn report_end(&mut self, process: u32, running: &Running, cpu: Duration) {
         match self.report.is_guest(process) {
             // The user may have moved it to a node, in which case the agent reports its usage.
@@ -550,9 +551,9 @@ impl Supervisor {
         }
     }
 
-    /// Reconsiders a job that was started at home because an earlier run on its node waited too long for
-    /// round trips. If its first process's CPU time reaches that waiting time, the next run starts on the
-    /// node again.
+    /// Revokes the decision to start this program at home instead of on its node, if it turns out to be
+    /// CPU-bound. That is so once the CPU time of the job's first process reaches the time that the program
+    /// once spent on the node waiting for replies from home.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child

@@ -7,13 +7,14 @@ use afield_proto::activity::{GuestEvent, HOME, Traffic};
 
 use super::reason::Reason;
 
-/// Maximum number of finished runs that are kept for a timeline.
+/// Maximum number of finished entries stored for a job's timeline. Each is a period during which one program
+/// ran on one machine.
 pub const RUNS_MAX: usize = 500_000;
 
 /// The CPU time assumed for a program at home that ended before it was sampled.
 const CPU_MIN: Duration = Duration::from_millis(1);
 
-/// The totals of a job on one machine.
+/// The resources that a job has used on one machine.
 #[derive(Debug, Default)]
 pub struct Machine {
     pub name: String,
@@ -23,40 +24,40 @@ pub struct Machine {
     pub round_trip: Duration,
     /// Number of programs that started on this machine.
     pub programs: u64,
-    /// CPU time of the runs that have finished.
+    /// CPU time used on this machine by the job's programs that are no longer running there.
     cpu: Duration,
 }
 
 /// How a process came to run a program on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The supervisor chose the machine.
+    /// A process at home called `execve`, and the job's supervisor chose this machine for the program.
     Placed,
     /// A guest forked, and the child has not executed a program of its own.
     Forked,
-    /// A guest executed the program.
+    /// The program runs on this node because a guest that was already there called `execve`.
     Executed,
     /// The process migrated from the machine with this index.
     Moved(usize),
 }
 
-/// The stay of one program on one machine.
+/// The period during which one program ran on one machine.
 #[derive(Debug, Clone)]
 pub struct Run {
     pub pid: u32,
     pub command: String,
-    /// The machine's index in the ledger. Home is 0.
+    /// The machine on which the program ran, as an index into the job's list of machines. Home is 0.
     pub machine: usize,
     pub reason: Reason,
     pub origin: Origin,
     pub start: Duration,
-    /// When the program had arrived on its machine and could execute.
+    /// The time at which the program was ready to execute on its machine, relative to the job's start.
     pub ready: Duration,
     pub end: Duration,
     pub cpu: Duration,
     /// Number of round trips to home.
     pub trips: u64,
-    /// The `waitpid` status, if the run ended with an exit whose status is known.
+    /// The program's `waitpid` status, if it exited on this machine and the status is known.
     pub status: Option<i32>,
     pub has_children: bool,
 }
@@ -87,14 +88,15 @@ pub struct Ledger {
     /// Home, followed by the nodes.
     pub machines: Vec<Machine>,
     pub running: HashMap<u32, Run>,
-    /// The finished runs, if a timeline was requested.
+    /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
     pub finished: Option<Vec<Run>>,
     pub moves: u64,
     /// The first and the latest traffic counters of each link, by session.
     links: HashMap<u64, (Traffic, Traffic)>,
-    /// The payload of the guests' round trips, which stands in for the traffic of the embedded node.
+    /// Total payload bytes of the guests' requests to home. Reported as the job's traffic if it has no
+    /// network links, because its node runs on the home machine.
     pub payload_bytes: u64,
-    /// CPU time at home, by the explanation of why it was spent there.
+    /// CPU time of the programs that ran at home, keyed by the reason why they were not sent to a node.
     home_cpu: BTreeMap<&'static str, Duration>,
 }
 
@@ -111,7 +113,8 @@ impl Ledger {
         }
     }
 
-    /// Starts a run, and ends the previous run of the same process.
+    /// Records that a program has started on a machine or migrated to it. Ends the record of whatever the
+    /// same process was running before.
     pub fn begin(&mut self, run: Run) {
         self.end(run.pid, None, run.start);
         if matches!(run.origin, Origin::Placed | Origin::Executed) {
@@ -131,7 +134,8 @@ impl Ledger {
         Some(run)
     }
 
-    /// Stops counting a program that has to start again. Returns its command.
+    /// Removes a program whose node was lost from that node's count of started programs. Returns its command
+    /// line.
     pub fn lost(&mut self, pid: u32) -> Option<String> {
         let run = self.running.get(&pid)?;
         if matches!(run.origin, Origin::Placed | Origin::Executed) {
@@ -140,7 +144,7 @@ impl Ledger {
         Some(run.command.clone())
     }
 
-    /// Ends the current run of a process, if there is one.
+    /// Closes the record of the program that process `pid` is running, if there is one.
     pub fn end(&mut self, pid: u32, status: Option<i32>, now: Duration) {
         let Some(mut run) = self.running.remove(&pid) else {
             return;
@@ -156,7 +160,7 @@ impl Ledger {
         }
     }
 
-    /// Ends the runs of the programs that outlive the job.
+    /// Records `now` as the end time of all programs that are still running when the job ends.
     pub fn end_all(&mut self, now: Duration) {
         for pid in self.running.keys().copied().collect::<Vec<_>>() {
             self.end(pid, None, now);
@@ -212,7 +216,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the index of the named machine. A user can move a program to a node that the job did not list.
+    /// Returns the index of the named machine in `machines`, adding it if necessary. A user can move a
+    /// program to a node that the job did not list.
     fn machine(&mut self, name: String) -> usize {
         let known = self.machines.iter().position(|machine| machine.name == name);
         known.unwrap_or_else(|| {

@@ -1,6 +1,8 @@
-//! Tells the user what a spread job does: the status line, the summary, the timeline and the event log.
+//! Tells the user where the programs of an `afield run --spread` job run, through a status line, a final
+//! summary, a timeline file and the event log.
 //!
-//! The supervisor passes what it observes to the [`Reporter`]. Nothing here influences placement.
+//! The job's supervisor process passes what it observes to the [`Reporter`]. Nothing here influences which
+//! machine runs a program.
 
 mod ledger;
 mod reason;
@@ -50,10 +52,11 @@ const LOG_DELAY: Duration = Duration::from_millis(20);
 /// Whether a job shows a status line and a summary.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Verbosity {
-    /// Neither is shown.
+    /// Neither the status line nor the summary is shown.
     #[default]
     Quiet,
-    /// Both are shown if standard error is a terminal and the job is in the foreground.
+    /// The status line and the summary are shown if standard error is a terminal and the job is in the
+    /// foreground.
     OnTerminal,
     /// The summary is always printed, and the status line is shown on a terminal.
     Summary,
@@ -61,13 +64,14 @@ pub enum Verbosity {
     SummaryOnly,
 }
 
-/// The reports that the user wants about a spread job.
+/// Settings for the status line, final summary and timeline file of a job that is spread over several
+/// machines.
 #[derive(Debug, Clone, Default)]
 pub struct Reporting {
     pub verbosity: Verbosity,
     /// The file to which a Chrome trace is written when the job ends, with its path for messages.
     pub timeline: Option<(PathBuf, Arc<File>)>,
-    /// How long the job waited in the queue.
+    /// How long the job waited in afield's job queue before it started.
     pub queued: Duration,
 }
 
@@ -108,7 +112,7 @@ impl Reporter {
         self.options.queued + self.began.elapsed()
     }
 
-    /// Records the size and distance of the job's node with this index.
+    /// Records the capacity and round-trip time of the job's node with this index.
     pub fn node(&mut self, node: usize, capacity: &Capacity) {
         if let Some(machine) = self.ledger.machines.get_mut(node + 1) {
             machine.cpus = capacity.load.map_or(capacity.cpus, |load| load.cpus);
@@ -139,7 +143,8 @@ impl Reporter {
             .begin(Run::new(pid, command, machine, reason, self.now()));
     }
 
-    /// Starts recording a process that has migrated home from a job that was not spread.
+    /// Adds a process that has migrated home to the job's list of running programs, unless it is already
+    /// listed. Used for jobs started without `--spread`.
     pub fn adopted(&mut self, pid: u32, command: &str) {
         let run = Run::new(pid, command.to_owned(), 0, Reason::Moved, self.now());
         self.ledger.running.entry(pid).or_insert(run);
@@ -276,8 +281,8 @@ impl Reporter {
         }
     }
 
-    /// Removes the status line, prints the summary and writes the timeline. If no summary is due, `verbose`
-    /// selects its first line.
+    /// Removes the status line, prints the summary and writes the timeline. If the summary is disabled,
+    /// `verbose` still prints its first line.
     pub fn finish(&mut self, status: i32, verbose: bool, agent: Option<&mut Connection>) {
         self.line = None;
         self.ledger.end_all(self.now());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use afield_proto::text::span;
 
-/// Why a program runs on its machine.
+/// The reason why a program was placed at home or on a node, as shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     FirstProcess,
@@ -19,7 +19,7 @@ pub enum Reason {
     Memory,
     Launcher,
     Short,
-    /// The planner compared the expected run times at home and on the best node.
+    /// The machine was chosen by comparing the program's estimated run times at home and on the best node.
     Estimated {
         home: Duration,
         node: Duration,

@@ -23,7 +23,7 @@ use rustix::termios::{LocalModes, Winsize, tcgetattr, tcgetpgrp, tcgetwinsize, t
 /// Interval between checks of the terminal's mode, size and foreground process group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the line stays away after the terminal was resized or used in raw mode.
+/// How long the status line stays hidden after the terminal was resized or used in raw mode.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum time that the supervisor waits for the terminal to be restored.
@@ -40,7 +40,8 @@ pub struct StatusLine {
 }
 
 impl StatusLine {
-    /// Forks the helper process. The caller must be single-threaded and have all signals blocked.
+    /// Forks the process that draws the job's status line on the terminal. The caller must be single-threaded
+    /// and have all signals blocked.
     pub fn start() -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_read_timeout(Some(RESTORE_TIME_MAX))?;
@@ -58,7 +59,8 @@ impl StatusLine {
         }
     }
 
-    /// Replaces the line's text, unless the helper is blocked. `text` must not contain control characters.
+    /// Sends new text to the process that draws the status line. The update is dropped if sending would
+    /// block. `text` must not contain control characters.
     pub fn show(&self, text: &str) {
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         let _ = rustix::net::send(&self.socket, format!("{text}\n").as_bytes(), flags);

@@ -1,4 +1,4 @@
-//! The texts of a spread job's status line and summary.
+//! Formats the status line and the final summary of a job that is spread over several machines.
 
 use std::time::Duration;
 

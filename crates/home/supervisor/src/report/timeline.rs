@@ -13,16 +13,19 @@ use serde_json::{Value, json};
 
 use super::ledger::{Ledger, Origin, Run};
 
-/// Range of trace thread ids per machine. Its upper half is for the lanes of waiting programs.
+/// Number of timeline rows reserved for each machine; each row is a thread id in the Chrome trace. The upper
+/// half is for programs that mostly wait rather than compute.
 const LANES_MAX: usize = 200_000;
 
-/// Maximum number of lanes that are created for CPUs on which no program ran.
+/// Upper bound on a machine's CPU count in the timeline, which shows a row for each CPU even if it stayed
+/// idle.
 const CPUS_MAX: u32 = 4096;
 
-/// Run time after which a program's CPU time has been sampled well enough to tell whether it waits.
+/// Time for which a childless program must have run before the timeline may show it as mostly waiting. Until
+/// then, its sampled CPU time is unreliable.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
-/// The times at which the lanes of one machine become free.
+/// The times at which one machine's lanes (rows in the timeline) become free.
 #[derive(Debug, Default)]
 struct Lanes {
     computing: Vec<Duration>,
@@ -30,7 +33,8 @@ struct Lanes {
 }
 
 impl Lanes {
-    /// Occupies the first free lane for `run`, and returns its number.
+    /// Assigns a program to the first timeline row that is free at its start, and returns the row number.
+    /// Programs that mostly wait get separate rows from those that compute.
     fn assign(&mut self, run: &Run) -> usize {
         let length = run.end - run.ready;
         // A program without children may only be starved by an overloaded machine, hence its lower limit.
@@ -52,7 +56,7 @@ impl Lanes {
     }
 }
 
-/// A machine's index and the number of one of its lanes.
+/// A row of the job's timeline: a machine's index and a row number within that machine.
 type Track = (usize, usize);
 
 /// Streams trace events into a JSON array.
@@ -89,7 +93,8 @@ impl<W: Write> Trace<W> {
     }
 }
 
-/// Writes the finished runs of `ledger`. The job spent the first `queued` of its time in the queue.
+/// Writes a Chrome trace that shows when and where each finished program in `ledger` ran. `queued` is how
+/// long the job waited in the job queue before it started.
 pub fn write(ledger: &Ledger, queued: Duration, mut out: impl Write) -> io::Result<()> {
     out.write_all(b"{\"displayTimeUnit\":\"ms\",\"traceEvents\":[\n")?;
     let mut trace = Trace { out, separator: "" };

@@ -32,7 +32,8 @@ pub fn issue(
     })
 }
 
-/// Receives a secret from the home that authenticated with `key`, and admits it if the invitation is open.
+/// Reads an invitation secret (from `afield node --invite`) sent by the home that authenticated with `key`.
+/// If it is valid, unused and unexpired, adds `key` to `authorized_homes`.
 pub(crate) fn serve(authorized_homes: &Path, key: Fingerprint, stream: &dyn ByteStream) -> io::Result<()> {
     let request = invitation::receive(stream)?;
     let (secret, remark) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
@@ -54,7 +55,8 @@ pub(crate) fn serve(authorized_homes: &Path, key: Fingerprint, stream: &dyn Byte
     invitation::send(stream, reply.as_bytes())
 }
 
-/// Consumes an invitation and admits `key`. Returns false if no open invitation has this secret.
+/// Deletes the one-time invitation with this `secret` and adds the home's `key` to `authorized_homes`.
+/// Returns false if the secret is unknown, already used or expired.
 fn redeem(
     authorized_homes: &Path,
     secret: Secret,

@@ -25,7 +25,7 @@ use crate::session::start;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Interval between checks while the guests are paused, or while there is none that could leave.
+/// Interval between memory checks while the guests are paused, or while no guest can be evicted.
 const PAUSE_IDLE: Duration = Duration::from_millis(50);
 
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
@@ -41,14 +41,16 @@ const SLEEP_TO_POLL_RATIO: u32 = 20;
 /// Time that home gets to take a guest away.
 const EVICTION_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Time after which a guest that could not leave a machine under pressure is tried again.
+/// Time after a failed eviction before the node tries again to evict the same guest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Guests below this size stay on a machine under pressure, which they would hardly relieve.
+/// Minimum size of a guest that is evicted under memory pressure. Evicting a smaller one would free too
+/// little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// A pause does not stop a system call or an arriving guest from allocating. Once usage exceeds twice the
-/// limit by this amount, the largest guest is killed without waiting for home.
+/// Amount by which guests' memory usage may exceed twice their limit before the largest guest is killed
+/// without waiting for home to migrate it. Pausing guests is not enough, because a system call in progress or
+/// an incoming migration can still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.
@@ -59,7 +61,7 @@ struct Usage {
     leader: i32,
 }
 
-/// A pending request to home to take a guest away.
+/// A pending request for home to migrate a guest off this node in order to free memory.
 struct Eviction {
     guest: Usage,
     begun: Instant,
@@ -73,7 +75,8 @@ struct Watcher<'a> {
     eviction: Option<Eviction>,
     /// The pid of the guest that was last evicted or killed, and when.
     ending: Option<(u32, Instant)>,
-    /// Guests that could not leave, and when they were tried.
+    /// Pids of the guests that could not be migrated off the node to free memory, each with the time of the
+    /// failure. They are not tried again for `RETRY_INTERVAL`.
     unmovable: Vec<(u32, Instant)>,
     is_paused: bool,
 }

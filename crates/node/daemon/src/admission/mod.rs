@@ -165,7 +165,7 @@ impl AuthorizedHomes {
 }
 
 impl Line {
-    /// Returns `None` for a blank line or a comment.
+    /// Parses line `number` of `authorized_homes`. Returns `None` for a blank line or a comment.
     fn parse(number: usize, text: &str) -> Option<Self> {
         let text = text.trim();
         if text.is_empty() || text.starts_with('#') {
@@ -245,8 +245,8 @@ fn name_of(option: &str) -> &str {
     option.split('=').next().unwrap_or_default()
 }
 
-/// Returns whether a home's remark contains something like `cpus=4` or `mem=8G`, which would have no effect
-/// there. Text after `#` is not examined.
+/// Returns true if the free text after the key on an `authorized_homes` line contains what looks like a
+/// limit, such as `cpus=4` or `mem=8G`, which has no effect there. Text after `#` is not examined.
 pub fn has_limits(remark: &str) -> bool {
     let options = options_in(remark.split('#').next().unwrap_or_default());
     let mut names = options

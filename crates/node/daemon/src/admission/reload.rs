@@ -11,8 +11,8 @@ use tracing::warn;
 
 use super::{AuthorizedHomes, Limits, Line};
 
-/// Time for which the file must stay unchanged before removed keys count as revoked. Editors truncate or
-/// rename a file while they save it.
+/// Time for which `authorized_homes` must stay unchanged before keys missing from it count as revoked.
+/// Editors truncate or rename a file while they save it.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// A line that shares a run of this many characters (72 bits) with a fingerprint is a mistyped copy of it.
@@ -26,7 +26,7 @@ type Version = Option<(i64, i64, u64, u64)>;
 #[derive(Clone)]
 pub(crate) struct Admissions {
     current: Rc<AuthorizedHomes>,
-    /// The last list that stayed unchanged for [`SETTLE_TIME`].
+    /// The last version of `authorized_homes` that stayed unchanged for [`SETTLE_TIME`].
     settled: Rc<AuthorizedHomes>,
     version: Version,
     changed: Instant,
@@ -92,7 +92,8 @@ impl Admissions {
 }
 
 impl AuthorizedHomes {
-    /// Restores the entries of `previous` whose lines have since been damaged rather than removed.
+    /// Replaces each `authorized_homes` line that an edit has broken with its valid version from `previous`,
+    /// so that a typo does not revoke a home's key. Deleted lines are not restored.
     pub(super) fn repair(&mut self, previous: &Self) {
         for old in &previous.lines {
             let Ok(entry) = &old.entry else { continue };

@@ -28,9 +28,11 @@ pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
-/// Runs all steps of migrating a guest off this node. `precopy` is the dirty-page tracker, if most memory has
-/// already been sent; it is returned for a retry if the guest is temporarily unable to leave. A new one is
-/// returned after a periodic checkpoint, with the flag set.
+/// Runs all steps of migrating a guest off this node. `precopy` tracks the guest's dirty pages, if most of
+/// its memory was sent while it was still running.
+///
+/// Returns `Some` if the guest resumes here with its dirty pages still tracked: `precopy` and `false` if it
+/// cannot leave yet, or a new tracker and `true` if it was stopped only for a periodic checkpoint.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,

@@ -35,12 +35,12 @@ pub use sharing::sharers;
 /// A step of a move, requested by home and executed by the guest's worker thread.
 #[derive(Debug)]
 pub enum Step {
-    /// Source: start the next pre-copy round.
-    /// For a stopped guest: resume it after a checkpoint, and track the pages that it writes from now on.
+    /// On the source node, start the next pre-copy round. If the guest is stopped for a checkpoint, resume it
+    /// and track the pages that it writes from now on.
     Round(Answer<Result<(), String>>),
-    /// Source: start a further pre-copy round if the number of dirty bytes is in this range.
+    /// On the source node, start a further pre-copy round if the number of dirty bytes is in this range.
     NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),
-    /// Source: move the stopped guest's memory to home's disk or back.
+    /// On the source node, move the stopped guest's memory to home's disk or back.
     Swap(SwapStep, Answer<Result<(), String>>),
     /// Source: end the pre-copy, then stop and capture the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),

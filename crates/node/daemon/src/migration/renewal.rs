@@ -18,8 +18,8 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Upper bound on the descriptor number from which the files to map are installed in an arriving guest. The
-/// guest's own descriptors lie below that number.
+/// Maximum count of low descriptor numbers reserved for a migrating guest's own descriptors on the target
+/// node. The files needed to restore its memory mappings are opened above that range.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.

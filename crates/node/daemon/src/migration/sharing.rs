@@ -59,7 +59,8 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
     afield_sharing::check_address_space(leader, others)
 }
 
-/// Whether a departing guest may share memory with other guests, and so needs the extra step [`describe`].
+/// Returns true if a guest that is migrating away may share memory with other guests, in which case
+/// [`describe`] must list its shared memory for the target node.
 pub(super) fn is_involved(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
     takes_part(&supervisor.mount.guests, pid) && may_share(leader)
 }
@@ -139,8 +140,8 @@ pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> In
     })
 }
 
-/// Lists the files that an arriving guest maps writable: the handle for a descriptor held at home, or `None`
-/// for files opened by path.
+/// Lists the files that a guest migrating to this node maps writable. Each item is the id of a file that the
+/// deputy holds open, or `None` for files opened by path.
 pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     let writes = |flags: u32| flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
     let files = mapped.iter().filter_map(|file| match *file {

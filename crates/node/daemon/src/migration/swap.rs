@@ -1,7 +1,7 @@
-//! Serves a guest whose memory is on home's disk.
+//! Swaps a stopped guest's memory out to home's disk and back.
 //!
-//! The guest stays captured as for a migration, since a new capture would need its memory. Either home writes
-//! the memory back, or the guest migrates with the state that was captured at the beginning.
+//! The guest's other state is checkpointed once beforehand, as for a migration, because taking a checkpoint
+//! needs its memory. Later, either home sends the memory back, or the guest migrates using that checkpoint.
 
 use std::sync::mpsc::Receiver;
 
@@ -12,7 +12,8 @@ use afield_trace::Session as _;
 
 use super::{Moves, Step, departure, reply, sharing};
 
-/// Handles home's steps from [`SwapStep::Save`], which `answer` belongs to, until the guest runs or is gone.
+/// Serves home's requests to swap a guest's memory out to home's disk and back, until the guest resumes or is
+/// gone. `answer` takes the reply to the initial [`SwapStep::Save`].
 pub(super) fn serve(
     moves: &Moves,
     (guest, image): (&MovedGuest, &Image),

@@ -134,9 +134,11 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)
 }
 
-/// Mounts those of home's file systems that are still missing below `root`. `roots` holds each FUSE
-/// connection's root (for the first, the hidden `.afield` directory). A path that cannot be mounted stays
-/// accessible, but with its parent's device number. Use several threads only while the sandbox has no guests.
+/// Recreates home's mount `points` below the sandbox's `root`, skipping those already mounted. A path that
+/// cannot be mounted stays accessible, but with its parent's device number.
+///
+/// `roots` holds each FUSE connection's root directory (for the first connection, the hidden `.afield`
+/// directory). Use several threads only while the sandbox has no guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,

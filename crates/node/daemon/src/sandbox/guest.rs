@@ -33,8 +33,8 @@ pub(super) fn report(answers: &UnixStream, error: &SpawnError) {
     }
 }
 
-/// Writes with write(2). Once the filter is installed, socket calls raise notifications that nothing answers
-/// yet.
+/// Writes all of `bytes` to the socket with write(2) rather than send(2). Once the new guest's seccomp filter
+/// is installed, socket calls would block on notifications that nothing answers yet.
 fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         let count = rustix::io::retry_on_intr(|| rustix::io::write(channel, bytes))?;

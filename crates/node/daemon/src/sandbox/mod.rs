@@ -295,7 +295,8 @@ impl Sandbox {
 enum Command {
     /// Fork a guest that runs the startup handshake on the channel.
     Spawn(Box<GuestCommand>),
-    /// Open these descriptors for an existing process, and report on the channel.
+    /// Open a migrating guest's descriptors and pass them to the process that holds its pre-copied memory.
+    /// Failures are reported on the socket sent with this command.
     SendDescriptors(Vec<Descriptor>),
     /// Start serving the channel's requests to install descriptors in guests; see
     /// [`afield_intercept::installer`].

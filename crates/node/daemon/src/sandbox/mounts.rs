@@ -77,7 +77,8 @@ impl SandboxDirectories {
     }
 }
 
-/// Reads init's report of the current mounts.
+/// Reads from the sandbox's init process the mount IDs and device numbers that home's file systems have in
+/// the sandbox.
 pub(super) fn read_report(channel: &mut UnixStream) -> io::Result<MountIds> {
     let mut length = [0; 4];
     channel.read_exact(&mut length)?;

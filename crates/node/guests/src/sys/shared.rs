@@ -4,7 +4,8 @@ use std::io;
 
 use crate::quota::Slot;
 
-/// Maps `count` zeroed slots, shared with all processes forked later. They are never unmapped.
+/// Maps `count` zeroed entries for the table of per-session guest counts, shared with all processes forked
+/// later. They are never unmapped.
 pub fn shared_slots(count: usize) -> io::Result<&'static [Slot]> {
     // SAFETY: creates a new mapping, at an address that the kernel chooses.
     let place = unsafe {

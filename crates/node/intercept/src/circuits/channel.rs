@@ -28,7 +28,7 @@ use super::requests::BODY_BYTES_MAX;
 use super::{close_channel, handle_peer_message};
 use crate::SupervisorState;
 
-/// Timeouts for listening for a peer node and for the TLS handshake.
+/// Time for which a node listens for a peer node's connection.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -75,8 +75,9 @@ struct Head {
 pub(super) struct PeerMessage {
     /// Number of the mailbox connection that receives the message.
     pub end: u64,
-    /// Sequence number of the marker that the sending node sent through home before this message. The message
-    /// is held until the marker arrives, so that it cannot overtake earlier file changes.
+    /// Sequence number of the last marker that the sending node sent through home before sending this message
+    /// directly. Delivery waits for that marker, so that the receiving guest sees the sender's earlier file
+    /// changes.
     pub mark: u64,
     pub packet: Packet,
 }
@@ -89,8 +90,9 @@ pub(super) struct PeerRoute {
 }
 
 impl PeerRoute {
-    /// Queues a packet for the peer node. If it must not overtake recent traffic with home, returns the
-    /// number of a new ordering marker for home to relay.
+    /// Queues a packet to be sent directly to the peer node. If it could overtake earlier traffic through
+    /// home, returns a sequence number that the caller must send through home; the peer holds the packet
+    /// until that number arrives.
     pub fn queue_packet(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
         // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {

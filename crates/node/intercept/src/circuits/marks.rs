@@ -16,32 +16,36 @@ use super::channel::PeerMessage;
 /// It exceeds what flow control lets the peer send.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Keeps direct node-to-node messages from overtaking traffic through home: each waits for a numbered marker
-/// that home relays. Covers both directions of one connection.
+/// Keeps messages sent directly between two nodes from overtaking file changes that travel through home. The
+/// sender passes a sequence number through home, and the receiver holds later messages until it arrives.
+/// Covers both directions of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// Number of the last ordering marker sent to the peer node through home, and the count of frames
     /// exchanged with home at that time.
     sent: u64,
     sent_at: Option<u64>,
-    /// Number of the latest ordering marker that has arrived from the peer node through home.
+    /// The highest sequence number that the peer node has passed to this node through home. Its direct
+    /// messages tagged with this number or a lower one can be delivered.
     relayed: u64,
-    /// Messages received directly from the peer node, held until the ordering marker sent before them arrives
+    /// Messages received directly from the peer node, held so that they do not overtake its earlier traffic
     /// through home.
     waiting: VecDeque<PeerMessage>,
     waiting_bytes: usize,
 }
 
 impl Marks {
-    /// Returns the number of the last ordering marker sent through home. The next direct message carries it,
-    /// so that the peer node waits for that marker.
+    /// Returns the last sequence number sent to the peer node through home. Each direct message carries it,
+    /// and the peer holds the message until that number has arrived.
     pub fn last(&self) -> u64 {
         self.sent
     }
 
-    /// Allocates a marker number if any frame was exchanged with home since the last marker. Home relays the
-    /// marker to the peer node, which delays later direct messages until it arrives. `traffic` is the current
-    /// count of frames, or `None` if that count is unreliable.
+    /// Returns a new sequence number to send to the peer node through home, unless nothing was exchanged with
+    /// home since the previous one. The peer holds later direct messages until it arrives, so that they
+    /// cannot overtake that traffic.
+    ///
+    /// `traffic` is the count of frames exchanged with home, or `None` if that count is unreliable.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;
@@ -51,8 +55,8 @@ impl Marks {
         Some(self.sent)
     }
 
-    /// Buffers a direct message from the peer node until the ordering marker sent before it arrives through
-    /// home, or returns it if it can be delivered now.
+    /// Accepts a message sent directly by the peer node. Returns it if it can be delivered now, and buffers
+    /// it if it would overtake the peer's earlier traffic through home.
     ///
     /// # Errors
     /// The peer has exceeded the buffer limit.
@@ -68,13 +72,14 @@ impl Marks {
         }
     }
 
-    /// Records that the peer node's ordering marker has arrived through home, so that the messages waiting
-    /// for it can be delivered.
+    /// Records that the peer node's traffic through home has arrived up to sequence number `mark`, so that
+    /// the direct messages waiting for that traffic can be delivered.
     pub fn record_relayed(&mut self, mark: u64) {
         self.relayed = self.relayed.max(mark);
     }
 
-    /// Dequeues the peer node's next message, if the ordering marker sent before it has arrived through home.
+    /// Dequeues the oldest buffered message from the peer node, unless it must still wait for the peer's
+    /// earlier traffic through home.
     pub fn next(&mut self) -> Option<PeerMessage> {
         let is_due = self
             .waiting

@@ -51,18 +51,21 @@ use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
 use crate::{SupervisorState, calls};
 
-/// Maximum number of tracked mailbox sockets.
+/// Maximum number of guests' sockets connected to afield message queues that a session tracks. Further ones
+/// are served only by home.
 const SOCKETS_MAX: usize = 4096;
 
 /// Timeout for home to take back a mailbox connection that this node serves, before it is handed to another
 /// process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An action deferred until the state lock is released. Requests are identified by frame id; mailbox
-/// connections and node-to-node channels by numbers that home assigns.
+/// An action on guests' message queue connections, deferred until the lock on their state is released.
+/// Requests are identified by their frame id; queue connections and node-to-node channels by numbers that
+/// home assigns.
 #[derive(Debug)]
 enum Task {
-    /// Answer a guest's request.
+    /// Answer a guest's request in place of its deputy. Holds the request's frame kind and id, and the
+    /// encoded reply.
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a request.
     Cancel(u64),
@@ -82,7 +85,7 @@ enum Task {
     Mark(u64, u64),
     /// Notify home that a node-to-node channel has closed.
     ChannelClosed(u64),
-    /// Send a channel's queued messages.
+    /// Send the messages queued on this connection to another node.
     Flush(Arc<Channel>),
     /// Wake the threads polling the object with this handle.
     Wake(u64),
@@ -90,14 +93,16 @@ enum Task {
     WakeAt(Instant),
 }
 
-/// A session's state for circuits, the mailbox connections whose messages bypass home.
+/// A session's state for passing the messages of afield message queues directly between guests, on this node
+/// or another, instead of through home.
 #[derive(Debug, Default)]
 pub struct Circuits {
     /// Counts the frames exchanged with home, and buffers the reports to home of which mailbox messages were
     /// read.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
-    /// Set once any guest has a mailbox socket.
+    /// True once any guest has connected a socket to an afield message queue. Until then, requests need not
+    /// lock `state`.
     in_use: AtomicBool,
     state: Mutex<State>,
     /// Signalled when home has taken back a mailbox connection that this node served.
@@ -121,7 +126,8 @@ impl Circuits {
         self.lock().routes.contains_key(&number)
     }
 
-    /// Registers a connection to a peer node. Returns false if its number is already in use.
+    /// Registers a direct connection to another node under the number that home assigned to it. Returns false
+    /// if that number is already in use.
     fn add_route(&self, way: PeerRoute) -> bool {
         let mut state = self.lock();
         let is_new = !state.routes.contains_key(&way.channel.number);
@@ -139,9 +145,11 @@ impl Circuits {
 /// The kind of calling thread, which determines whether it may access guest memory and send to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ThreadKind {
-    /// A thread that may both access guest memory and send to home.
+    /// The calling thread may both access guest memory and send to home, so it need not hand such work to
+    /// another thread.
     Unrestricted,
-    /// A FUSE server thread, which must not access guest memory.
+    /// The calling thread serves FUSE requests. It must not access guest memory, because a page fault there
+    /// could wait for the FUSE server.
     Files,
     /// The thread that reads frames from home, which must neither access guest memory nor send to home.
     Link,
@@ -209,7 +217,9 @@ pub fn intercept_operation(
     true
 }
 
-/// Intercepts a forwarded system call if it targets a mailbox socket. Returns whether it did.
+/// Takes over a system call that is about to be forwarded to home, if its socket is connected to an afield
+/// message queue, so that the node can answer it where possible. Returns false if the caller must forward it
+/// as usual.
 pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -240,8 +250,8 @@ pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &
     true
 }
 
-/// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the request
-/// at home.
+/// Interrupts a guest's request `id` because its thread has a signal, if the request is on a socket connected
+/// to an afield message queue. Returns false if the caller must still send home a cancellation.
 pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -278,7 +288,8 @@ pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket,
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Stops serving a mailbox connection on this node at home's request, and sends home its remaining state.
+/// Handles home's request to take back message queue connection `number`, whose reads and writes this node
+/// has been answering. Sends home the connection's remaining state.
 pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -293,8 +304,8 @@ pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Handles an ordering marker that home relayed from a peer node: delivers that node's direct messages that
-/// waited for it.
+/// Handles home's notice that a peer node's traffic through home has arrived up to sequence number `mark`.
+/// Delivers the messages that were waiting for it on `way`, the direct connection to that node.
 pub fn pass_mark(supervisor: &Arc<SupervisorState>, way: u64, mark: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();

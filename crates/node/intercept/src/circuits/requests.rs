@@ -28,11 +28,12 @@ const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
 const SO_RCVTIMEO_NEW: i32 = 66;
 const SO_SNDTIMEO_NEW: i32 = 67;
 
-/// Poll events of a writable and of a readable connection.
+/// The poll events of a writable mailbox connection.
 const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 
-/// A guest's request on a mailbox socket, with the frame that would carry it home.
+/// A guest's read, write or other operation on a socket connected to an afield message queue. Includes the
+/// encoded request, in case it must be forwarded to home.
 #[derive(Debug)]
 pub(super) struct Request {
     pub kind: Kind,
@@ -79,11 +80,11 @@ pub(super) enum RequestKind {
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
     SetBlocking(bool),
-    /// A request on a mailbox socket that the node cannot answer, so home must first take the connection
-    /// back. The node may serve the connection again later.
+    /// An operation on a message queue socket that only home can execute. If the node is serving the socket,
+    /// it first hands it back to home, and may serve it again later.
     NeedsRecall,
-    /// Like `NeedsRecall`, but the node may never serve the socket again: it may become shared, or behave in
-    /// a way that the node does not emulate.
+    /// An operation after which only home may ever serve this message queue socket, because the socket may
+    /// become shared or behave in a way that the node does not emulate. The node hands it back to home first.
     EndsLending,
 }
 
@@ -245,7 +246,8 @@ fn answer_with(result: i64, notes: u32) -> Vec<u8> {
     head.as_bytes().to_vec()
 }
 
-/// Returns `NAME/ROLE` if `address` has the form of a mailbox socket's path.
+/// Returns `NAME/ROLE` if `address` is a UNIX socket path ending in `mail/NAME/ROLE`, through which programs
+/// connect to the afield message queue `NAME`.
 pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     let (family, path) = address.split_first_chunk::<2>()?;
     let path = path.split(|byte| *byte == 0).next()?;
@@ -257,8 +259,8 @@ pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     is_one.then(|| format!("{name}/{role}"))
 }
 
-/// Maps the name of a socket in a mailbox's directory (`send`, `receive`, `call` or `serve`) to the role of
-/// the clients that connect to it.
+/// Returns the role that a client has in an afield message queue, given the file name of the socket that it
+/// connects to: `send`, `receive`, `call` or `serve`.
 pub(super) fn role_of(name: &str) -> Option<Role> {
     match name {
         "send" => Some(Role::Sender),

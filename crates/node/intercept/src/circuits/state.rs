@@ -1,4 +1,5 @@
-//! Tracks the mailbox connections of a session's guests and routes requests on them.
+//! Tracks guests' sockets that are connected to afield message queues (mailboxes), and decides whether the
+//! node or home answers each operation on them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -14,16 +15,17 @@ use super::channel::{PeerMessage, PeerRoute};
 use super::requests::{Read, ReceiveTimeout, Request, RequestKind, answer, ready, role_of};
 use crate::SupervisorState;
 
-/// A guest's connection to a mailbox.
+/// The node's state for a guest's socket that is connected to an afield message queue (mailbox).
 #[derive(Debug)]
 pub(super) struct Socket {
     /// The process that connected the socket.
     pub pid: u32,
-    /// The mailbox name and client role, as `NAME/ROLE`.
+    /// The last two components of the socket's address: the message queue's name and the client's role, as in
+    /// `jobs/send`.
     pub place: String,
     /// Requests that home has not answered.
     pub pending: Vec<PendingRequest>,
-    /// Number of messages written to and read from the socket.
+    /// Number of messages written to the socket; `read` counts those read from it.
     pub written: u64,
     pub read: u64,
     /// Whether the socket is blocking (no `O_NONBLOCK`).
@@ -66,7 +68,8 @@ impl PendingRequest {
 /// of home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Requests sent to home before it delegated the connection to the node are still in flight.
+    /// Home has delegated the mailbox connection to the node, but earlier requests to home are still in
+    /// flight.
     Beginning,
     /// The node serves the connection, and its messages bypass home.
     Open,
@@ -80,8 +83,8 @@ pub(super) struct Loan {
     pub role: Role,
     pub stage: Stage,
     pub end: Endpoint,
-    /// Number of the node-to-node channel that leads to the other side of this mailbox connection, or 0 if
-    /// both sides are in this session.
+    /// Number of the node-to-node connection that leads to the guest with which this socket exchanges
+    /// messages, or 0 if that guest is in this session.
     pub route: u64,
     /// Whether the other side of this direct guest-to-guest mailbox connection has announced that it is open.
     pub is_peer_open: bool,
@@ -95,9 +98,11 @@ pub(super) struct Loan {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Mailbox sockets by handle.
+    /// Guests' sockets that are connected to afield message queues, by the id under which their deputies hold
+    /// them open.
     pub sockets: HashMap<u64, Socket>,
-    /// Handles of the mailbox sockets that this node serves, by the endpoint number that home assigned.
+    /// For each message queue connection that this node serves in place of home, maps the number that home
+    /// assigned to it to its key in `sockets`.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
     pub routes: HashMap<u64, PeerRoute>,
@@ -158,7 +163,8 @@ impl State {
         }
     }
 
-    /// Answers a request locally, holds it, or forwards it to home.
+    /// Handles a guest's request on a mailbox socket: answers it on the node, queues it, or forwards it to
+    /// home.
     pub fn route_request(
         &mut self,
         supervisor: &SupervisorState,
@@ -259,8 +265,8 @@ impl State {
         asked.needs_cancel()
     }
 
-    /// Interrupts a request because its thread has a signal. Returns false if the caller must cancel the
-    /// request at home.
+    /// Interrupts request `id` on a message queue socket because its thread has a signal. A request waiting
+    /// on the node fails with `EINTR`. Returns false if the caller must still send home a cancellation.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
             if let Some(asked) = socket.pending.iter_mut().find(|asked| asked.request.id == id) {
@@ -286,8 +292,9 @@ impl State {
         false
     }
 
-    /// Processes home's reply to a request. Returns true if the reply is consumed because the node cancelled
-    /// the request itself, to serve it locally or on timeout.
+    /// Processes home's reply to a guest's request on a message queue socket. Returns true if the reply must
+    /// not reach the guest, because the node itself cancelled the request, on a timeout or to serve it
+    /// locally.
     pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
         let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
@@ -326,8 +333,8 @@ impl State {
         is_own
     }
 
-    /// Accepts home's offer to let this node serve the mailbox connection described by `wanted`, provided
-    /// that exactly one socket matches.
+    /// Handles home's offer to let this node answer the reads and writes on a guest's message queue socket,
+    /// so that its messages bypass home. Declines unless exactly one socket matches `wanted`.
     pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(supervisor);
         let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
@@ -399,8 +406,8 @@ impl State {
         self.announce_open(supervisor, number);
     }
 
-    /// Tells the other side of direct mailbox connection `number` that this side is open, by sending an empty
-    /// packet. Once both are open, they exchange their queued messages.
+    /// Sends an empty packet that tells the other end of message queue connection `number` that this end is
+    /// ready for messages that bypass home. Once both ends are ready, they exchange their queued messages.
     fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
@@ -463,8 +470,8 @@ impl State {
         }
     }
 
-    /// Handles a direct message from a peer node, buffering it until the ordering marker sent before it
-    /// arrives through home.
+    /// Handles a message received on the direct connection `number` to another node. The message is buffered
+    /// if it would overtake that node's earlier traffic through home.
     pub fn handle_peer_message(&mut self, supervisor: &SupervisorState, number: u64, message: PeerMessage) {
         let Some(way) = self.routes.get_mut(&number) else {
             return;
@@ -476,8 +483,8 @@ impl State {
         }
     }
 
-    /// Records that a peer node's ordering marker has arrived through home, and delivers the direct messages
-    /// that waited for it.
+    /// Records that a peer node's traffic through home has arrived up to sequence number `mark`. Delivers the
+    /// messages that were waiting for it on the direct connection `number` to that node.
     pub fn pass_mark(&mut self, supervisor: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);
@@ -487,8 +494,8 @@ impl State {
         }
     }
 
-    /// Delivers a peer node's message to its mailbox connection. Drops the message unless home has routed
-    /// that connection to this peer.
+    /// Delivers a message from another node to the guest's socket that it addresses. Drops it unless it
+    /// arrived on the node-to-node connection (`way`) that home assigned to that socket.
     fn accept(&mut self, supervisor: &SupervisorState, way: u64, message: PeerMessage) {
         if self.lent(message.end).is_some_and(|lent| lent.route == way) {
             self.deliver(supervisor, message.end, message.packet);

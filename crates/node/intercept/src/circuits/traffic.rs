@@ -23,8 +23,8 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// Set while this thread sends home frames that only manage mailbox connections. These are not counted as
-    /// traffic that node-to-node messages must wait for.
+    /// True while this thread sends home frames that only manage message queue connections. Messages sent
+    /// directly between nodes may overtake such frames, so they are left out of the traffic count.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -36,13 +36,15 @@ pub struct Traffic {
     reports: Mutex<PendingReports>,
 }
 
-/// Mailbox messages that guests have read, and that have not been reported to home yet.
+/// Buffered reports that tell home which messages guests have received directly from other guests, bypassing
+/// home's message queues.
 #[derive(Debug, Default)]
 struct PendingReports {
     /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
     /// sent to home.
     passed: Vec<u8>,
-    /// Deadline for sending the reports. It stays set until it expires, even if they were sent earlier.
+    /// Deadline for reporting to home which mailbox messages were read. It stays set until it expires, even
+    /// if the reports were sent earlier.
     due: Option<Instant>,
 }
 
@@ -56,14 +58,16 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Excludes one frame from the count of frames exchanged with home. Used for frames that only manage
-    /// mailbox connections, which have no effect visible to guests.
+    /// Subtracts one frame from the count of traffic with home, which direct node-to-node messages must not
+    /// overtake. Used for frames that only manage message queue connections and have no effect visible to
+    /// guests.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Records that a message was read from endpoint `end`. Returns when to call
-    /// [`flush_reports`](Self::flush_reports), unless that is already scheduled.
+    /// Queues a report to home that a guest has read a message of size `bytes` on message queue connection
+    /// `end`. Returns when to call [`flush_reports`](Self::flush_reports), or `None` if no further call needs
+    /// scheduling.
     pub(super) fn record_read(
         &self,
         writer: &Writer,

@@ -364,7 +364,7 @@ struct ReceiveTarget {
 #[derive(Debug, Clone, Copy)]
 struct InstallOptions {
     cloexec: bool,
-    /// `MSG_PEEK`: the descriptors will be received again.
+    /// Whether the call has `MSG_PEEK`, so that the same descriptors will be received again.
     peek: bool,
 }
 

@@ -75,8 +75,9 @@ impl CreateLookup {
         })
     }
 
-    /// Asynchronously answers the lookup with `ENOENT` if it is for the name being created, and otherwise
-    /// serves it normally.
+    /// Checks on a worker thread whether a FUSE lookup is for the name that the guest is creating
+    /// exclusively. If so, answers `ENOENT` to save a round trip, since home detects an existing name during
+    /// the create. Otherwise serves the lookup normally.
     pub fn resolve(self, shared: &Shared, request: &Request<'_>) -> Outcome {
         deferred::defer(shared, request, move |shared| {
             match self.is_created_name(shared) {

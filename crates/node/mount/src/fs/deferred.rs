@@ -15,22 +15,24 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file.
     Unexecuted,
-    /// The lookup is not for a name that is being created exclusively, so it must go to home.
+    /// The guest is not creating the looked-up name exclusively (as with `O_EXCL` or `mkdir`), so the lookup
+    /// cannot be skipped and must go to home.
     OrdinaryLookup,
     /// The node's version of a guest's `/proc` file, or `None` if the guest has exited.
     NodeText(Option<String>),
 }
 
-/// Information about guest processes that a worker thread has gathered for deferred FUSE requests, by request
-/// ID. Kept until each request is served again.
+/// The results of inspecting guest processes, by the ID of the FUSE request that needs each. A worker thread
+/// stores them here and then retries the request, because the FUSE server thread could deadlock if it
+/// inspected a process itself.
 #[derive(Debug, Default)]
 pub struct InspectionResults {
     found: Mutex<HashMap<u64, Inspection>>,
 }
 
 impl InspectionResults {
-    /// Takes the information about guest processes that a worker thread has gathered for a deferred FUSE
-    /// request.
+    /// Removes and returns the result of the process inspection for which FUSE request `unique` was
+    /// postponed, such as whether a guest is executing the file.
     pub fn take(&self, unique: u64) -> Option<Inspection> {
         lock(&self.found).remove(&unique)
     }

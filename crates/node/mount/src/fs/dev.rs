@@ -119,8 +119,8 @@ pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
 }
 
-/// Makes the lookup reply for a special file uncacheable, and substitutes a regular proxy file if the caller
-/// is opening it.
+/// Makes the lookup reply for a special file, such as a FIFO or device, uncacheable. If the guest is opening
+/// it, reports a regular file instead, so that the kernel passes the open to FUSE and it happens at home.
 ///
 /// `directory` is the parent directory if the name looked up was `tty`.
 pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: &mut EntryReply) {

@@ -26,7 +26,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, TRANSFER_BYTES_MAX, lock};
 
-/// Number of sequential reads after which home is asked to hand over a file's descriptor.
+/// Number of sequential reads after which the node asks a home on the same machine for the file's descriptor,
+/// in order to read it directly.
 const READS: u32 = 8;
 
 /// Minimum size of a read that counts as sequential.
@@ -38,14 +39,16 @@ const FILES_MAX: usize = 64;
 /// Maximum number of open files whose reads are tracked to detect sequential access.
 const FOLLOWED_MAX: usize = 1024;
 
-/// Maximum number of sockets received from home that have not been attached to a guest's stream yet.
+/// Maximum number of socket descriptors, passed by a home on the same machine, that wait to be matched with
+/// guests' sockets. Further ones are closed.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// A guest socket's handle, and the descriptor for that socket which a home on the same machine has passed to
 /// the node.
 pub type Connection = (u64, OwnedFd);
 
-/// The descriptors handed over by a home on the same machine.
+/// The file and socket descriptors that home has passed to a node on the same machine, so that the node can
+/// use them without a round trip.
 #[derive(Debug, Default)]
 pub struct LocalHome {
     state: Option<Mutex<State>>,
@@ -57,7 +60,8 @@ struct State {
     connections: Vec<Connection>,
     /// The files whose descriptors home has passed for direct reading, by home's file handle.
     files: HashMap<u64, File>,
-    /// The read pattern of each open file, by home's file handle.
+    /// The next expected offset and the number of sequential reads so far for each open file, by home's file
+    /// handle.
     followed: HashMap<u64, ReadPattern>,
     /// Pending reads that also ask home to pass the file's descriptor to the node, by FUSE request ID.
     asked: HashMap<u64, PendingHandover>,
@@ -126,7 +130,8 @@ impl LocalHome {
         }
     }
 
-    /// Takes the sockets received from home so far.
+    /// Removes and returns the socket descriptors that a home on the same machine has passed to the node
+    /// since the last call.
     pub fn connections(&self) -> Vec<Connection> {
         let Some(state) = &self.state else {
             return Vec::new();
@@ -170,8 +175,8 @@ impl LocalHome {
         state.asked.insert(unique, asked);
     }
 
-    /// Completes a read that asked for a file's descriptor, and keeps the descriptor if it arrived. `reply`
-    /// is `None` if the read failed.
+    /// Handles the reply to a read that also asked a home on the same machine for the file's descriptor. If
+    /// the descriptor arrived, keeps it for later direct reads. `reply` is `None` if the read failed.
     pub fn answered(&self, unique: u64, reply: Option<&SharedReadReply>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -197,7 +202,8 @@ impl LocalHome {
         }
     }
 
-    /// Drops the descriptor and state of a file that is about to be closed at home.
+    /// Stops tracking reads of a file that home is about to close, and closes any duplicate descriptor that
+    /// home passed to the node for direct reading.
     pub fn closed(&self, handle: u64) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -208,7 +214,8 @@ impl LocalHome {
         }
     }
 
-    /// Drops the descriptors of a file that has changed at home, or of all files if `node` is `None`.
+    /// Stops reading inode `node` directly because it has changed, by closing the descriptors for it that a
+    /// home on the same machine has passed. `None` means all inodes.
     pub fn changed(&self, node: Option<u64>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -219,7 +226,8 @@ impl LocalHome {
         }
     }
 
-    /// Returns whether the session holds any file descriptor handed over by home.
+    /// Returns whether a home on the same machine has passed the node any file's descriptor for direct
+    /// reading.
     pub fn has_files(&self) -> bool {
         self.state
             .as_ref()

@@ -32,7 +32,8 @@ const DRAIN_ROUNDS_MAX: usize = 256;
 /// Holds back FUSE requests until dirty mapped pages have been sent home.
 #[derive(Debug, Default)]
 pub struct MappingBarrier {
-    /// A shared writable mapping of a home file may exist.
+    /// True if a guest may have a writable `MAP_SHARED` mapping of a file at home, and so may have dirty
+    /// pages that home has not seen.
     active: AtomicBool,
     held: Mutex<Held>,
     /// Signalled when a request is added to `held`.
@@ -147,8 +148,9 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     }
 }
 
-/// Prepares for a guest's shared writable mapping of an open file. `object` is its handle if the guest
-/// received it from a process at home.
+/// Starts tracking dirty pages because guest `pid` is creating a writable `MAP_SHARED` mapping. `object`
+/// identifies the open file if the guest got its descriptor from a process at home rather than opening it by
+/// path.
 pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     let mapped = &shared.files.mapped;
     if let Some(handle) = object {

@@ -128,18 +128,18 @@ impl Request<'_> {
     }
 }
 
-/// The result of passing a request to a driver.
+/// The result of passing a request to the handler for its inode.
 #[derive(Debug)]
 pub enum Outcome {
     /// Send this complete reply to the kernel.
     Reply(Vec<u8>),
     /// The reply is sent later, or the request needs none.
     Later,
-    /// Send this request to home instead; the original is answered later.
+    /// Send these bytes to home in place of the kernel's FUSE request, which is answered later.
     Instead(Vec<u8>),
     /// Send `request` to home, then answer the kernel with `reply` without waiting.
     Promised {
-        /// The request for home.
+        /// The encoded FUSE request to send to home.
         request: Vec<u8>,
         /// The reply for the kernel.
         reply: Vec<u8>,
@@ -195,7 +195,7 @@ enum Pending {
 /// A reply from home, ready to be written to the kernel.
 #[derive(Debug)]
 pub enum HomeReply {
-    /// A complete reply with inline data.
+    /// The bytes of a complete FUSE reply, including its header and any data.
     Whole(Vec<u8>),
     /// A read reply whose data is in memory shared with home.
     Shared {
@@ -252,7 +252,7 @@ pub struct Files {
     pub grafts: grafts::Grafts,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,
-    /// Coalesces small consecutive write-behind requests.
+    /// Merges small consecutive asynchronous file writes into one message to home.
     coalescer: write_coalescing::WriteCoalescer,
     /// Holds back FUSE requests until earlier stores to shared writable mappings have been sent home.
     pub mapped: mapped::MappingBarrier,
@@ -260,13 +260,16 @@ pub struct Files {
     pub snapshots: page_snapshots::PageSnapshots,
     /// The cache of file contents, if enabled on this node.
     pub contents: Option<contents::ContentCache>,
-    /// The descriptors handed over by a home on the same machine.
+    /// The file and socket descriptors that home has passed for direct use, if it runs on the same machine as
+    /// the node.
     pub local_home: local_home::LocalHome,
     /// The driver for home-side objects, such as sockets and inherited files.
     pub handles: handles::Handles,
-    /// Special files that are opened at home.
+    /// The proxy inodes through which guests open devices and FIFOs at home. They appear as regular files, so
+    /// that the node's kernel does not open the device or FIFO itself.
     pub special: dev::SpecialFiles,
-    /// The results of inspecting processes for deferred requests.
+    /// Information about guest processes that a worker thread has gathered for waiting FUSE requests. The
+    /// server thread could deadlock if it inspected a process during `execve`.
     pub inspections: deferred::InspectionResults,
     /// The driver for `/proc` entries that depend on the caller.
     pub proc: proc::Proc,
@@ -279,8 +282,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Files {
-    /// Creates the server for a sandbox's FUSE connections. `owner` is the home user, `store` is the disk
-    /// cache, and `leases` allocates memory shared with home.
+    /// Creates the FUSE server for a sandbox. `owner` is the uid and gid of the user at home, `store` is the
+    /// disk cache of file contents, and `leases` allocates buffers shared with a home on the same machine.
     pub fn new(
         connections: Connections,
         ids: owners::Ids,
@@ -375,7 +378,8 @@ impl Files {
         }
     }
 
-    /// Drops the mapping state of a file that can no longer be mapped.
+    /// Stops tracking the dirty pages of inode `node`, once no open file allows a shared writable mapping of
+    /// it.
     fn unmapped(&self, node: u64) {
         self.handles.mapped.end(node);
         if !self.mapped.is_active() {
@@ -444,11 +448,11 @@ impl Files {
         }
     }
 
-    /// Handles home's reply to a forwarded FUSE request. Returns the cache invalidations to apply before
-    /// anything else is delivered.
+    /// Handles home's reply to a forwarded FUSE request. Returns the cache invalidations to apply before any
+    /// later message from home is delivered.
     ///
-    /// `passing` means that the reply overtakes an unfinished invalidation. The requesting thread is then
-    /// stopped before it returns to user mode.
+    /// `passing` is true if an invalidation that home sent before this reply is still unfinished. The
+    /// requesting thread is then stopped before it returns to user mode.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,
@@ -540,7 +544,8 @@ impl Files {
         }
     }
 
-    /// Handles a deputy's reply to a request on a home-side object.
+    /// Completes the FUSE request `unique` on a socket, pipe or file that is open at home, using the deputy's
+    /// reply. Does nothing if the caller has been killed.
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         let lease = shared.take_lease(unique | FILE_ID);
@@ -662,7 +667,8 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Retries a deferred request, serialised with all other requests.
+/// Serves a FUSE request that was set aside while a worker thread inspected a guest. Takes the lock that
+/// keeps all requests in order.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);
@@ -713,7 +719,8 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
     }
 }
 
-/// Whether a request copies to or from something that is not a file of home's tree, such as an inherited descriptor.
+/// Returns whether the source or target of a `copy_file_range` request is outside home's file tree, as an
+/// inherited descriptor is.
 fn copies_own(request: &Request<'_>) -> Result<bool, i32> {
     let copy: CopyRangeRequest = request.record()?;
     Ok((request.header.node | copy.node_out) & RESERVED_BITS != 0)

@@ -34,7 +34,8 @@ pub struct MountIds {
 /// indefinitely.
 pub const MOUNT_HELPER: u32 = 2;
 
-/// Prefix of the names by which init looks up a mount point. The inode ID follows it.
+/// Prefix of the synthetic file names by which the sandbox's init process looks up mount points: `place-N`
+/// resolves to the inode with ID `N`.
 pub const PLACE_PREFIX: &str = "place-";
 
 /// Maximum number of directory entries recorded while the sandbox's init resolves mount points. No sandbox's
@@ -141,8 +142,9 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request belongs to mount setup: it looks up a mount point by inode ID, or
-    /// addresses the root of any FUSE connection but the first.
+    /// Returns whether a FUSE request is part of setting up the sandbox's mounts. Such a request looks up a
+    /// mount point as `place-N`, with inode ID `N`, or addresses the root of any FUSE connection but the
+    /// first.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,
@@ -164,15 +166,15 @@ impl MountPoints {
         }
     }
 
-    /// Returns the directory entry under which init found an inode, unless the kernel served that lookup from
-    /// its cache.
+    /// Returns the parent directory and name under which the sandbox's init process looked up inode `node`
+    /// during mount setup. Returns `None` if the kernel served that lookup from its cache.
     fn find(&self, node: u64) -> Option<Entry> {
         lock(&self.found).get(&node).cloned()
     }
 }
 
-/// Rewrites a lookup of a special name that encodes an inode ID into a lookup of that inode's real directory
-/// and name.
+/// Rewrites a FUSE lookup of `place-N`, where `N` is a mount point's inode ID, into a lookup of that inode's
+/// real directory and name.
 fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     let node: u64 = std::str::from_utf8(request.name()?)
         .ok()
@@ -189,10 +191,11 @@ fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32
     Ok([header.as_bytes(), &name, &[0]].concat())
 }
 
-/// Serves a request on a directory in which init looks up mount points by inode ID.
+/// Serves a FUSE request on a synthetic directory in which the sandbox's init process looks up mount points
+/// as `place-N`, where `N` is an inode ID.
 ///
 /// # Errors
-/// `EACCES` unless the caller is init or its mount helper.
+/// `EACCES` unless the caller is init or the helper that it forks for mounting.
 pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     if !shared.files.mount_points.is_mounter(header.pid) {

@@ -17,7 +17,8 @@ use super::{Request, lock};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Maximum number of page snapshots (64 MiB).
+/// Maximum number of page copies (64 MiB) kept to detect which bytes of mapped files guests have modified.
+/// Pages without a copy are written back whole.
 const PAGES_MAX: usize = 16 << 10;
 
 /// Maximum number of separate byte ranges sent home in the writeback of one mapped page. Beyond this, ranges
@@ -44,7 +45,7 @@ type Page = Box<[u8; PAGE_BYTES]>;
 
 #[derive(Debug, Default)]
 struct State {
-    /// The snapshots of each tracked file, by inode and page index.
+    /// Copies of mapped files' pages from before guests modified them, by inode and page index.
     files: HashMap<u64, HashMap<u64, Page>>,
     count: usize,
 }
@@ -56,8 +57,9 @@ pub struct PageSnapshots {
 }
 
 impl PageSnapshots {
-    /// Starts keeping page snapshots for files that may be memory-mapped. Returns the newly added inodes,
-    /// whose pages the kernel must read again.
+    /// Starts saving copies of the pages of the inodes `nodes`, to detect guests' stores through memory
+    /// mappings. Returns the newly added inodes, whose pages the kernel must read again so that they get
+    /// copied.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);
@@ -66,7 +68,8 @@ impl PageSnapshots {
         new
     }
 
-    /// Drops the snapshots of a file that can no longer be mapped.
+    /// Frees the page copies kept to detect guests' stores to inode `node`, once the file can no longer be
+    /// memory-mapped for writing.
     pub fn end(&self, node: u64) {
         let mut state = lock(&self.state);
         if let Some(pages) = state.files.remove(&node) {
@@ -74,13 +77,15 @@ impl PageSnapshots {
         }
     }
 
-    /// Returns whether a file's pages are being snapshotted.
+    /// Returns whether copies of the pages of inode `node` are kept to detect guests' stores through memory
+    /// mappings.
     pub fn has(&self, node: u64) -> bool {
         lock(&self.state).files.contains_key(&node)
     }
 
-    /// Returns the inode and byte range of a request if it is a read that fills the page cache of a file with
-    /// page snapshots.
+    /// Returns the inode and byte range of a FUSE read whose data must be copied to detect later stores
+    /// through a mapping. Returns `None` unless the read fills the page cache of a file tracked for this
+    /// purpose.
     pub fn filling(&self, request: &Request<'_>) -> Option<PageFill> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;
@@ -95,7 +100,8 @@ impl PageSnapshots {
         (read_flags & READ_LOCK_OWNER == 0).then(|| PageFill::new(request.header.node, offset, size as usize))
     }
 
-    /// Snapshots the data with which the kernel fills its pages. Bytes beyond the end of the file are zero.
+    /// Saves a copy of the pages that the kernel reads for a mapped file, so that writeback can tell which
+    /// bytes guests have modified. Bytes beyond the end of the file are zero.
     pub fn filled(&self, PageFill { node, offset, size }: PageFill, data: &[u8]) {
         let state = &mut *lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
@@ -130,7 +136,8 @@ impl PageSnapshots {
         }
     }
 
-    /// Returns the ranges of writeback `data` that guests have modified, and updates the snapshots.
+    /// Compares `data`, which the kernel is writing back from mapped pages, with the saved copies of those
+    /// pages, and updates the copies. Returns the ranges of `data` that differ or have no copy.
     pub fn modified_ranges(&self, node: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
         let mut state = lock(&self.state);
         let mut pages = state.files.get_mut(&node);

@@ -93,8 +93,8 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates a prefetched reply, and returns it with the inode reference or file handle, if any, that it
-/// holds at home.
+/// Validates a FUSE reply that home sent before the kernel asked for it. Returns the reply, and any inode
+/// reference or open file at home that must be released if the reply goes unused.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -172,8 +172,8 @@ fn checked(
     }
 }
 
-/// Passes the file hashes or data attached to a prefetched `OPEN` reply (`encoded`) to the content cache
-/// immediately, and appends only the remaining metadata to `body`.
+/// Adds the file data or chunk hashes in `encoded`, which home attached to a prefetched `OPEN` reply, to the
+/// cache of file contents at once. Appends only the remaining metadata to the reply's `body`.
 fn register_contents(
     shared: &Shared,
     node: u64,
@@ -194,8 +194,8 @@ fn register_contents(
     Ok(())
 }
 
-/// Releases the lookups and handles of unused prefetched replies. Must not be called by a thread that is
-/// delivering frames from home.
+/// Asks home to drop the inode references and close the files that it holds for prefetched replies that no
+/// guest used. Must not be called by a thread that is delivering messages from home.
 pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     let mut forgets = Vec::new();
     let mut closings = Vec::new();

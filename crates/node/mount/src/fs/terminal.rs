@@ -6,9 +6,9 @@
 /// The numbers of bytes that an `ioctl` command reads and writes at its argument's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transfer {
-    /// Bytes read by the command.
+    /// Number of bytes that the `ioctl` reads from the caller's argument buffer.
     pub input: usize,
-    /// Bytes written by the command.
+    /// Number of bytes that the `ioctl` writes to the caller's argument buffer.
     pub output: usize,
 }
 

@@ -50,10 +50,10 @@ const ACK_INTERVAL_WRITES: usize = WINDOW_WRITES / 4;
 /// file size.
 const END_MAX: u64 = 1 << 40;
 
-/// How a write is completed after it has been sent to home.
+/// Whether a guest's file write returns as soon as it is sent to home, or waits for home's reply.
 #[derive(Debug)]
 pub enum WriteCompletion {
-    /// Report success to the caller immediately with this reply.
+    /// Send this FUSE reply to the kernel now, so that the guest's write succeeds without waiting for home.
     Answer(Vec<u8>),
     /// Complete the write only when home has replied.
     Wait(SyncPoint),
@@ -76,20 +76,22 @@ pub enum WriteResult {
 pub enum CloseMode {
     /// The `close` waits for home's reply, which may be an error.
     Waits,
-    /// The `close` returns immediately, and its FUSE flush is sent home asynchronously. Home's reply confirms
-    /// the earlier writes.
+    /// The `close` returns at once, and its FUSE `FLUSH` is sent to home without waiting. Home's reply
+    /// confirms that it has executed the earlier writes.
     Behind,
     /// The `close` returns immediately without contacting home.
     Settled,
 }
 
-/// A request whose reply confirms all earlier writes.
+/// The position of a request, such as an `fsync`, among the asynchronous writes sent to home. Its reply
+/// proves that home has executed all earlier writes.
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
     /// The request also asks home to extend its permission to use write-behind for the file.
     asks: bool,
-    /// Number of asynchronous writes sent before the request.
+    /// Number of asynchronous file writes sent to home before this request. Its reply confirms that home has
+    /// executed them all.
     through: u64,
 }
 
@@ -106,17 +108,20 @@ struct State {
     files: HashMap<u64, File>,
     /// The inodes that have writable open files.
     nodes: HashMap<u64, Inode>,
-    /// Writes that home has not confirmed, in link order.
+    /// The writes that were reported to guests as complete but that home has not yet acknowledged, in the
+    /// order sent.
     sent: VecDeque<UnconfirmedWrite>,
-    /// The sequence number of each unconfirmed write, by FUSE request ID.
+    /// Maps the FUSE request ID of each asynchronous write that home has not acknowledged to its position in
+    /// the sending order.
     sequence_numbers: HashMap<u64, u64>,
-    /// Total size of the unconfirmed writes.
+    /// Total size in bytes of the asynchronous writes that home has not yet acknowledged.
     sent_bytes: usize,
     /// Number of confirmed writes, which is also the sequence number of the first entry in `sent`.
     confirmed: u64,
     /// Number of open files that allow shared writable mappings.
     mappable: usize,
-    /// Bytes and writes sent since an acknowledgement was last requested.
+    /// The total size and the number of the asynchronous writes sent since home was last asked to acknowledge
+    /// one.
     since_ack_request: (usize, usize),
 }
 
@@ -141,7 +146,8 @@ struct Inode {
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// One past the sequence number of the inode's last write.
+    /// The sequence number of the last asynchronous write to this inode, plus one. Once home has acknowledged
+    /// this many writes in total, none is outstanding for the inode.
     last: u64,
     /// Number of failed writes to the inode.
     failures: u64,
@@ -162,7 +168,8 @@ struct UnconfirmedWrite {
 }
 
 impl State {
-    /// Confirms all writes with sequence numbers below `through`.
+    /// Records that home has executed all asynchronous writes with sequence numbers below `through`, and
+    /// stops tracking them.
     fn confirm(&mut self, through: u64) {
         while self.confirmed < through
             && let Some(sent) = self.sent.pop_front()
@@ -243,8 +250,9 @@ impl State {
 }
 
 impl WriteBehind {
-    /// Registers a writable open file. `may` means that home grants a write-behind lease; `is_mappable` means
-    /// that the file is also readable, which allows shared writable mappings.
+    /// Registers a file opened for writing. `may` is true if home permits, for a limited time, reporting
+    /// writes as successful before it has executed them. `is_mappable` is true if the file is also readable,
+    /// which allows shared writable mappings.
     pub fn opened(&self, handle: u64, node: u64, may: bool, is_mappable: bool, now: Instant) {
         let mut state = lock(&self.state);
         state.mappable += usize::from(is_mappable);
@@ -402,8 +410,8 @@ impl WriteBehind {
         true
     }
 
-    /// Captures the current write count for a request that is about to be sent, and whose reply will confirm
-    /// all earlier writes.
+    /// Records how many asynchronous writes have been sent to home, just before a `FLUSH` or `fsync` of the
+    /// file `handle` is sent. The reply will confirm that home has executed them all.
     pub fn sync_point(&self, handle: u64) -> SyncPoint {
         SyncPoint {
             handle,
@@ -412,9 +420,9 @@ impl WriteBehind {
         }
     }
 
-    /// Decides whether closing a file must wait for home. It need not if home granted a lease (so its file
-    /// system reports nothing on close), no error is pending, and all writes are confirmed or the lease is
-    /// still valid.
+    /// Decides whether a guest's `close` must wait for home. It need not if no write error is pending and
+    /// home has permitted write-behind for the file, which implies that its file system reports nothing on
+    /// close. If that permission has expired, home must also have acknowledged all writes to the file.
     pub fn closing(&self, handle: u64, now: Instant) -> CloseMode {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
@@ -441,7 +449,7 @@ impl WriteBehind {
         file.is_some_and(|file| file.lease_until.is_some())
     }
 
-    /// Returns whether an inode has unconfirmed writes.
+    /// Returns whether inode `node` has asynchronous writes that home has not yet acknowledged.
     pub fn is_pending(&self, node: u64) -> bool {
         lock(&self.state).sent.iter().any(|sent| sent.node == node)
     }
@@ -458,8 +466,8 @@ impl WriteBehind {
         }
     }
 
-    /// Handles home's reply to an asynchronous flush. Any write error stays pending for the next call on the
-    /// file.
+    /// Records that home has executed all writes before a `FLUSH` whose `close` has already returned. Any
+    /// write error stays pending for the next call on the file.
     pub fn confirmed(&self, settling: SyncPoint) {
         lock(&self.state).confirm(settling.through);
     }

@@ -283,8 +283,8 @@ pub mod open_reply_flag {
     /// afield extension, set by home and hidden from the kernel: home created the file and [locked
     /// it](super::CREATE_LOCKED).
     pub const LOCKED: u32 = 1 << 30;
-    /// afield extension, set by home and hidden from the kernel: the node may [keep the new file's
-    /// data](super::write_flag::RETAINED).
+    /// afield extension, set by home and hidden from the kernel: the new file is in the job's private `/tmp`,
+    /// and the node may [store its data locally](super::write_flag::RETAINED) instead of sending it home.
     pub const RETAIN: u32 = 1 << 29;
     /// afield extension, set by home and hidden from the kernel: the node may put whatever this session writes
     /// into its on-disk content cache.
@@ -376,10 +376,11 @@ pub mod write_flag {
     pub const WANTS_REPLY: u32 = 1 << 30;
     /// Set by the node: the data is in memory shared with home instead of following the request.
     pub const SHARED: u32 = 1 << 29;
-    /// Set by the node: it has kept the data, and home only updates the file's size and modification time.
+    /// Set by the node on a write to a temporary file whose data it stores on its own disk. The request
+    /// carries no data; home only updates the file's size and modification time.
     pub const RETAINED: u32 = 1 << 28;
-    /// Set by the node: the request has no handle, and supplies data that was [kept](RETAINED) earlier. An empty
-    /// request ends the series, and is the only one with a reply.
+    /// Set by the node on a write that sends home the data of a file [stored on the node](RETAINED). Such a
+    /// write has no file handle. An empty one ends the series, and is the only one with a reply.
     pub const SPILL: u32 = 1 << 27;
 }
 
@@ -402,7 +403,8 @@ pub const READ_HAND_OVER: u32 = 1 << 30;
 /// that the node expects. If it is right, home replies with [`READ_MATCHES`] instead of the data.
 pub const READ_IF_DIFFERENT: u32 = 1 << 29;
 
-/// The error number that confirms the hash in a [`READ_IF_DIFFERENT`] request. Linux does not use it.
+/// The error number with which home answers a [`READ_IF_DIFFERENT`] read if the node already has the right
+/// data. It is not a Linux errno.
 pub const READ_MATCHES: i32 = 500;
 
 /// Bits of [`SharedReadReply::flags`].

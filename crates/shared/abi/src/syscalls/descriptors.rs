@@ -39,8 +39,8 @@ const ADDRESS_BUFFER: Len = Pointee { index: 2, max: 128 };
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
 const PRIVATE: &str = "on the node for private sockets";
-/// Documentation note for `bind` and `connect`, which fail on node-local socket pairs because home would not
-/// know the address.
+/// The note in `docs/syscalls.md` for `bind` and `connect`. They fail on a socket pair that exists only on
+/// the node, because home would not know the address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
 const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";

@@ -27,7 +27,8 @@ const ATTRIBUTE: Len = Argument {
     max: 65536,
 };
 
-/// The system call table's explanation of how `readlink` treats descriptor links in `/proc`.
+/// The note in `docs/syscalls.md` on what `readlink` returns for `/proc/PID/fd/N` when the file is open at
+/// home.
 const LINKS: &str = "descriptors of home objects show the objects' names";
 
 const FANOTIFY: &str = "its events carry descriptors of home's files; as on a kernel built without it";

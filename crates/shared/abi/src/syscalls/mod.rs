@@ -27,20 +27,20 @@ pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
 pub use handler::Handler;
 pub use process::{HOME_LIMITS, TRACERS_FILTER};
 
-/// Pseudo call number that the tracer substitutes for `lseek` on a file whose offset lives at home. No kernel
-/// has this call, so it reaches the syscall supervisor.
+/// A fake system call number that the tracer substitutes for `lseek` on a file whose offset is kept at home.
+/// No kernel has this call, so it raises a seccomp user notification that afield answers.
 pub const SEEK_AT_HOME: u32 = 0x2000_0000;
 
-/// Pseudo call that the tracer injects into a thread so that the syscall supervisor can install descriptors
-/// in it.
+/// A fake system call number that the tracer makes a guest thread call. The resulting seccomp user
+/// notification lets afield install descriptors in that thread's process.
 pub const TAKE_DESCRIPTORS: u32 = 0x2000_0001;
 
-/// Pseudo call number by which the tracer redirects a `readlink` of a descriptor's `/proc` link to the
-/// syscall supervisor.
+/// A fake system call number that the tracer substitutes for a `readlink` of `/proc/PID/fd/N`, so that afield
+/// answers the call instead of the node's kernel.
 pub const READLINK_AT_HOME: u32 = 0x2000_0002;
 
-/// Pseudo call number by which the tracer redirects a `readlinkat` of a descriptor's `/proc` link to the
-/// syscall supervisor.
+/// A fake system call number that the tracer substitutes for a `readlinkat` of `/proc/PID/fd/N`, so that
+/// afield answers the call instead of the node's kernel.
 pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 
 /// Where a call is executed.
@@ -119,8 +119,8 @@ pub enum Arg {
     None,
     /// An integer, passed unchanged.
     Value,
-    /// A descriptor, passed as the handle of the object at home that it refers to. If it refers to a
-    /// node-local object, the node's kernel executes the call instead.
+    /// A descriptor, forwarded as the ID of the open file or socket at home that it refers to. If it refers
+    /// to something local to the node, such as a guest's pipe, the node's kernel executes the call instead.
     Fd,
     /// Memory that the call reads.
     In(Len),
@@ -247,7 +247,8 @@ pub struct Row {
     pub class: Class,
     /// Argument-dependent overrides, checked in order.
     pub rules: &'static [Rule],
-    /// The handler that runs on the node when the call reaches the syscall supervisor.
+    /// Selects the call-specific code that the node runs when this system call raises a seccomp user
+    /// notification.
     pub handler: Handler,
     /// Argument types for forwarding, unless a matching rule overrides them.
     pub shape: [Arg; 6],
@@ -259,8 +260,8 @@ pub struct Row {
     pub blocks: bool,
     /// Set if the call returns a new descriptor for an object at home.
     pub opens: Option<NewDescriptor>,
-    /// Whether the call reads or sets file ownership, which needs translation in a sandbox without ID
-    /// mappings.
+    /// True if the call reads or sets a file's uid and gid. It is then intercepted to translate them, unless
+    /// the sandbox's user namespace maps all of home's IDs.
     pub owners: bool,
     /// Remark shown in `docs/syscalls.md`.
     pub note: &'static str,

@@ -36,7 +36,8 @@ struct Node {
     hub: Hub,
     /// The time at which a restarted node starts granting locks again.
     opens: Option<Time>,
-    /// The first unreserved fencing token. This value survives a crash of the node.
+    /// The first fencing token that this simulated node has not yet reserved for its lock server. It survives
+    /// a crash of the node, as if stored on disk.
     tokens: u64,
 }
 
@@ -372,7 +373,8 @@ impl Simulation {
     }
 }
 
-/// Runs one simulation and returns the numbers of rejected writers and lost locks.
+/// Runs one simulation of a lock granted by a majority of servers. Returns how often the protected counter
+/// rejected a stale fencing token, and how often a holder lost the lock.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut simulation = Simulation::new(seed);
     for _ in 0..steps {

@@ -25,8 +25,8 @@ pub type End = usize;
 enum State {
     #[default]
     Open,
-    /// The client end has timed out but does not notify the server yet, because that would release a lock
-    /// under which a process may still be working.
+    /// The client's end of the connection has timed out but sends no close notice yet. The notice would make
+    /// the server release a lock under which a process may still be working.
     Quiet,
     /// The end is closed, and keeps announcing that until its peer has closed too.
     Closed,

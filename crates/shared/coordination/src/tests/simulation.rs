@@ -317,7 +317,8 @@ impl Simulation {
     }
 }
 
-/// Runs one simulation and returns the numbers of rejected writers and lost locks.
+/// Runs one simulation of a lock server and its clients. Returns how often the protected counter rejected a
+/// stale fencing token, and how often a holder lost the lock.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut simulation = Simulation::new(seed);
     for _ in 0..steps {

@@ -24,7 +24,8 @@ pub enum Binding {
         flags: u32,
         offset: u64,
     },
-    /// A duplicate of descriptor `of`, which an earlier [`Binding::ProcFile`] has reopened.
+    /// Make descriptor `number` a duplicate of descriptor `of`, a `/proc` file that an earlier
+    /// [`Binding::ProcFile`] has reopened.
     Duplicate { number: u32, of: u32, flags: u32 },
     /// A signalfd's registration in an epoll instance. The restored process must add it itself, because epoll
     /// reports the signals of the process that added the signalfd.
@@ -43,8 +44,8 @@ pub enum Binding {
 }
 
 impl Image {
-    /// Records that the restored process must reopen `/proc/PID/NAME` as descriptor `number`. Returns false
-    /// if the name belongs to a thread that has exited.
+    /// Records that the restored process must reopen its own `/proc/PID/{name}` as descriptor `number`.
+    /// Returns false if `name` is under the `task/TID` directory of a thread that has exited.
     pub fn bind_proc_file(&mut self, number: u32, name: &str, flags: u32, offset: u64) -> bool {
         let (thread, path) = match name.strip_prefix("task/") {
             None => (Some(0), format!("self/{name}")),

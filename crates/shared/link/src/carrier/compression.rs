@@ -22,10 +22,12 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The CPU time for compressing and decompressing, relative to that for compressing alone.
 const COST_FACTOR: f64 = 1.4;
 
-/// While compression does not pay, it is still tried on one byte in this many.
+/// Limit on the back-off when compressing a frame saves no time: at most this many times its size is sent
+/// uncompressed before the next attempt.
 const BACKOFF_MAX: usize = 256;
 
-/// Smaller frames cross the link too quickly for measuring its rate.
+/// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
+/// quickly.
 const PROBED_BYTES_MIN: usize = 16 << 10;
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,13 +39,13 @@ const SAMPLES_EARLY: usize = 16;
 /// Timed frames make up at most one part in this many of the eligible bytes, and of the link's time.
 const PROBED_PART: usize = 16;
 
-/// A measurement of the link's rate that has been started.
+/// The start time and byte counts of one measurement of the link's bandwidth.
 #[derive(Debug, Clone, Copy)]
 struct Probe {
     sent: Time,
     /// Size of the frame whose transfer is timed.
     frame_bytes: usize,
-    /// Total number of bytes written to the connection when the measurement began.
+    /// Total number of bytes written to the connection when this bandwidth measurement began.
     bytes_out: u64,
 }
 
@@ -52,13 +54,13 @@ struct Probe {
 pub(super) struct Policy {
     pending: Option<Probe>,
     previous: Option<Probe>,
-    /// The frame id of the latest probe, which is even.
+    /// The frame id of the latest bandwidth probe. It is even, and the reply has this id plus one.
     probe_id: u64,
-    /// Recent lower bounds of the link's rate, in bytes per second.
+    /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
     /// Number of eligible bytes since the latest probe, before compression.
     unprobed_bytes: usize,
-    /// Number of bytes to send uncompressed before the next attempt.
+    /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,
     backoff: usize,
 }
@@ -103,7 +105,8 @@ impl Policy {
         self.skip_bytes = length * self.backoff;
     }
 
-    /// Starts timing the frame that was just queued, if a measurement is due. Returns the id of the probe to send.
+    /// Starts timing the frame that was just queued, if a bandwidth measurement is due. Returns the id for
+    /// the `Probe` frame to send after it.
     pub(super) fn start_probe(&mut self, now: Time, frame_bytes: usize, traffic: &Traffic) -> Option<u64> {
         if !self.is_probe_due(now, frame_bytes) {
             return None;

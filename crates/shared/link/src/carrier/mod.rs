@@ -111,7 +111,8 @@ pub struct Status {
     pub traffic: Traffic,
 }
 
-/// One end of a session. Clones share the same state.
+/// One end of a session between home and a node, which carries frames across reconnections. Clones share the
+/// same state.
 #[derive(Clone)]
 pub struct Carrier {
     shared: Arc<Shared>,
@@ -138,7 +139,7 @@ struct Shared {
     /// Eventfd that is readable when a thread has received frames without consuming them, or the session has
     /// ended.
     arrived: OwnedFd,
-    /// Eventfd that wakes the maintenance thread.
+    /// Eventfd that wakes the thread that runs the link's timers and reconnects.
     wake: OwnedFd,
     /// Eventfd that wakes the blocked writer that is polling the connection in place of the maintenance
     /// thread.
@@ -164,7 +165,7 @@ struct Inner {
     /// A writer waiting for queue space is polling the connection in place of the maintenance thread.
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
-    /// The `arrived` eventfd is readable.
+    /// True while the `arrived` eventfd is readable, announcing pending frames or the session's end.
     signalled: bool,
     /// Events not yet delivered to `on_event`. Recorded only once a callback is registered.
     events: VecDeque<LinkEvent>,

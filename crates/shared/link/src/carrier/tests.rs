@@ -17,7 +17,7 @@ struct Relay {
 #[derive(Default)]
 struct RelayState {
     sockets: Mutex<Vec<TcpStream>>,
-    /// New connections are closed immediately.
+    /// If true, the test proxy closes new connections immediately.
     closed: AtomicBool,
     /// Connections stay open, but no data is forwarded.
     silent: AtomicBool,

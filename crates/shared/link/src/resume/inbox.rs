@@ -25,7 +25,7 @@ struct Partial {
 pub struct Inbox {
     /// The bytes received so far of an incomplete record.
     part: Vec<u8>,
-    /// Number of fragments received.
+    /// Number of frame fragments received from the peer in this session.
     received: u64,
     /// Number of fragments acknowledged to the peer.
     acknowledged: u64,

@@ -73,18 +73,19 @@ pub enum Class {
 pub struct Limits {
     /// The receive window: maximum total size of incoming frames that are started but not yet consumed.
     pub window_bytes: usize,
-    /// Maximum total size of ordered frames queued for sending.
+    /// Maximum total size of the frames queued for in-order delivery. Bulk data has its own limit.
     pub ordered_bytes_max: usize,
     /// Maximum total size of data frames queued for sending.
     pub data_bytes_max: usize,
     /// Maximum size of a frame that counts as small. When the send queue is full, small frames may still use
     /// `small_reserve_bytes` of extra space.
     pub small_bytes_max: usize,
-    /// Queue space beyond `ordered_bytes_max` that only small frames may use.
+    /// Extra send queue space beyond `ordered_bytes_max`, reserved for frames of at most `small_bytes_max`
+    /// bytes.
     pub small_reserve_bytes: usize,
     /// Limit on the bytes that are fragmented but not yet written to the connection.
     pub unsent_bytes_max: usize,
-    /// Maximum fragment size, at most 60 KiB.
+    /// Maximum size of the fragments into which frames are split for sending, at most 60 KiB.
     pub fragment_bytes_max: usize,
     /// Round-robin quantum: the bytes that each of the link's send queues may send per turn.
     pub quantum_bytes: usize,
@@ -150,11 +151,11 @@ pub enum ProtocolError {
 pub enum Phase {
     /// Disconnected since the given time.
     Down(Time),
-    /// Connected.
+    /// The session has a connection to the peer.
     Up,
     /// The peer closed the session cleanly. Frames it sent earlier can still be read.
     Closed,
-    /// The session has ended because it stayed disconnected for longer than the grace period.
+    /// The session has ended because the reconnection timeout (`Limits::grace`) expired.
     Dead,
 }
 
@@ -165,7 +166,7 @@ pub enum Timeout {
     Nothing,
     /// The connection timed out. The caller must drop it and call [`Core::down`].
     Lost,
-    /// The session has ended because it stayed disconnected for longer than the grace period.
+    /// The session has ended because the reconnection timeout (`Limits::grace`) expired.
     Dead,
 }
 

@@ -51,7 +51,7 @@ impl QueuedFrame {
 struct Stream {
     key: u32,
     frames: VecDeque<QueuedFrame>,
-    /// Bytes that the stream may still send in this round.
+    /// Bytes that this queue may still send before the next queue gets a turn (deficit round robin).
     deficit: usize,
 }
 
@@ -319,8 +319,8 @@ impl Outbox {
         }
     }
 
-    /// Rotates a stream that can send a fragment now to the front of the round-robin queue, and returns
-    /// whether there is one. A stream may start a new frame only if `may_begin`.
+    /// Rotates the per-process queues of bulk data until the first can send a fragment. Returns false if none
+    /// can. A queue may start a new frame only if `may_begin`.
     fn find_stream(&mut self, may_begin: bool) -> bool {
         for _ in 0..self.streams.len() {
             let ready = self

@@ -35,7 +35,8 @@ pub type Nonce = [u8; 32];
 /// The connection parameters established by the session handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionParameters {
-    /// The attempt number of this connection.
+    /// Which of home's connection attempts in this session this is. Of two connections, the one with the
+    /// higher number wins.
     pub epoch: u64,
     /// Number of frame fragments that the peer has received.
     pub received: u64,
@@ -79,7 +80,8 @@ pub struct Resume {
     nonce: Nonce,
 }
 
-/// The node's proof of the session secret, with a nonce for home's proof.
+/// The node's reply to a request to resume a session. It proves that the node knows the session secret, and
+/// carries a nonce for home's proof.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Challenge {
@@ -121,8 +123,8 @@ impl Begin {
         }
     }
 
-    /// Validates the request on the node. Returns the connection parameters and the grace period that home
-    /// wants.
+    /// Validates home's request for a new session. Returns the connection parameters and how long home asks
+    /// the node to wait for a reconnection.
     pub fn accept(&self) -> Result<(ConnectionParameters, Duration), ProtocolError> {
         expect(self.kind, BEGIN)?;
         let agreed = ConnectionParameters {

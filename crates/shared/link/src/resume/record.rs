@@ -15,7 +15,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::ProtocolError;
 
-/// Size of a record header in bytes.
+/// Size in bytes of the header that precedes each frame fragment or control message.
 pub const HEAD_BYTES: usize = size_of::<Head>();
 
 /// Maximum number of frame bytes in one fragment.
@@ -42,7 +42,7 @@ pub enum RecordKind {
     Close = 5,
 }
 
-/// Wire format of a record header.
+/// The header that precedes each frame fragment or control message on a connection.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Head {

@@ -62,8 +62,8 @@ pub(super) struct Moves {
     cost: Option<f64>,
 }
 
-/// Returns whether a program is a compiler, assembler or linker. These are not moved away from home: what they
-/// did there is not recorded, so they could not run again and the loss of the node would fail the build.
+/// Returns whether a program is a compiler, assembler or linker. These never migrate from home: their effects
+/// there are not recorded, so they could not be rerun and losing the node would fail the build.
 fn is_build_step(name: &str) -> bool {
     const STEPS: &str =
         "cc1 cc1plus cc1obj cc1objplus f951 lto1 clang clang++ rustc clippy compile link as ld lld mold";
@@ -242,7 +242,8 @@ impl Planner {
         }
     }
 
-    /// Returns the slowdown on `site` relative to an uncontended CPU at home.
+    /// Returns how many times longer a program takes on the machine `site` than on an uncontended CPU at
+    /// home.
     fn slowdown(&self, site: Site, now: Duration) -> f64 {
         match site {
             Site::Home => self.home.contention(now) / self.home.part(),
@@ -256,7 +257,8 @@ impl Planner {
 }
 
 impl Machine {
-    /// Returns whether the machine can accept a program now, and updates `free_since`.
+    /// Returns whether the machine can accept a program now, and records in `free_since` when that became
+    /// true. `usual` is the number of CPUs that other work occupies on an average node.
     fn update_free_since(&mut self, now: Duration, usual: f64) -> bool {
         let is_free = self.idle_cpus(now, usual) >= FREE_CPU_MIN && !self.is_closed();
         self.free_since = is_free.then(|| self.free_since.unwrap_or(now));
@@ -269,7 +271,8 @@ impl Machine {
     }
 }
 
-/// Returns the earliest time for a program's first migration, given the number of `runs` in its profile.
+/// Returns the earliest time for a program's first migration. `runs` counts its recorded past executions; a
+/// program with none waits longer.
 pub(super) fn first_cooldown_end(runs: u32, now: Duration) -> Duration {
     now + if runs == 0 { COOLDOWN } else { COOLDOWN_PROFILED }
 }

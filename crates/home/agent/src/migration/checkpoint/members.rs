@@ -35,10 +35,11 @@ pub(super) enum Location<'a> {
     Node(Box<Guests<'a>>, &'a Arc<Session>),
 }
 
-/// A process that is reserved for a checkpoint. It resumes when this is dropped.
+/// A process that is being checkpointed, and cannot be migrated meanwhile. It resumes when this is dropped.
 pub(super) struct Member<'a> {
     pub location: Location<'a>,
-    /// The index of the first valid record of its memory, if any memory was copied before it stopped.
+    /// The index in the checkpoint file of the first valid record of this process's memory. `None` if no
+    /// memory was copied before the process stopped.
     pub first_record: Option<u64>,
     _reserved: MigrationGuard<'a>,
 }
@@ -69,13 +70,14 @@ pub(super) struct Members<'a> {
     pub agent: &'a Agent,
     pub sessions: &'a [Arc<Session>],
     pub request: &'a SaveRequest,
-    /// The pid of the requesting command, which may be a descendant itself.
+    /// The pid of the command that requested the checkpoint. It is not saved, even if it is in the saved
+    /// process tree.
     pub client: u32,
     pub reserved: HashMap<u32, Member<'a>>,
 }
 
 impl<'a> Members<'a> {
-    /// Returns the process `pid`, reserving it first if necessary.
+    /// Returns the entry for process `pid`. On first use, adds it and blocks migrations of the process.
     pub fn get(&mut self, pid: u32) -> Result<&mut Member<'a>, Refusal> {
         let vacant = match self.reserved.entry(pid) {
             Entry::Occupied(known) => return Ok(known.into_mut()),
@@ -99,7 +101,8 @@ impl<'a> Members<'a> {
         }))
     }
 
-    /// Returns whether `pid` is a deputy without a guest, which its parent's program does not know about.
+    /// Returns whether `pid` is a deputy that was forked in advance and has no guest yet. The program does
+    /// not know of this child.
     pub fn is_spare(&self, pid: u32) -> bool {
         match self.agent.find_guest(pid) {
             Some((deputy, _)) => lock(&deputy.status).hidden,
@@ -110,8 +113,9 @@ impl<'a> Members<'a> {
         }
     }
 
-    /// Lists the requested process, `known`, and all that they need: those that share memory with them and, for
-    /// a tree, their descendants and the orphans of the job. They are sorted by generation, then by pid.
+    /// Returns the pids to checkpoint: the requested process, those in `known`, and all that share memory
+    /// with them. A checkpoint of a process tree also includes their descendants and the job's orphans.
+    /// Sorted by depth in the tree, then by pid.
     pub fn find(&self, known: &[u32]) -> Result<Vec<u32>, Refusal> {
         let is_wanted = |pid: u32| {
             self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_spare(pid)
@@ -197,7 +201,8 @@ impl<'a> Members<'a> {
         Ok(found)
     }
 
-    /// Names the process that a refusal is about, unless it is the requested one.
+    /// Prefixes the reason for a refused checkpoint with the pid and name of process `pid`, unless it is the
+    /// process that the user named.
     pub fn blame(&self, pid: u32, mut refusal: Refusal) -> Refusal {
         if pid != self.request.pid {
             let name = proc::read(&format!("{pid}/comm")).unwrap_or_default();
@@ -211,7 +216,8 @@ impl<'a> Members<'a> {
     }
 }
 
-/// Fails if the guests of a session cannot be checkpointed.
+/// Refuses to checkpoint a node's guests if the node is unreachable, or if they have isolation settings such
+/// as `--hide`, which a restore would lose.
 fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
     if let Some(why) = crate::placement::devices::obstacle(session) {
         return Err(why.into());

@@ -20,7 +20,7 @@ use self::save::Series;
 use super::RetryPolicy;
 use crate::Agent;
 
-/// Returns a descriptor of the file at home that an entry in a stopped process's description refers to.
+/// A callback that returns the file at home behind one of a stopped process's descriptors.
 pub(super) type Resolver<'a> = Box<dyn Fn(&Inherited) -> Result<OwnedFd, String> + 'a>;
 
 pub(super) fn duplicate(file: Option<&OwnedFd>) -> Result<OwnedFd, String> {
@@ -29,7 +29,7 @@ pub(super) fn duplicate(file: Option<&OwnedFd>) -> Result<OwnedFd, String> {
         .map_err(|error| format!("its descriptors: {error}"))
 }
 
-/// Serves the request of the command with pid `client`.
+/// Serves a request to take, schedule or restore a checkpoint. `client` is the pid of the requesting command.
 pub(crate) fn serve(
     agent: &Arc<Agent>,
     client: u32,

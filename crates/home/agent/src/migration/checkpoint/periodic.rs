@@ -1,7 +1,8 @@
 //! Takes the checkpoints of `--checkpoint-every`, with one thread per job.
 //!
-//! The agent plays no part in deciding to resume. A deputy that has lost its guest finds its job's resume file,
-//! cancels the schedule, restores the checkpoint like `afield restore`, and sets a new schedule.
+//! Recovery is up to the deputy, not this daemon. A deputy that has lost its guest finds the checkpoint
+//! through a file that the daemon has left for it. It cancels the periodic checkpoints, restores the last one
+//! like `afield restore`, and requests them again.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -36,12 +37,13 @@ impl Schedules {
     }
 }
 
-/// The state of one job's schedule.
+/// The state of one job's periodic checkpoints (`--checkpoint-every`).
 #[derive(Debug)]
 pub(super) struct Scheduled {
     pub log: Arc<EffectLog>,
     thread: OnceLock<ThreadId>,
-    /// Locked while a checkpoint is committed, so that none follows a cancellation.
+    /// Tracks reads of standard input since the last checkpoint, and whether further checkpoints are
+    /// cancelled. Locked during a commit, so that none completes after a cancellation.
     last: Mutex<LastCommit>,
 }
 
@@ -65,7 +67,8 @@ impl Scheduled {
             .map_err(|error| format!("the agent's directory: {error}"))
     }
 
-    /// Takes checkpoints until process `pid` exits or the schedule is cancelled.
+    /// Periodically checkpoints process `pid` and its descendants, until it exits or the checkpoints are
+    /// cancelled.
     fn run(&self, agent: &Agent, pid: u32, pidfd: &OwnedFd) {
         let _ = self.thread.set(std::thread::current().id());
         let Schedule {
@@ -146,8 +149,8 @@ impl Scheduled {
     }
 }
 
-/// Replaces or cancels the schedule of process `pid`. Returns whether its input pipe is known not to have been
-/// read since the last checkpoint.
+/// Sets the periodic checkpoints of process `pid`, or cancels them if `schedule` is `None`. Returns `true` if
+/// its standard input is a pipe that is known to be unread since the last checkpoint.
 pub(super) fn replace(agent: &Arc<Agent>, pid: u32, schedule: Option<Schedule>) -> Result<bool, Refusal> {
     let former = lock(&agent.schedules.0).remove(&pid);
     let is_input_unread = former.is_some_and(|former| {

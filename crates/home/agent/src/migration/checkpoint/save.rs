@@ -25,7 +25,8 @@ use crate::migration::native::checkpoint::NativeGroup;
 use crate::migration::{RetryPolicy, Watcher};
 use crate::session::Session;
 
-/// A file is written afresh once its increments exceed the size of its first checkpoint by this amount.
+/// A checkpoint file is rewritten from scratch once its incremental checkpoints exceed the size of the first,
+/// full one by this amount.
 const GROWTH_BYTES_MIN: u64 = 16 << 20;
 
 /// Successive checkpoints of one process or tree in one file.
@@ -34,9 +35,10 @@ pub(super) struct Series<'a> {
     request: SaveRequest,
     client: u32,
     scheduled: Option<&'a Scheduled>,
-    /// The file with the last checkpoint, and its size after its first.
+    /// The writer of the current checkpoint file, and the file's size after its first, full checkpoint.
     file: Option<(Writer, u64)>,
-    /// The guests whose nodes track their writes, each with the index of its first record in the file.
+    /// The guests whose dirty pages are tracked for the next incremental checkpoint, by pid. Each has its
+    /// node's session and the index of its first memory record in the checkpoint file.
     tracked: HashMap<u32, (Weak<Session>, u64)>,
     digests: Digests,
 }
@@ -49,8 +51,9 @@ struct Output<'a, 'b> {
 }
 
 impl Output<'_, '_> {
-    /// Copies the pages that a process has ready. The outer error is the file's or the watcher's, the inner one
-    /// the process's.
+    /// Appends the pages of process `pid` that are due to be copied to the checkpoint file, and returns their
+    /// size in bytes. The outer error comes from writing the file or reporting progress, the inner one from
+    /// reading the process's memory.
     fn copy(&mut self, pid: u32, member: &mut Member<'_>) -> Result<Result<u64, String>, String> {
         let (before, mut stored) = (self.report.memory_bytes, Ok(()));
         let read = member.read(pid, &mut |chunk| {
@@ -62,8 +65,8 @@ impl Output<'_, '_> {
         stored.map(|()| read.map(|()| self.report.memory_bytes - before))
     }
 
-    /// Copies memory while the process runs: all of it, or what it has written if `member` has records already.
-    /// Returns false if the process cannot be tracked.
+    /// Copies memory to the checkpoint while the process runs: all of it the first time, and only dirty pages
+    /// later. Returns false if dirty pages cannot be tracked.
     fn precopy(&mut self, pid: u32, member: &mut Member<'_>) -> Result<bool, String> {
         let (mut rounds, mut next) = (PrecopyRounds::default(), Some(0..=u64::MAX));
         while let Some(dirty_bytes) = next {
@@ -93,7 +96,8 @@ impl Output<'_, '_> {
 }
 
 impl<'a> Series<'a> {
-    /// `client` is the pid of the requesting command. `scheduled` is given for periodic checkpoints.
+    /// Prepares to write successive checkpoints of a process or tree to one file. `client` is the pid of the
+    /// requesting command. `scheduled` is `None` unless the checkpoints are periodic.
     pub fn new(
         agent: &'a Agent,
         request: SaveRequest,
@@ -111,7 +115,8 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Takes the next checkpoint. After an error the processes continue, and the file has the previous one.
+    /// Takes a checkpoint, retrying as `retry_policy` allows. On failure the processes keep running, and the
+    /// file still holds the previous checkpoint.
     pub fn take(
         &mut self,
         mut retry_policy: RetryPolicy,
@@ -256,7 +261,7 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Ends the threads with which nodes tracked guests that have exited since.
+    /// Asks nodes to stop tracking the dirty pages of guests that have exited since the last checkpoint.
     pub fn forget_exited(&mut self) {
         for (pid, (session, _)) in self.tracked.extract_if(|pid, _| tree::has_exited(*pid)) {
             // If the link is gone, so is the thread.

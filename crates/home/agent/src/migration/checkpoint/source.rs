@@ -1,5 +1,7 @@
-//! A checkpoint file as the source of a migration to a node. The restoring command has created processes that
-//! hold the right open files. Each becomes a deputy when it receives its first message.
+//! Restores a checkpoint on a node by treating the file as the source of a migration.
+//!
+//! `afield restore` has already forked one process per saved process and reopened its files. Each becomes a
+//! deputy when it receives its first message.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -29,7 +31,8 @@ use crate::session::Session;
 use crate::session::requests::join_arguments;
 use crate::stats::explain::Job;
 
-/// Restores a checkpoint on a node. `channels` lead to the future deputies, and `client` to the command.
+/// Restores a checkpoint on a node. `channels` are sockets to the processes that will become the deputies,
+/// and `client` is the connection to `afield restore`.
 pub(super) fn restore(
     agent: &Arc<Agent>,
     request: &RestoreRequest,
@@ -89,7 +92,7 @@ struct Stored<'a> {
     request: &'a RestoreRequest,
     target: &'a Arc<Session>,
     job: Arc<Job>,
-    /// Each saved process with its future deputy and the channel to that, by new pid.
+    /// Each saved process with its future deputy and that deputy's channel, by new pid.
     members: HashMap<u32, (&'a Process, &'a NewDeputy, &'a OwnedFd)>,
     described: HashMap<u32, (Arc<DeputyEntry>, DeputyHandoff)>,
 }

@@ -12,7 +12,7 @@ use crate::migration::checkpoint::Resolver;
 use crate::migration::driver::{Snapshot, Source};
 use crate::migration::removed;
 
-/// How often to wait for a guest's buffered output to reach its reader.
+/// Maximum number of attempts to flush a guest's buffered output to its reader before a checkpoint.
 const DRAIN_ATTEMPTS: u32 = 4;
 
 impl Guests<'_> {
@@ -21,7 +21,8 @@ impl Guests<'_> {
         self.tracked = Some(pid);
     }
 
-    /// Waits until home has caught up with a stopped guest. Readers of its pipes must still be running.
+    /// Waits until home has written a stopped guest's buffered output and processed pending exits. The
+    /// readers of the guest's pipes must still be running.
     pub(in crate::migration) fn settle(&self, pid: u32) -> Result<(), Refusal> {
         let member = self.member(pid)?;
         self.source.guests.exiting.settle();
@@ -30,7 +31,8 @@ impl Guests<'_> {
         })
     }
 
-    /// Describes a stopped guest, and fetches the open files of its deputy.
+    /// Captures a stopped guest's state for a checkpoint. Also returns a callback that maps the guest's
+    /// descriptors to files at home, including duplicates fetched from its deputy.
     pub(in crate::migration) fn describe_with_files(
         &mut self,
         pid: u32,
@@ -87,7 +89,8 @@ impl Guests<'_> {
         false
     }
 
-    /// Leaves the stopped guests to the node, which kills them when their deputies have died.
+    /// Forgets the stopped guests without resuming them, for `afield checkpoint --exit`. The node kills them
+    /// once their deputies have died.
     pub(in crate::migration) fn abandon(&mut self) {
         self.tracked = None;
         self.stopped.clear();

@@ -49,7 +49,8 @@ pub(super) struct Guest {
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
     image: Image,
-    /// Descriptor numbers of the mapped files; -1 for memory not shared with other guests.
+    /// For each mapped file in `image`, its descriptor number in the process being restored. -1 stands for a
+    /// memory object that no other guest shares, and that is recreated instead.
     files: Vec<i32>,
     /// The descriptors in `files` that stay open after the restore, because closing them would release the
     /// process's record locks.

@@ -57,8 +57,8 @@ pub(super) struct Home<'a, 'b> {
     group: Group<'a>,
 }
 
-/// The state collected for processes that migrate home together. As its restore advances, each passes from
-/// `created` to `completed` to `threads`.
+/// The state of processes that migrate home together. A process is in `created` while its memory arrives, in
+/// `completed` when it is ready to be restored, and in `threads` afterwards.
 #[derive(Default)]
 struct Group<'a> {
     precopy: PageBuffer,

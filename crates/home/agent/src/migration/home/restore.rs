@@ -20,7 +20,8 @@ const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The file descriptor numbers needed to restore a guest.
 pub(super) struct RestoreDescriptors<'a> {
-    /// Descriptor for each file in the process image; -1 for memory that is recreated.
+    /// For each mapped file in the process image, the descriptor number from which to map it. -1 stands for a
+    /// memory object that the restore creates itself.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
     /// The descriptors in `files` that stay open after the restore.

@@ -19,7 +19,8 @@ type Slot = (u32, u32);
 #[derive(Default)]
 pub(super) struct SharedFiles {
     memory: MemoryFiles,
-    /// The descriptors whose open file description is shared with a process that is restored later.
+    /// The pid and number of each descriptor that must be duplicated for a process restored later, because
+    /// the two share its open file description.
     wanted: HashSet<Slot>,
     opened: HashMap<Slot, OwnedFd>,
     attributes: HashMap<u32, Vec<(u32, Attributes)>>,
@@ -38,7 +39,8 @@ impl SharedFiles {
         }
     }
 
-    /// Sets the size and seals of the memfds of the `restored` processes.
+    /// Gives the memfds recreated at home their original size and `F_SEAL_*` seals, for the processes whose
+    /// pids are in `restored`.
     pub(super) fn seal(self, restored: &[u32]) {
         for (pid, attributes) in self.attributes.iter().filter(|(pid, _)| restored.contains(pid)) {
             if let Err(error) = afield_sharing::set_attributes(*pid as i32, attributes) {

@@ -22,7 +22,8 @@ use crate::migration::driver::{Sink, Snapshot};
 use crate::migration::group::all_pids;
 use crate::migration::removed::{as_path, carry_removed_code, open_path};
 
-/// Open files that stand in a description under made-up names, because they may have no path.
+/// Files of checkpointed processes that may have no path, such as unlinked libraries. Each is kept open under
+/// a generated name, which the process image uses as its path.
 #[derive(Default)]
 struct Pinned(RefCell<Vec<(Vec<u8>, OwnedFd)>>);
 
@@ -83,8 +84,9 @@ impl Native {
         })
     }
 
-    /// Makes the next `read` supply all pages the first time, and later those written since, if their size is
-    /// in `dirty_bytes`. Returns for how long that paused the process.
+    /// Starts a pre-copy round, and returns for how long that paused the process. The next `read` supplies
+    /// all pages in the first round, and the dirty pages in later ones. A later round is skipped, with
+    /// `None`, unless the amount of dirty memory is in `dirty_bytes`.
     pub fn round(&mut self, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, Refusal> {
         if let Some(tracking) = &self.tracking
             && !dirty_bytes.contains(&tracking.dirty_bytes()?)
@@ -162,7 +164,8 @@ impl Native {
         Ok((Snapshot { guest, image }, Box::new(resolve)))
     }
 
-    /// Passes the pages selected by the last `round` or `describe` to `sink`.
+    /// Passes the process's memory to `sink` in chunks: the pages of the current pre-copy round or, after
+    /// `describe`, all that remain to be copied.
     pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), String> {
         let (pages, mut chunk) = (self.pages.as_mut().ok_or("it is not stopped")?, Vec::new());
         while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(read_error)? {
@@ -171,7 +174,8 @@ impl Native {
         Ok(())
     }
 
-    /// Lets the process run again. Ending the tracking takes longer, and is left to the destructor.
+    /// Lets the process run again. Dirty-page tracking is slow to turn off, so that is left to the
+    /// destructor.
     pub fn resume(&mut self) {
         self.stopped = None;
     }

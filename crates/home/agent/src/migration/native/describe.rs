@@ -20,8 +20,8 @@ use crate::migration::removed::{as_path, is_alias};
 /// pre-copied. With more, it migrates by stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
-/// A dummy entry that reserves a descriptor number for a file that the process may open at home during the
-/// pre-copy.
+/// A placeholder in the descriptor list sent to the node. It reserves a number for a file that the process
+/// may open while it keeps running during the memory copy.
 const FILE: Inherited = Inherited::Handle {
     handle: 0,
     flags: 0,
@@ -130,8 +130,9 @@ impl Captured {
         Ok(guest)
     }
 
-    /// Like [`describe`](Self::describe), but lists only the descriptors whose file offset is kept at home.
-    /// The node needs their numbers for the guest's seccomp filter.
+    /// Like [`describe`](Self::describe), for a process that keeps running while its memory is copied. Lists
+    /// only the descriptors whose file offset stays at home, since the node needs their numbers to build the
+    /// guest's seccomp filter.
     pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
         let mut guest = self.describe(0)?;
         if guest

@@ -51,7 +51,8 @@ pub(super) struct Natives<'a> {
     target: &'a Arc<Session>,
     /// How to reach the target node, its name, and the environment for ssh.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The latest scan of which processes share which memory objects. It is later consumed to build `shared`.
+    /// The latest scan for processes at home that share memory with the migrating ones. It is later consumed
+    /// to build `shared`.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,

@@ -84,8 +84,8 @@ const DEPTH_MAX: usize = 64;
 /// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The only flags that an open may have to be recorded for prefetching. They do not prevent callers from
-/// sharing the file handle.
+/// An open is recorded for prefetching only if it has no flags other than these. They do not prevent callers
+/// from sharing the file handle.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)

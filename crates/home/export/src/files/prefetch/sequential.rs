@@ -84,7 +84,8 @@ pub(super) struct SequentialState {
     directories: HashMap<u64, (u64, Instant)>,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
-    /// Directories from which more than one file was requested.
+    /// Inode IDs of the directories in which the node has asked to open a second file. Ensures that a
+    /// directory's second open is detected only once.
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, PrefetchedFile>,
@@ -93,7 +94,8 @@ pub(super) struct SequentialState {
     skipped: HashSet<u64>,
 }
 
-/// A prefetched file.
+/// A file that was sent to the node speculatively. If a guest opens it, it is added to the files that are
+/// prefetched when the program next starts.
 #[derive(Debug)]
 struct PrefetchedFile {
     /// The program whose open triggered the prefetch.
@@ -103,8 +105,9 @@ struct PrefetchedFile {
 }
 
 impl SequentialState {
-    /// Returns the last file requested or prefetched in `directory`, unless that was too long ago or prefetch
-    /// deliberately passed over `file`.
+    /// Returns the inode ID of the last file opened or prefetched in `directory`, to test whether opening
+    /// `file` continues a sequential scan. Returns `None` if that was too long ago, or if prefetching
+    /// deliberately skipped `file`.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
@@ -146,7 +149,8 @@ impl SequentialState {
         }
     }
 
-    /// Returns true for the second open request in a directory. Call before recording the request.
+    /// Returns true if this is the second request to open a file in `directory`. Call before recording the
+    /// request.
     fn is_second(&mut self, directory: u64) -> bool {
         if self.several.len() >= RECENT_MAX {
             self.several.clear();

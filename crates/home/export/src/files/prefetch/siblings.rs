@@ -46,15 +46,15 @@ const CAPABILITIES: &CStr = c"security.capability";
 /// A query that programs repeat for each file in a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Query {
-    /// Whether the file has an ACL.
+    /// A query for the file's ACLs.
     Acls,
-    /// Whether the file has this extended attribute.
+    /// A query for this extended attribute of the file.
     Attribute(CString),
     /// A query for a symlink's target (`readlink`).
     Link,
-    /// The `statx` fields, including the birth time.
+    /// A query for the file's `statx` fields, including the birth time.
     Status,
-    /// The file's basic attributes.
+    /// A query for the file's basic attributes (`GETATTR`).
     Attributes,
 }
 

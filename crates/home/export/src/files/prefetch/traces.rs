@@ -23,25 +23,25 @@ pub type Program = Arc<[u8]>;
 /// The operation that a recorded file request performs on its path.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Operation {
-    /// Look up the last path component, which may not exist.
+    /// Prefetch the lookup of the last path component, which may not exist.
     Name,
-    /// Read the symlink's target.
+    /// Prefetch the symbolic link's target.
     Link,
-    /// Open the file for reading.
+    /// Prefetch the file by opening it for reading.
     Open {
         /// Whether the open is for `execve`.
         executes: bool,
     },
-    /// Open the directory for listing.
+    /// Prefetch the directory by opening it for listing.
     Listing,
-    /// Check read or execute permission.
+    /// Prefetch the result of an `access` check with this mask (read or execute).
     Access(u32),
-    /// Query an extended attribute that was absent.
+    /// Prefetch the query for an extended attribute that was absent in the recorded run.
     Extended(Box<[u8]>),
-    /// Read the file's 64 KiB chunks with indices `first..end`.
+    /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Prefetch the directory's listing. No guest requested it; it is recorded because an earlier run
-    /// prefetched it after a lookup.
+    /// Prefetch the directory's listing. The program did not ask for it, but home sent it speculatively after
+    /// a lookup when the program ran before.
     Names,
 }
 

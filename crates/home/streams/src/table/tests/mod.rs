@@ -1,4 +1,5 @@
-//! Tests of the stream updates sent to the node. The test acts as the connection's peer.
+//! Tests of the read-ahead data, readiness and write credit that home sends to a node for a guest's socket.
+//! The test acts as the socket's peer.
 
 mod full;
 mod inherited;

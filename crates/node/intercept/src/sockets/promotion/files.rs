@@ -58,8 +58,8 @@ pub(in crate::sockets) fn begin_files(
     enter(supervisor, call, what, (moved, Vec::new()), then);
 }
 
-/// Asks the tracer to intercept the thread's `lseek` calls from the end of this call. Calls `then` once the
-/// tracer has processed this and all earlier commands.
+/// Asks the ptrace thread to intercept `lseek` in the guest thread that made `call`, starting when that call
+/// returns. Calls `then` once the ptrace thread has processed this and all earlier commands.
 pub(super) fn when_watched(
     supervisor: &Arc<SupervisorState>,
     call: Call,

@@ -94,7 +94,8 @@ pub(super) struct LocalObject {
 /// The result of moving the pipes, sockets and similar objects in an `SCM_RIGHTS` message to home: the
 /// handles of their replacements there.
 pub(super) struct Promoted {
-    /// Pairs of an object's index in the message and its new handle.
+    /// For each object that was moved to home: its index in the `SCM_RIGHTS` message, and the handle of its
+    /// replacement.
     pub(super) handles: Vec<(usize, u64)>,
     /// Handles of the copies made at home of passed objects such as sealed memfds and timerfds. Guests keep
     /// the originals, so only the outgoing message refers to the copies.
@@ -166,9 +167,11 @@ pub(super) fn begin(
     );
 }
 
-/// Queues a move to home of the node-local objects `things` and of the socket pairs that `sockets` belong to.
-/// `passed` pairs each object's index in the `SCM_RIGHTS` message with the sender's descriptor number.
-/// `promises` lists the ids under which the node holds those descriptors in transit.
+/// Queues the work of recreating at home the pipes, sockets or files that a guest is sending with
+/// `SCM_RIGHTS`: those in `things`, and the socket pairs that `sockets` belong to.
+///
+/// `passed` gives each descriptor's index in the message and its number in the sender. `promises` lists the
+/// ids of the duplicates that the node holds for the receiver.
 fn enter(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -497,8 +500,8 @@ impl Promotion {
         memory::copy(supervisor, call, (number, &link), Box::new(then));
     }
 
-    /// Records the file that home has opened to replace entry `thing` in the list of objects being moved
-    /// there, and continues with the next entry.
+    /// Records that home has opened `handle` to replace the guests' file at index `thing` of `self.objects`,
+    /// then goes on to recreate the next object at home.
     fn made_file(
         mut self,
         supervisor: &Arc<SupervisorState>,

@@ -21,8 +21,8 @@ pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
 impl Promotion {
-    /// Returns the operations that recreate at home the `O_ASYNC` flag, signal owner and signal number of
-    /// each open file of object `thing`.
+    /// Returns the `fcntl` operations that copy the `O_ASYNC` flag, signal owner and signal number of a
+    /// guest's pipe, socket pair or file to its replacement at home. `thing` is its index in `self.objects`.
     pub(super) fn async_ends(
         &self,
         supervisor: &SupervisorState,

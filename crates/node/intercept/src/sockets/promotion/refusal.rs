@@ -5,7 +5,8 @@ use std::fmt;
 /// The reason, shown to the user, why a node-local object cannot be moved to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::sockets) enum Refusal {
-    /// Objects of this type cannot be recreated at home.
+    /// The descriptor refers to a type of kernel object that cannot be recreated at home. Holds the type's
+    /// name for the error message.
     Kind(&'static str),
     /// A process maps the memfd but has no descriptor for it.
     OnlyMapped,

@@ -244,8 +244,9 @@ fn scan_guest(
 }
 
 impl Guest {
-    /// Returns a thread for each of the guest's descriptor tables, normally just one. The leader cannot be
-    /// used, because it has no table if it exited first.
+    /// Returns one live thread for each of the guest's descriptor tables, through which that table can be
+    /// read. There is normally just one. The main thread will not always do, because it has no table once it
+    /// has exited.
     fn one_of_each_table(&self) -> impl Iterator<Item = i32> {
         let first = self.threads.first().copied();
         let others = self.threads.iter().copied().skip(1);
@@ -374,9 +375,11 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
         .collect()
 }
 
-/// Returns the epoll registrations that watch the files in `holdings`, and the guests that own the epoll
-/// instances. Recreating a registration needs a guest that still has the file under the registered descriptor
-/// number. The error names a guest whose registration cannot be recreated.
+/// Finds the entries of guests' `epolls` that watch the open files in `holdings`. Returns them with the pids
+/// of the guests that own those epoll instances.
+///
+/// Fails with a guest's pid if one of its entries could not be recreated, for example because no guest still
+/// has the file under the registered descriptor number.
 fn watches(
     epolls: &[(u32, i32, u32)],
     holdings: &[DescriptorRef],
@@ -446,7 +449,8 @@ fn has_asynchronous(leader: i32) -> bool {
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The system call named in the report to the user when a passed descriptor cannot be moved to home.
+/// The system call reported to the user as having failed when a descriptor sent with `SCM_RIGHTS` cannot be
+/// recreated at home.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

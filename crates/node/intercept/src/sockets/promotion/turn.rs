@@ -125,7 +125,8 @@ impl SupervisorState {
     }
 }
 
-/// Waits up to `limit` for the exclusive right to quiesce guests.
+/// Takes the lock that lets only one operation at a time pause guests. Returns `None` if it is not available
+/// within `limit`.
 pub fn acquire_guard(supervisor: &Arc<SupervisorState>, limit: Duration) -> Option<QuiesceGuard> {
     let (sender, turns) = channel();
     // If the caller has timed out, the guard is dropped immediately.

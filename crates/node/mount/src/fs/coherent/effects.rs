@@ -39,7 +39,8 @@ pub(super) enum ReplyEffect {
     },
     /// The reply answers this access check or extended attribute lookup, and may be cached.
     Answer(InodeQuery, QueryGeneration),
-    /// Home has closed an open file at the session's own request.
+    /// The reply confirms that home has closed a file that was kept open for reuse. The node's kernel did not
+    /// make this request, so the reply is discarded.
     Closed,
     /// The reply says whether home has closed the idle file with this handle, to reopen it on its next use.
     Suspended(u64),

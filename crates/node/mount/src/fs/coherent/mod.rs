@@ -89,8 +89,8 @@ const PLAIN_FLAGS: u32 = (libc::O_NONBLOCK | libc::O_DIRECTORY | libc::O_NOFOLLO
 const LARGE_FILE: u32 = 0o100000;
 const EXECUTION: u32 = afield_abi::fuse::OPEN_FOR_EXECUTION;
 
-/// Number of one-second ticks for which an unused file stays open at home. A watcher at home sees the close
-/// event that much later.
+/// Number of seconds for which home keeps a file open for reuse after guests stop using it. An `inotify`
+/// watcher at home sees the close event that much later.
 const IDLE_TICKS_MAX: u64 = 5;
 
 /// A session's caches of home's file tree, and the state that keeps them coherent.
@@ -100,7 +100,8 @@ pub struct Coherence {
     next: AtomicU64,
     /// The home user's uid and gid.
     owner: Owner,
-    /// Guests running as root may have different privileges from each other.
+    /// True once a guest may have fewer privileges than home's file server despite having the same uid, as
+    /// when root drops capabilities. Matching IDs then no longer suffice to share cached replies.
     rights_differ: AtomicBool,
     /// Holds back frames from home until the kernel has applied the cache invalidations that preceded them.
     pub barrier: barrier::Barrier,
@@ -120,7 +121,8 @@ fn is_reading(opcode: Opcode) -> bool {
 pub enum Delivery {
     /// Deliver the reply to the thread with this ID in the sandbox's pid namespace.
     Deliver(u32),
-    /// Deliver the reply to the given thread, then apply these invalidations before delivering anything else.
+    /// Deliver the FUSE reply, then apply these kernel cache invalidations before delivering anything else
+    /// from home. The number is the requesting thread's ID in the sandbox.
     DeliverAndInvalidate(u32, Vec<Invalidation>),
     /// Discard the reply: the request did not come from the kernel.
     Drop,
@@ -227,7 +229,8 @@ impl Coherence {
         self.rights_differ.store(true, Ordering::Relaxed);
     }
 
-    /// Returns home's handle for a locked open file. Such a handle is never shared.
+    /// Translates the FUSE file handle of an open file that holds a file lock into home's file handle.
+    /// Returns `None` if other open files share home's handle, which is never the case for a locked file.
     pub fn home_of_locked(&self, handle: u64) -> Option<u64> {
         if handle & LOCAL == 0 {
             return Some(handle);
@@ -667,8 +670,8 @@ impl Coherence {
     }
 
     /// Returns whether a request's reply may be delivered while a cache invalidation is still in progress.
-    /// Most may, because the request may hold kernel locks that the invalidation needs. A blocking file lock
-    /// request holds none and must not be disturbed.
+    /// This is usually allowed, because the request may hold kernel locks that the invalidation needs. A
+    /// blocking file lock request holds none and must not be disturbed.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent

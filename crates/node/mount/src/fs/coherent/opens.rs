@@ -81,7 +81,8 @@ pub struct Idle {
     pub closings: Vec<HandleToClose>,
 }
 
-/// The session-local file handles and the cached home handles behind them.
+/// A cache of files that home holds open, so that guests can open them again without a round trip. Maps the
+/// FUSE file handles that the node allocates to home's.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
     by_key: HashMap<OpenKey, u64>,
@@ -93,7 +94,8 @@ pub struct OpenFileCache {
     local: HashMap<u64, LocalHandle>,
     last: u64,
     now: u64,
-    /// Home closes a file as soon as no guest has it open, instead of keeping it open for reuse.
+    /// If true, home is asked to close a file as soon as no guest has it open. If false, the file stays open
+    /// at home for reuse.
     at_once: bool,
 }
 
@@ -117,8 +119,9 @@ impl OpenFileCache {
         Some(self.add(home, false))
     }
 
-    /// Caches a shareable home handle. Returns the local handle for the guest, or `None` if home's handle is
-    /// to be used directly.
+    /// Caches `home`, a FUSE file handle from home, for reuse by later opens of the same file with the same
+    /// flags. Returns a node-allocated handle to give the kernel, or `None` if nothing was cached and `home`
+    /// must be used directly.
     pub fn hold(&mut self, way: OpenKey, home: u64) -> Option<u64> {
         let is_full = self.held.len() >= CACHED_HANDLES_MAX || self.active.len() >= ACTIVE_HANDLES_MAX;
         if is_full || self.by_key.contains_key(&way) || self.held.contains_key(&home) {
@@ -308,8 +311,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts an idle handle that home has refused to keep for reopening on demand. Returns it if it can be
-    /// closed now.
+    /// Evicts the cached file handle `home`, after home has declined to close the idle file and reopen it on
+    /// its next use. Returns the handle if no guest uses it, so that it can be closed now.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -130,7 +130,7 @@ impl PrefetchKey {
 pub enum HomeResource {
     /// The prefetched reply holds neither an inode reference nor an open file at home.
     Nothing,
-    /// One lookup reference to an inode.
+    /// One FUSE lookup count that home holds on this inode for a prefetched reply.
     Node(u64),
     /// A file or directory that home holds open for a prefetched reply.
     Open {
@@ -370,7 +370,8 @@ impl PrefetchCache {
         }
     }
 
-    /// Returns the files opened using prefetched replies since the last call, at most `OPENED_REPORTED_MAX`.
+    /// Returns and clears the list of inodes that guests have opened using replies that home sent in advance.
+    /// It has at most `OPENED_REPORTED_MAX` entries.
     pub fn take_opened(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.opened)
     }

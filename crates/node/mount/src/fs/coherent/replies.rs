@@ -23,8 +23,8 @@ use crate::fs::{OWN_DEVICES, Request, error_reply, lock};
 use crate::session::Shared;
 
 impl Coherence {
-    /// Applies an invalidation frame from home to the session's caches. Returns the invalidations for the
-    /// kernel.
+    /// Updates the FUSE server's caches from a message in which home lists changed files. Returns the
+    /// invalidations that must still be applied to the node's kernel.
     ///
     /// # Errors
     /// Fails if the payload is malformed.
@@ -119,9 +119,11 @@ impl Coherence {
         }
     }
 
-    /// Updates the caches from home's reply and its post-operation attributes (`after`), and rewrites the
-    /// reply for the kernel. `passing` means that the reply overtakes an unfinished invalidation, so the
-    /// reply is made uncacheable.
+    /// Updates the caches from home's FUSE reply, and rewrites the reply for the kernel. `after` holds the
+    /// affected inodes' attributes after the operation.
+    ///
+    /// `passing` is true if the reply is delivered before an earlier cache invalidation has finished. The
+    /// reply is then made uncacheable.
     pub fn replied(
         &self,
         shared: &Arc<Shared>,

@@ -46,7 +46,8 @@ pub(super) struct InFlightRequest {
     pub(super) changes: u64,
 }
 
-/// The time of each inode's last change or read, as a value of [`State::changes`].
+/// For each inode, the value of the logical clock [`State::changes`] when a guest last modified it or, in a
+/// separate instance, last read it. Used to detect stale attributes in home's replies.
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
@@ -88,7 +89,7 @@ pub(super) struct State {
     pub(super) changes: u64,
     /// The logical time, as a value of `changes`, at which each inode was last modified.
     changed: LastEvents,
-    /// The time of each inode's last read.
+    /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
     /// Cached symbolic link targets by inode; `links_bytes` is their total length.
     pub(super) links: HashMap<u64, Box<[u8]>>,
@@ -176,8 +177,9 @@ impl State {
         }
     }
 
-    /// Starts caching guests' writes to a newly opened file, if it is empty and the open `reply` declares it
-    /// cacheable. `fresh` holds the reply's post-operation attributes.
+    /// Starts keeping a copy on the node of what guests write to a newly opened file, if it is empty and
+    /// home's open `reply` allows caching. `fresh` holds the up-to-date file attributes that came with the
+    /// reply.
     pub(super) fn cache_new_file(&mut self, node: u64, reply: &[u8], fresh: &[&PostOpAttributes]) {
         let Ok((open, _)) = OpenReply::read_from_prefix(reply) else {
             return;

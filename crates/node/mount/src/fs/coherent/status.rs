@@ -12,7 +12,7 @@ use crate::fs::Request;
 /// Maximum number of cached birth times. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// `STATX_BASIC_STATS` and `STATX_BTIME`.
+/// The `statx` mask `STATX_BASIC_STATS`; `BIRTH` is `STATX_BTIME`.
 const BASIC: u32 = 0x7ff;
 const BIRTH: u32 = 0x800;
 
@@ -26,7 +26,7 @@ pub(super) struct BirthTimes {
 }
 
 impl BirthTimes {
-    /// Caches the birth time in post-operation attributes, if present.
+    /// Caches a file's birth time, if it is among the attributes that home attached to a FUSE reply.
     pub(super) fn learn_after(&mut self, after: &PostOpAttributes) {
         if after.flags & HAS_BIRTH_TIME != 0 {
             let time = StatxTime {

@@ -16,8 +16,8 @@ pub struct Modifications {
     names: Vec<(u64, Box<[u8]>)>,
     /// Inodes whose attributes change.
     nodes: Vec<u64>,
-    /// Inodes that the request modifies directly rather than through a name, as a write does, possibly
-    /// without waiting for home.
+    /// The inodes that the FUSE request modifies by inode ID (as a write does) rather than by file name. The
+    /// guest may continue before home has applied the change.
     own: Vec<u64>,
     /// The inode and end offset of a write at a known position.
     written: Option<(u64, u64)>,
@@ -89,7 +89,7 @@ impl Modifications {
         touched
     }
 
-    /// Returns the modifications made by setting an inode's attributes.
+    /// Describes a `SETATTR` request, which modifies only inode `node`.
     pub(super) fn set(node: u64) -> Self {
         Self {
             own: vec![node],
@@ -139,8 +139,9 @@ impl Modifications {
         self.all
     }
 
-    /// Invalidates the affected prefetched replies and attributes. Call both before the request is sent and
-    /// when home replies.
+    /// Drops the prefetched replies and cached attributes of the files that this FUSE request modifies.
+    /// Returns the inode references and file handles to release at home. Call both before the request is sent
+    /// and when home replies.
     pub fn invalidate(&self, early: &mut PrefetchCache, settled: &mut AttributeCache) -> Vec<HomeResource> {
         for node in self.nodes() {
             match self.written {

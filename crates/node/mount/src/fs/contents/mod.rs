@@ -142,7 +142,7 @@ pub enum Step {
     Later,
     /// Send the read to home, and pass the reply to the content cache.
     Ask(CachedRead),
-    /// The content cache does not handle this read.
+    /// Forward the read to home without using the node's cache of file contents.
     Pass,
 }
 
@@ -411,8 +411,11 @@ impl ContentCache {
             .is_ok()
     }
 
-    /// Caches home's reply to a read, and trims `reply` to the range that the kernel requested. A reply that
-    /// overtook an invalidation (`passing`) may be from another version of the file and is not cached.
+    /// Caches the file data in home's reply to a read, and trims `reply` to the range that the kernel
+    /// requested.
+    ///
+    /// `passing` is true if an earlier cache invalidation is still in progress. The data may then be from
+    /// another version of the file, and is not cached.
     pub fn read_completed(&self, reading: CachedRead, error: i32, reply: &mut Vec<u8>, passing: bool) {
         let CachedRead {
             known, from, pieces, ..

@@ -10,7 +10,7 @@ use super::lock;
 struct QueueState<T> {
     waiting: VecDeque<(T, usize)>,
     weight: usize,
-    /// Number of items being processed.
+    /// Number of items that worker threads have dequeued and are still processing.
     taken: usize,
 }
 

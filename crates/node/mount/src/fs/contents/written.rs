@@ -23,7 +23,8 @@ use super::ContentCache;
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, lock};
 use crate::session::Shared;
 
-/// Maximum number of reads in flight whose predicted results are kept.
+/// Maximum number of pending reads that ask home to confirm the node's copy of recently written data instead
+/// of sending it.
 const PREDICTIONS_MAX: usize = 64;
 
 /// Size above which a changed file is worth the round trip of a new `OPEN`, whose reply has its hashes.
@@ -33,9 +34,11 @@ const REOPEN_BYTES_MIN: u64 = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct WrittenData {
     pub(super) assembler: Mutex<Assembler>,
-    /// The predicted results of reads in flight, by request ID.
+    /// The data that each pending read is expected to return, based on guests' earlier writes, by FUSE
+    /// request ID. It becomes the reply if home confirms its hash.
     predictions: Mutex<HashMap<u64, Vec<u8>>>,
-    /// Home allows written data on the node's disk, because the session has no encrypted or private files.
+    /// True if home allows the data that guests write to be cached on the node's disk, because the session
+    /// has no encrypted or private files. Otherwise it is cached only in memory.
     is_storable: AtomicBool,
 }
 
@@ -133,12 +136,14 @@ impl ContentCache {
         }
     }
 
-    /// Discards the copy of a file's written data, because the node keeps that data elsewhere.
+    /// Discards this cache's copy of what guests have written to a file. Used when the node stores the file
+    /// elsewhere, or the kernel has forgotten its inode.
     pub fn discard_written(&self, node: u64) {
         lock(&self.written.assembler).forget(node);
     }
 
-    /// Hashes chunks on the calling thread, so that a read that follows at once finds them.
+    /// Adds chunks of file data that guests have written to the content cache. They are hashed on the calling
+    /// thread, so that a read that follows at once finds them.
     fn add_written(&self, chunks: Vec<Vec<u8>>) {
         let chunks = chunks.into_iter().map(|chunk| (hash(&chunk), Arc::from(chunk)));
         match self.written.is_storable.load(Ordering::Relaxed) {
@@ -147,7 +152,9 @@ impl ContentCache {
         }
     }
 
-    /// If `request` is a read whose result can be predicted, returns a conditional read to send instead.
+    /// If `request` is a FUSE read whose result the node can predict from guests' earlier writes, returns a
+    /// request to send instead. It carries the hash of the expected data, so that home sends data only if it
+    /// differs.
     pub fn make_conditional(&self, request: &[u8]) -> Option<Vec<u8>> {
         let (mut header, body) = RequestHeader::read_from_prefix(request).ok()?;
         if header.opcode != Opcode::Read as u32 || lock(&self.written.predictions).len() >= PREDICTIONS_MAX {
@@ -163,7 +170,8 @@ impl ContentCache {
         Some([header.as_bytes(), read.as_bytes(), &expected].concat())
     }
 
-    /// Replaces home's reply to a conditional read with the predicted data, if home has confirmed it.
+    /// If home's `reply` to a read only confirms that the node's copy of the data is correct, replaces it
+    /// with a reply that contains that data.
     pub fn complete_conditional(&self, unique: u64, reply: &mut Vec<u8>) {
         let predicted = lock(&self.written.predictions).remove(&unique);
         if let Some(data) = predicted

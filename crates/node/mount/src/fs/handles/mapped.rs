@@ -136,8 +136,11 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Takes the mapped files whose cached pages must be invalidated before a frame from home is delivered.
-    /// If that frame only concerns the pages of one file, `pages` is that file's inode.
+    /// Returns the inodes of the memory-mapped files whose cached pages must be dropped before the next
+    /// message from home is delivered, and records them as uncached.
+    ///
+    /// If that message only concerns the pages of one file, `pages` is its inode. That file and recently read
+    /// ones are then exempt.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();

@@ -78,7 +78,8 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the ID of the kernel request that waits for this operation, if any.
+    /// Returns the ID of the FUSE request to answer when home completes operation `unique`. Returns `None`
+    /// for writeback of mapped pages that the kernel is not waiting for.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -183,7 +184,8 @@ impl Driver for Handles {
     }
 }
 
-/// Allocates a shared memory buffer for a read or write, if the object is a stream.
+/// Allocates a buffer in memory shared with home for a read or write on a pipe, socket or other non-seekable
+/// file. Returns `None` for other files, or if no such memory is available.
 fn lend(shared: &Shared, known: table::ObjectState, length: usize) -> Option<SharedBuffer> {
     shared.leases.as_ref().filter(|_| known.stream)?.allocate(length)
 }

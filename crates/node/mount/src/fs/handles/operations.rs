@@ -24,8 +24,8 @@ pub(super) fn is_positional(tid: i32) -> bool {
     }
 }
 
-/// Returns whether a stream write continues a system call that the kernel has split. Stream offsets start at
-/// 0 in each call.
+/// Returns true if a FUSE write to a pipe, socket or other non-seekable file is a later part of a system call
+/// that the kernel has split. For such files, `offset` starts at 0 in each system call.
 pub(super) fn is_continuation(tid: i32, offset: u64) -> bool {
     let is_write = |number: u64| {
         matches!(
@@ -161,8 +161,8 @@ pub fn send_operation_shared(
     .send(shared, pid, id)
 }
 
-/// Sends home a seek if the guest has moved the file offset only on the node. Call before an operation that
-/// uses the offset.
+/// Asks the deputy to seek its open file to `offset`, if a guest's `lseek` has changed the offset only in the
+/// node's kernel. Call before an operation that uses the offset.
 pub(super) fn follow_seek(
     shared: &Shared,
     pid: u32,

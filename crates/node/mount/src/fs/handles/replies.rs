@@ -19,7 +19,8 @@ use super::{OperationKind, PendingOperation, mapped, poll_reply, readiness_of};
 use crate::leases::SharedBuffer;
 use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
 
-/// Completes a request on a home-side object with the deputy's reply.
+/// Completes the FUSE request `unique` on a socket, pipe or file that is open at home, using the deputy's
+/// reply in `payload`.
 pub fn replied(
     shared: &Arc<Shared>,
     unique: u64,
@@ -245,7 +246,8 @@ fn stand_in_statx(attributes: &Attributes) -> StatxReply {
     }
 }
 
-/// Updates an object's cached size from home's `struct stat`. Does nothing if `status` is empty.
+/// Caches the `st_size` in `status`, a `struct stat` from home, as the size of the open file `handle`. Does
+/// nothing if `status` is empty.
 fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     const SIZE: usize = std::mem::offset_of!(libc::stat, st_size);
     if let Some(size) = status.get(SIZE..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -253,8 +255,9 @@ fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     }
 }
 
-/// Answers a `stat` of a file or socket open at home with dummy attributes. If `correct`, the tracer
-/// substitutes home's `struct stat` (`status`) at system call exit.
+/// Answers the kernel's FUSE request for the attributes of a file or socket open at home, with dummy values.
+/// If `correct` is true, the tracer overwrites the guest's result with `status`, the real `struct stat`, at
+/// system call exit.
 pub(super) fn give_status(
     shared: &Shared,
     (unique, node): (u64, u64),

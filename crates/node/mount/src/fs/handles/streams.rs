@@ -31,21 +31,22 @@ use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 
-/// Maximum size of one direct read from a socket that home has handed over. The next two constants limit the
-/// number and size of pooled read buffers.
+/// Maximum size of one read that the node makes directly on a socket passed by a home on the same machine.
+/// The next two constants limit the number and size of the buffers kept for such reads.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive socket writes that wait for home just to drain its queue. Once it is
-/// drained, the node can write to the socket directly. If this many are not enough, other traffic is keeping
-/// home busy.
+/// Maximum number of consecutive socket writes that wait for home only to be sure that it has processed all
+/// earlier messages. A node on home's machine can then write to the socket directly; if this many are not
+/// enough, other traffic is keeping home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
 const HUP: u32 = libc::POLLHUP as u32;
 
-/// The read-ahead and write credit state of a session's streams.
+/// The state that lets guests use sockets and pipes at home without a round trip: the data that home has sent
+/// ahead, and the amount that the node may write without waiting.
 #[derive(Debug, Default)]
 pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
@@ -56,22 +57,24 @@ pub struct Streams {
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// The result of trying to serve a stream read locally.
+/// The result of trying to read from a socket or pipe at home using only data that is already available on
+/// the node.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Read {
     /// This many bytes were read.
     Some(usize),
     /// No data is available yet.
     WouldBlock,
-    /// More data is in flight from home; wait for it and retry.
+    /// The node has too little data for the read, but home is already sending more. The caller should wait
+    /// for it and retry.
     InFlight,
-    /// The read must be sent to home.
+    /// The node cannot answer the read from its read-ahead data, so the caller must send it to home.
     Forward,
-    /// The read failed with this errno.
+    /// The read fails with this errno, which was saved from an earlier call that returned a short count.
     Failed(i32),
 }
 
-/// Options for a stream read.
+/// The `recv` flags that affect a read from the node's read-ahead data for a socket or pipe.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadOptions {
     /// Require the full length (`MSG_WAITALL`).
@@ -80,12 +83,14 @@ pub struct ReadOptions {
     pub peek: bool,
 }
 
-/// Notifies home that the session does not hold the socket, so that home sends incoming data over the link.
+/// Tells a home on the same machine that the node has no duplicate of a socket to read directly. Home must
+/// then send the socket's incoming data in messages.
 fn report_socket_dropped(shared: &Shared, handle: u64, pid: u32) {
     send_consume(shared, (handle, pid), NOT_DIRECT);
 }
 
-/// Notifies home that a guest has consumed `count` read-ahead bytes.
+/// Tells home that a guest has read `count` bytes of the data sent ahead for a socket or pipe. `who` is the
+/// ID of that socket or pipe, and the guest's pid.
 fn consume(shared: &Shared, who: (u64, u32), count: usize) {
     send_consume(shared, who, count as u64);
 }
@@ -121,21 +126,23 @@ impl Streams {
         lock(&self.flows).get(&handle).cloned()
     }
 
-    /// Creates the stream state for a descriptor newly opened at home, in case it is a byte stream.
+    /// Creates an empty read-ahead buffer and flow-control state for a descriptor newly opened at home, in
+    /// case it is a byte stream such as a TCP socket or pipe.
     pub(super) fn opened(&self, handle: u64) {
         let flow = Arc::<Flow>::default();
         lock(&flow.state).ahead.all = Arc::clone(&self.waiting);
         lock(&self.flows).insert(handle, flow);
     }
 
-    /// Stops tracking a stream that has been closed.
+    /// Discards the read-ahead data and flow-control state of a socket or pipe at home that guests have
+    /// closed.
     pub(super) fn closed(&self, handle: u64) {
         // No reads can be parked, because a reader keeps the stream open.
         lock(&self.flows).remove(&handle);
     }
 
-    /// Parks a read that found fewer than `size` bytes. Runs `again` once enough data has arrived or no more
-    /// is expected.
+    /// Suspends a read of a socket or pipe for which the node has fewer than `size` bytes. Runs `again` to
+    /// retry it once enough data has arrived from home or no more is expected.
     pub fn park(&self, shared: &Shared, handle: u64, size: usize, again: MemoryTask) {
         let Some(flow) = self.flow(handle) else {
             return shared.with_memory(again);
@@ -148,8 +155,8 @@ impl Streams {
         state.parked.push(Parked { size, again });
     }
 
-    /// Stops read-ahead and asynchronous writes for a stream that is passed to another process, and retries
-    /// the reads waiting for its data.
+    /// Stops read-ahead and asynchronous writes for a socket or pipe at home whose descriptor a guest passes
+    /// to another process. Reads that were waiting for read-ahead data are retried.
     pub fn untrack(&self, shared: &Shared, handle: u64) {
         let flow = lock(&self.flows).remove(&handle);
         if let Some(flow) = flow {
@@ -163,7 +170,8 @@ impl Streams {
         }
     }
 
-    /// Invalidates a stream's cached state, then calls `send` to send home the request with frame ID `id`.
+    /// Sends home request `id` on a socket or pipe by calling `send`. First invalidates its read-ahead data
+    /// and cached poll events, because the reply may reflect newer state.
     pub fn ask<T>(
         &self,
         shared: &Shared,
@@ -186,8 +194,8 @@ impl Streams {
         send()
     }
 
-    /// Records the poll events that home reported for a stream outside a regular stream update. They are
-    /// ignored while the state from the last update is still valid.
+    /// Records the poll events of a socket or pipe from a deputy's reply or notification. They are ignored
+    /// while the events that home sent with the read-ahead data are still valid.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -197,7 +205,8 @@ impl Streams {
         }
     }
 
-    /// Returns a stream's cached readiness (`POLL*`), if valid.
+    /// Returns the poll events (`POLL*`) cached with the read-ahead data of a socket or pipe at home, or
+    /// `None` if they are unknown or stale.
     pub(super) fn ready(&self, handle: u64) -> Option<u32> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
@@ -318,8 +327,8 @@ impl Streams {
         }
     }
 
-    /// Drops the session's copy of a socket that a guest closes, so that the copy does not keep it open. If
-    /// other guests share the socket, home sends its data over the link from now on.
+    /// Closes the node's duplicate of a socket at home when a guest closes that socket, so that the duplicate
+    /// does not keep it open. Other guests that share the socket then get its data in messages from home.
     pub(super) fn drop_socket(&self, shared: &Shared, (handle, pid): (u64, u32)) {
         let Some(flow) = self.flow(handle) else {
             return;
@@ -347,7 +356,8 @@ impl Streams {
         }
     }
 
-    /// Writes to a stream without waiting for home. Returns false if the write must be sent synchronously.
+    /// Writes to a socket, pipe or inherited file at home without waiting for a reply. Returns false if
+    /// nothing was written and the caller must send an ordinary request instead.
     ///
     /// # Errors
     /// Returns the connection's pending error, which is reported only once.
@@ -403,8 +413,8 @@ impl Streams {
         Ok(true)
     }
 
-    /// Saves the error of a partially completed call, which returns a short count. If home reports the error
-    /// only once, the next call receives it.
+    /// Saves `errno` for the next call on a socket, because the call that hit it had already transferred data
+    /// and returns a short count. Does nothing unless home's kernel reports this error only once.
     pub fn keep_failure(&self, handle: u64, errno: i32) {
         if !is_reported_once(errno) {
             return;
@@ -418,18 +428,22 @@ impl Streams {
         }
     }
 
-    /// Takes the error that [`keep_failure`](Self::keep_failure) stored.
+    /// Removes and returns the pending errno of a socket at home, which [`keep_failure`](Self::keep_failure)
+    /// saved from a call that returned a short count.
     pub fn take_failure(&self, handle: u64) -> Option<i32> {
         lock(&self.flow(handle)?.state).failed.take()
     }
 
-    /// Returns whether the current write credit covers `bytes`.
+    /// Returns whether flow control lets the node write `bytes` bytes to a socket, pipe or file at home
+    /// without waiting for a reply.
     pub fn may_write(&self, handle: u64, bytes: usize) -> bool {
         self.flow(handle)
             .is_some_and(|flow| lock(&flow.state).has_capacity(bytes))
     }
 
-    /// Applies stream updates from home, and wakes waiting readers and pollers. Must be called in link order.
+    /// Stores the new data, poll events and write flow-control limits that home has sent for sockets and
+    /// pipes, and wakes waiting readers and pollers. Messages must be applied in the order in which home sent
+    /// them.
     ///
     /// # Errors
     /// Fails if the payload is malformed.

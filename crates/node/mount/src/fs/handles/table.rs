@@ -1,4 +1,5 @@
-//! Tracks the readiness, pollers and usage of each home-side object.
+//! The node's table of the sockets, pipes and files that are open at home, with their cached poll events,
+//! polling processes and open counts.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -29,27 +30,30 @@ pub(super) struct ObjectState {
     pub(super) stream: bool,
     /// The status flags among [`HOME_FLAGS`] that are set on the open file at home.
     flags: u32,
-    /// The shared file offset as the node's kernel sees it, after the last operation that moved it.
+    /// The file position in the node's kernel after the last operation that moved it. A read or write that
+    /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
     /// Several guests arrived on this node sharing this open file at home, and each has its own FUSE file for
     /// it. These FUSE files do not see each other's offset changes.
     pub(super) several: bool,
-    /// The size of a seekable object as last reported by home. The node's kernel denies access to mapped
-    /// pages beyond it.
+    /// The file's size in bytes as last reported by home; unused for sockets and pipes. The node's kernel
+    /// denies access to mapped pages beyond it.
     pub(super) size: u64,
     /// The pid of a process that has the file mapped. Its deputy performs the writeback.
     pub(super) mapper: u32,
     /// The errno of a failed writeback of mapped pages, or 0.
     pub(super) failed: i32,
-    /// The object is a terminal, so job control applies.
+    /// True if the open file at home is a terminal, so that job control (`SIGTTIN`, `SIGTTOU`) applies to
+    /// operations on it.
     pub(super) terminal: bool,
     /// Home has reported that the object is not a terminal, which cannot change.
     pub(super) no_terminal: bool,
     /// Number of open FUSE files in the sandbox that represent this socket, pipe or file at home.
     pub(super) opens: u32,
-    /// Cached readiness (`POLL*`); home reports any further events. `None` if home must be polled.
+    /// The cached poll events (`POLL*`) of this file or socket; home reports new ones without being asked.
+    /// `None` if the next poll must be sent to home.
     pub(super) ready: Option<u32>,
-    /// The pid of the process whose deputy reports readiness changes.
+    /// The pid of the guest whose deputy polls this file or socket and reports new events to the node.
     pub(super) watcher: u32,
     /// Sequence number of the latest poll result from the deputy that watches this file or socket. Older
     /// results are ignored.
@@ -62,15 +66,16 @@ pub(super) struct ObjectState {
     /// Home keeps a duplicate descriptor for this file or socket, so that when one guest passes it to
     /// another, the recipient's deputy can obtain it.
     pub(super) shared: bool,
-    /// If a process obtained this open file by reopening another one to get a separate offset, its pid;
-    /// otherwise 0.
+    /// The pid of the guest that created this open file by reopening another one at home, to get its own file
+    /// offset. Zero if it was not created that way.
     pub(super) opener: u32,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
     /// This socket belongs to a socket pair that was local to the node until a guest passed one end to a
     /// process at home.
     pub(super) pair: bool,
-    /// The node serves operations on this socket itself, so home's readiness reports are ignored.
+    /// True while the node serves this mailbox socket itself instead of forwarding its operations. Poll
+    /// events reported by home are then ignored.
     pub(super) served_locally: bool,
 }
 
@@ -78,7 +83,8 @@ pub(super) struct ObjectState {
 const NOTIFIERS_MAX: usize = 4;
 
 impl ObjectState {
-    /// Returns whether an open file at `offset` needs no seek at home before its next operation.
+    /// Returns true if a read or write that the node's kernel issues at `offset` can use the file's current
+    /// position at home, without a seek first.
     pub(super) fn is_at(&self, offset: i64) -> bool {
         self.several || self.offset == offset
     }
@@ -130,13 +136,16 @@ pub struct Handles {
     /// sandbox's user namespace.
     owner: Owner,
     known: Mutex<HashMap<u64, ObjectState>>,
-    /// The handles that a starting or arriving guest inherits and may not have opened yet.
+    /// The IDs of the open files at home that a new or migrating guest inherits. Their table entries are kept
+    /// although the guest may not have opened them yet.
     inherited: Mutex<Vec<u64>>,
     /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
-    /// The processes that have polled each object, by handle.
+    /// The pids of the guests that have polled each file or socket at home, keyed by its ID. Their number
+    /// determines how many wake-ups are sent.
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
-    /// The read-ahead and write credit state of streams.
+    /// For each socket or pipe at home, the data that home has sent ahead and the amount that the node may
+    /// write without waiting.
     pub streams: Streams,
     /// The state of memory-mapped files that guests have received from processes at home.
     pub mapped: MappedObjects,
@@ -180,7 +189,8 @@ impl Handles {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a file, pipe or socket that is open at home.
+    /// Registers a file, pipe or socket that is open at home under the ID `handle`. `stream` is true if it
+    /// has no file position; otherwise `offset` is that position.
     pub fn add(&self, handle: u64, stream: bool, offset: i64) {
         let known = ObjectState {
             stream,
@@ -204,7 +214,8 @@ impl Handles {
         }
     }
 
-    /// Describes the object behind a guest's descriptor, for moving the guest to another node.
+    /// Returns the flags, offset, size and type of a guest's descriptor for a file or socket at home, so that
+    /// another node can recreate it when the guest migrates.
     pub fn export(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
         let known = self.get(handle)?;
         Some(Inherited::Handle {
@@ -218,7 +229,8 @@ impl Handles {
         })
     }
 
-    /// Records that guest `pid` creates a shared writable mapping of a file.
+    /// Records that guest `pid` is creating a shared writable mapping of the open file `handle` at home. That
+    /// guest's deputy will write back the dirty pages.
     pub fn map(&self, handle: u64, pid: u32) {
         self.change(handle, |known| known.mapper = pid);
         self.mapped.begin(HANDLE | handle);
@@ -238,7 +250,7 @@ impl Handles {
         self.get(handle).map_or(0, |known| known.flags)
     }
 
-    /// Updates the cached size of a seekable object.
+    /// Updates the node's cached size of the open file `handle` at home. Does nothing for a socket or pipe.
     pub fn set_size(&self, handle: u64, size: u64) {
         self.change(handle, |known| {
             if !known.stream {
@@ -247,12 +259,14 @@ impl Handles {
         });
     }
 
-    /// Marks an object as a terminal.
+    /// Records that the open file `handle` at home is a terminal, so that job control applies to operations
+    /// on it.
     pub fn mark_terminal(&self, handle: u64) {
         self.change(handle, |known| known.terminal = true);
     }
 
-    /// Marks an object as an end of a socket pair that a guest has passed to a process at home.
+    /// Records that the socket `handle` at home belongs to a guest's socket pair, one end of which the guest
+    /// has passed to a process at home.
     pub fn mark_pair(&self, handle: u64) {
         self.change(handle, |known| known.pair = true);
     }
@@ -268,12 +282,12 @@ impl Handles {
         self.change(handle, |known| known.netlink = true);
     }
 
-    /// Returns whether an object is a netlink socket created by a guest on this node.
+    /// Returns whether `handle` identifies a netlink socket at home that one of this node's guests created.
     pub fn is_netlink(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.netlink)
     }
 
-    /// Records permanently that an object is not a terminal.
+    /// Records that the open file `handle` at home is not a terminal, which cannot change.
     pub fn mark_no_terminal(&self, handle: u64) {
         self.change(handle, |known| known.no_terminal = true);
     }
@@ -319,8 +333,8 @@ impl Handles {
             .remove(&handle);
     }
 
-    /// Keeps `handles` registered while a new guest opens them. Those of the previous call are dropped unless
-    /// they are open.
+    /// Keeps the table entries of `handles`, the open files at home that a new guest inherits, while the
+    /// guest opens them. Entries kept for the previous new guest are dropped unless they are open.
     pub fn set_inherited(&self, handles: Vec<u64>) {
         let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
         previous
@@ -336,12 +350,13 @@ impl Handles {
         }
     }
 
-    /// True if the object has an offset that is shared with home.
+    /// Returns true if `handle` identifies an open file at home that has a file offset, unlike a socket or
+    /// pipe.
     pub fn is_seekable(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| !known.stream)
     }
 
-    /// Records an object's file offset as the node's kernel sees it.
+    /// Records the file position that the node's kernel now has for `handle`, a file that is open at home.
     pub fn set_offset(&self, handle: u64, offset: i64) {
         self.change(handle, |known| known.offset = offset);
     }
@@ -370,7 +385,8 @@ impl Handles {
         });
     }
 
-    /// Applies a readiness notification from the deputy of `pid`.
+    /// Updates the cached poll events of a file or socket at home from an unsolicited report by the deputy of
+    /// guest `pid`.
     pub fn notify_ready(&self, handle: u64, pid: u32, sample: ReadinessSample) {
         self.streams.record_readiness(handle, sample.events);
         self.change(handle, |known| {
@@ -389,7 +405,8 @@ impl Handles {
         });
     }
 
-    /// Switches an object to edge-triggered notification, so that home reports every arrival of data.
+    /// Records that a guest polls the file or socket `handle` with `EPOLLET`, so that home reports every
+    /// arrival of data rather than only changes of readiness.
     pub fn want_edges(&self, handle: u64) {
         self.change(handle, |known| {
             if !std::mem::replace(&mut known.edge, true) {
@@ -398,8 +415,8 @@ impl Handles {
         });
     }
 
-    /// Sets whether operations on a socket are served by the node rather than by home. Pollers must poll
-    /// again when home takes over.
+    /// Sets whether the node itself serves a guest's mailbox socket (`lent` is true) or forwards its
+    /// operations to home. Processes polling the socket must poll again when home takes over.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
@@ -410,7 +427,8 @@ impl Handles {
         self.change(handle, |known| known.shared = true);
     }
 
-    /// Takes the FUSE poll handles that wait on an object. They register again with their next poll.
+    /// Removes and returns the kernel's FUSE poll handles that await a wake-up for the file or socket
+    /// `handle`. The kernel registers each again with its next poll.
     pub fn take_watchers(&self, handle: u64) -> Vec<u64> {
         let mut watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
         watchers.remove(&handle).unwrap_or_default()

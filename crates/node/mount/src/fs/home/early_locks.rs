@@ -83,7 +83,8 @@ pub struct PendingCreate {
     header: RequestHeader,
 }
 
-/// A newly created open file that has not been used yet.
+/// A newly created open file on which the guest has made no request yet. Its first request shows whether it
+/// wants an `flock`.
 #[derive(Debug)]
 struct Unused {
     making: PendingCreate,
@@ -103,9 +104,11 @@ struct UnclaimedLock {
 /// The effect of a request on the `flock` that home took speculatively when it created the file.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// The request neither claims a speculative `flock` nor requires one to be released first.
+    /// The request needs no special handling: home took no `flock` in advance on the file, or the request
+    /// itself converts or releases that lock.
     Other,
-    /// The request asks for the `flock` that home has already taken speculatively.
+    /// The guest asks for an exclusive `flock` on its new file, and home already took that lock in advance
+    /// when it created the file.
     Claimed,
     /// The caller does not want the `flock` that home took speculatively, so it must be released.
     Unclaimed(UnclaimedLock),
@@ -144,8 +147,9 @@ impl Table {
         self.predictions.insert(way, locks);
     }
 
-    /// Records the first use of a new file. `locks` is `None` for anything but `flock`, and otherwise says
-    /// whether the lock is exclusive.
+    /// Records whether a guest's first request on a file that it created is an `flock`, and returns the
+    /// effect on any lock that home took in advance. `locks` is `Some(true)` for an exclusive `flock`,
+    /// `Some(false)` for any other `flock`, and otherwise `None`.
     fn used(&mut self, handle: u64, locks: Option<bool>) -> Use {
         let Some(unused) = self.unused.remove(&handle) else {
             return Use::Other;
@@ -183,7 +187,8 @@ impl Table {
 #[derive(Debug, Default)]
 pub struct EarlyLocks {
     table: Mutex<Table>,
-    /// Number of new files that have not been used yet; readable without locking the table.
+    /// Number of newly created files on which guests have made no request yet. It can be read without locking
+    /// the table.
     unused: AtomicUsize,
 }
 

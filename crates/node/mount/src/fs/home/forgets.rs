@@ -8,7 +8,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{HANDLE, HIDDEN, PROC, Request, SPECIAL, lock};
 use crate::session::Shared;
 
-/// Returns the home inode that holds the lookup count for `node`, or `None` if home keeps no count.
+/// Returns the inode whose FUSE lookup count home must decrease when the kernel forgets inode `node`. Returns
+/// `None` for an inode that exists only on the node.
 fn counted(shared: &Shared, node: u64) -> Option<u64> {
     if node & SPECIAL != 0 {
         // A special file's proxy inode has exactly one lookup.
@@ -18,7 +19,8 @@ fn counted(shared: &Shared, node: u64) -> Option<u64> {
     }
 }
 
-/// Handles `FORGET` and `BATCH_FORGET`, forwarding the counts for home's inodes.
+/// Handles FUSE `FORGET` and `BATCH_FORGET`: drops the node's state for the inodes, and asks home to decrease
+/// the lookup counts of those in its tree.
 pub fn forget(shared: &Shared, request: &Request<'_>) {
     let mut forgets = Vec::new();
     if request.opcode == Opcode::Forget {

@@ -14,8 +14,8 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// Lock tests at or above this offset are probes, by which the sandbox's init reveals the FUSE handle behind
-/// a descriptor. The distance from this offset is the probe's ID.
+/// The lowest file offset of the dummy `GETLK` requests that the sandbox's init process makes on a
+/// descriptor, so that the FUSE server learns its file handle. Each request adds its own ID to this offset.
 pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.
@@ -58,8 +58,9 @@ impl LockedFiles {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Answers a dummy lock test from the sandbox's init, and records the FUSE file handle in it. Init makes
-    /// such a test to reveal the handle behind a descriptor. Returns `None` for other requests.
+    /// Answers a dummy `GETLK` request and saves its FUSE file handle. The sandbox's init process makes this
+    /// request on a descriptor so that the server learns which open file it refers to. Returns `None` for
+    /// other requests.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
@@ -76,8 +77,8 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// Takes the FUSE file handle seen in the dummy lock test with ID `question`, which was made to identify
-    /// a descriptor's open file. Returns the handle only if that file is locked.
+    /// Removes and returns the FUSE file handle of the descriptor on which the sandbox's init process made
+    /// the dummy `GETLK` request with ID `question`. Returns `None` unless that open file holds a lock.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

@@ -50,8 +50,8 @@ use crate::session::Shared;
 /// The FUSE driver for home's file tree.
 #[derive(Debug)]
 pub struct Home {
-    /// Special files that the sandbox's init has used as mount points. Unlike other devices and FIFOs, they
-    /// must not be presented as regular files on open.
+    /// The inodes of devices and FIFOs that serve as mount points in the sandbox. They must keep their real
+    /// file type, whereas others are shown to the kernel as regular files so that the deputy can open them.
     mounted: Mutex<HashSet<u64>>,
     /// Owner translation, if the sandbox does not map all of home's user and group IDs.
     owners: Option<Owners>,
@@ -62,7 +62,8 @@ pub struct Home {
     /// Read-only file handles, whose `FLUSH` need not be sent to home.
     readers: Mutex<HashSet<u64>>,
     unflushed: unflushed::UnflushedFiles,
-    /// Poll handles of files for which home sends no readiness notifications. They are woken periodically.
+    /// The kernel's FUSE poll handles for polled files in home's tree. Home does not report when these files
+    /// become ready, so their pollers are woken periodically.
     polled: Mutex<HashSet<u64>>,
     /// Inodes on which locks have been requested. Closing any descriptor for them may release a lock.
     locked: Mutex<HashSet<u64>>,
@@ -82,7 +83,8 @@ pub struct Home {
 const POLLED_MAX: usize = 1024;
 
 impl Home {
-    /// Creates the driver for a sandbox with the ID mapping `ids`, which includes at least `owner`.
+    /// Creates the FUSE handler for home's file tree. `ids` says which user and group IDs the sandbox's user
+    /// namespace maps; `owner`, the user at home, is always among them.
     pub fn new(ids: Ids, owner: Owner) -> Self {
         Self {
             mounted: Mutex::default(),
@@ -139,7 +141,8 @@ impl Home {
         }
     }
 
-    /// Updates the per-file state that a request affects, mainly to decide how later closes are handled.
+    /// Updates the node's records for a FUSE request: informs the cache of file contents, remembers locked
+    /// inodes so that closing them waits for home, and drops an open file's state on `RELEASE`.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
             if request.opcode == Opcode::Write && self.retained.has(request.header.node) {
@@ -556,8 +559,8 @@ impl Home {
         Ok(Outcome::Reply(answer))
     }
 
-    /// Answers a `FLUSH` immediately and sends it to home asynchronously. Home's reply confirms earlier
-    /// writes.
+    /// Lets a guest's `close` return at once, and sends its FUSE `FLUSH` to home without waiting. Home's
+    /// reply confirms that it has executed the earlier writes.
     fn close_behind(&self, shared: &Arc<Shared>, request: &mut Request<'_>) -> Result<Outcome, i32> {
         let closed = Ok(Outcome::Reply(super::error_reply(request.header.unique, 0)));
         let FlushRequest { handle, .. } = request.record()?;

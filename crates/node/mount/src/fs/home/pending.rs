@@ -19,13 +19,14 @@ use crate::session::{Correction, Shared, TracerCommand};
 /// A forwarded request whose reply needs post-processing.
 #[derive(Debug)]
 pub enum PendingRequest {
-    /// A lookup, which may find a special file or part of `/proc`.
+    /// A FUSE `LOOKUP`, whose reply must be adjusted if it finds a device, a FIFO or a guest's `/proc` entry.
     Lookup {
         /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
         /// The `/proc` entry being looked up, if it needs special handling.
         proc: Option<proc::ProcLookup>,
-        /// The parent directory, if the name being looked up is `tty`.
+        /// The parent directory's inode if the name being looked up is `tty`. Used to recognise later opens
+        /// of `/dev/tty` without asking home.
         terminal: Option<u64>,
     },
     /// A request whose reply contains file owners' uids and gids, which must be translated for the sandbox.
@@ -43,21 +44,23 @@ pub enum PendingRequest {
     Open(PendingOpen),
     /// A synchronous write.
     Write {
-        /// The earlier writes that the reply confirms, if the file is tracked for write-behind.
+        /// Identifies the earlier asynchronous writes that home will have executed when it replies to this
+        /// one. `None` if the file is not tracked for write-behind.
         settling: Option<SyncPoint>,
         /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,
     },
     /// A flush or `fsync`, whose reply also reports earlier write-behind errors.
     Settle(SyncPoint),
-    /// An asynchronous flush, whose reply confirms earlier writes.
+    /// A FUSE `FLUSH` whose `close` has already returned. Its reply confirms that home has executed the
+    /// earlier writes.
     Flushed(SyncPoint),
     /// A read whose data can be added to the content cache.
     Read(contents::CachedRead),
-    /// A read that fills pages that may be mapped. A copy is saved, to find out later which bytes guests have
-    /// modified.
+    /// A read into the page cache of a file that guests may have memory-mapped. The data is also copied, so
+    /// that writeback can tell which bytes guests have modified.
     Fill(PageFill),
-    /// A read-ahead request issued by the session.
+    /// A read that afield issues itself, to fetch file data into the node's cache before a guest asks for it.
     Readahead(contents::Fetch),
     /// A read of a guest's `/proc` file, whose reply must be merged with the node's version.
     Merge(proc::MergedRead),
@@ -85,11 +88,14 @@ pub struct PendingOpen {
     pub(super) is_mappable: bool,
     /// The file must bypass the page cache even if home declares it cacheable.
     pub(super) uncached: bool,
-    /// The cache key, if the home handle can be shared with other openers.
+    /// The inode and open flags under which to cache the file handle that home returns, so that later opens
+    /// can reuse it. `None` if the handle cannot be shared.
     pub(super) open_key: Option<OpenKey>,
-    /// The create request's context, if the caller may lock the file next.
+    /// Set if the request creates a file that the guest may `flock` next. Used to track the lock that home
+    /// may take in advance.
     pub(super) create: Option<PendingCreate>,
-    /// When the request was made. Home executes it after all writes to files that were closed by then.
+    /// The time at which the open was requested. Home's reply reflects all writes to files that guests had
+    /// closed by then.
     pub(super) requested_at: Instant,
 }
 
@@ -111,7 +117,8 @@ impl PendingOpen {
 }
 
 impl PendingRequest {
-    /// Records that a signal has interrupted the caller. Returns true if a cancellation must be sent to home.
+    /// Records that a signal has interrupted the thread waiting for this FUSE request. Returns true if home
+    /// must be asked to cancel it, which is only on the first interruption of a lock request.
     pub fn interrupt(&mut self) -> bool {
         match self {
             Self::Wait { interrupted, .. } => !std::mem::replace(interrupted, true),
@@ -128,8 +135,11 @@ fn is_mappable(flags: u32) -> bool {
 /// Wraps a FUSE reply in a command for the tracer.
 type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 
-/// Post-processes home's reply to a request. Returns a constructor for a tracer command if the tracer must
-/// deliver the reply. If `passing`, the reply has overtaken an invalidation and must not be cached.
+/// Adjusts home's FUSE reply for the kernel, and updates the node's caches from it. If the tracer must
+/// deliver the reply, returns a function that wraps it in a tracer command.
+///
+/// `passing` is true if an earlier cache invalidation is still unfinished, in which case the reply must not
+/// be cached.
 pub fn replied(
     shared: &Arc<Shared>,
     asked: PendingRequest,

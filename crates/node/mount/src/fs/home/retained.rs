@@ -36,10 +36,12 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::Shared;
 
-/// Guests leave one part in this many of the node's temporary file system free.
+/// The node stops storing the data of guests' temporary files, and sends it home instead, when less than
+/// 1/`RESERVED_SHARE` of its temporary file system is free.
 const RESERVED_SHARE: u64 = 20;
 
-/// Time to wait for home to confirm a file's data after all of it was queued.
+/// Maximum time to wait for home to confirm that it has stored a temporary file copied from the node, once
+/// all the data is queued for sending.
 const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
@@ -47,14 +49,16 @@ struct Retained {
     data: File,
     /// Whether the file is assembly text, whose modification time at home may be updated late.
     is_assembly: bool,
-    /// Whether writes carry their data to home, because a spill has begun. Held while data is sent, so that
-    /// older data never follows newer. The thread that delivers replies does not take it.
+    /// True once copying this temporary file to home has begun, after which writes go to both copies. The
+    /// mutex is held while data is sent, so that older data never follows newer; the thread that delivers
+    /// replies does not take it.
     is_mirrored: Mutex<bool>,
-    /// Lookups that the kernel has forgotten. Home is not notified, so that the inode keeps its ID.
+    /// The lookup count that the kernel has released with `FUSE_FORGET`. It is withheld from home, so that
+    /// the inode keeps its ID.
     lookups: AtomicU64,
 }
 
-/// The action to take when home has executed a request.
+/// What to do with the node's copy of a temporary file's data when home replies to a request on that file.
 #[derive(Debug)]
 enum Awaited {
     Create {
@@ -62,22 +66,27 @@ enum Awaited {
     },
     Truncate(Arc<Retained>, u64),
     Allocate(Arc<Retained>, AllocateRequest),
-    /// Free the data of this inode if it has no names left.
+    /// The request asks home for the link count of the temporary file with this inode. If it is 0, the file
+    /// was deleted, so free the node's copy of its data.
     LinkCount(u64),
-    /// Free the data of this inode if home has stored it, and report the errno or 0.
+    /// The request finishes copying the temporary file with this inode to home. On success, free the node's
+    /// copy; in either case, send the errno or 0 to the channel.
     Spill(u64, Sender<i32>),
 }
 
 #[derive(Debug, Default)]
 struct State {
     files: HashMap<u64, Arc<Retained>>,
-    /// Requests in flight, by FUSE request ID.
+    /// What to do with the node's copy of a temporary file when home replies to each pending request, by FUSE
+    /// request ID.
     awaited: HashMap<u64, Awaited>,
-    /// Number of guests that are leaving the node.
+    /// Number of guests that are migrating away from this node. While it is nonzero, new temporary files
+    /// store their data at home.
     departures: usize,
 }
 
-/// The private temporary files whose data is on this node.
+/// The files in a job's private `/tmp` whose data is stored on this node. Home has only their names,
+/// attributes and locks.
 #[derive(Debug, Default)]
 pub struct RetainedFiles {
     state: Mutex<State>,
@@ -85,7 +94,8 @@ pub struct RetainedFiles {
     deferred: Mutex<Vec<(RequestHeader, WriteRequest)>>,
 }
 
-/// A guard that makes new temporary files keep their data at home while a guest leaves the node.
+/// A guard held while a guest migrates away. Until it is dropped, new temporary files store their data at
+/// home instead of on the node, so that the guest can still read them.
 #[derive(Debug)]
 pub struct Departure<'a>(&'a RetainedFiles);
 
@@ -104,7 +114,8 @@ impl RetainedFiles {
         self.get(node).is_some()
     }
 
-    /// Returns the reply to a request that needs data which home does not have.
+    /// Answers a read or seek on a file whose data is stored on the node. Returns `None` for requests that
+    /// must go to home.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader { unique, node, .. } = request.header;
         let body = match request.opcode {
@@ -136,7 +147,8 @@ impl RetainedFiles {
         })
     }
 
-    /// Sends a FUSE request to home. If it writes to a retained file, keeps the data.
+    /// Sends a FUSE request to home. For a write to a private temporary file that is stored on the node,
+    /// stores the data locally.
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
@@ -199,7 +211,8 @@ impl RetainedFiles {
             .try_for_each(|(header, record)| send(shared, header, record.as_bytes(), &[]))
     }
 
-    /// Notes a request whose success creates a retained file or changes one.
+    /// Remembers a FUSE request that may create, truncate or allocate a file whose data is stored on the
+    /// node. The node's copy is updated when home reports success.
     fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
         let mut state = lock(&self.state);
         let file = state.files.get(&header.node).cloned();
@@ -221,7 +234,9 @@ impl RetainedFiles {
         Some(())
     }
 
-    /// Applies home's reply to the retained files. Returns true if the request was not the kernel's.
+    /// Creates, resizes or frees the node's copy of a temporary file's data, according to home's reply to
+    /// request `unique`. Returns true if afield made the request itself, so the reply must not go to the
+    /// kernel.
     pub fn replied(&self, shared: &Shared, unique: u64, error: i32, body: &[u8]) -> bool {
         let mut state = lock(&self.state);
         let Some(awaited) = state.awaited.remove(&unique) else {
@@ -263,7 +278,7 @@ impl RetainedFiles {
         false
     }
 
-    /// Takes over the lookups of a retained file that the kernel forgets, and asks home whether the file
+    /// Delays the `FUSE_FORGET` of a file whose data is stored on the node, and asks home whether the file
     /// still exists. Returns false for other files.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
         let mut state = lock(&self.state);
@@ -281,7 +296,8 @@ impl RetainedFiles {
         true
     }
 
-    /// Frees a file's data, and sends home the lookup counts that were withheld.
+    /// Frees the node's copy of a private temporary file's data, and sends home the `FUSE_FORGET` that was
+    /// delayed while the copy existed.
     fn release(&self, shared: &Shared, node: u64) {
         let Some(file) = lock(&self.state).files.remove(&node) else {
             return;
@@ -292,8 +308,8 @@ impl RetainedFiles {
         }));
     }
 
-    /// Sends a file's data to home, which stores it before it handles any later message. Returns a channel
-    /// for the resulting errno or 0, or `None` if home has the data already.
+    /// Copies the data of a temporary file stored on the node to home, which writes it before handling any
+    /// later message. Returns a channel for the resulting errno or 0, or `None` if home already has the data.
     pub fn spill(&self, shared: &Shared, node: u64) -> Option<Receiver<i32>> {
         let (file, (done, result)) = (self.get(node)?, channel());
         let header = own_header(shared, Opcode::Write, node);
@@ -334,7 +350,8 @@ impl RetainedFiles {
         Some(result)
     }
 
-    /// Moves all retained data to home, so that a guest finds it from another node.
+    /// Sends home the data of all private temporary files stored on this node, so that a migrating guest can
+    /// still read them.
     pub fn begin_departure(&self, shared: &Shared) -> io::Result<Departure<'_>> {
         let mut state = lock(&self.state);
         state.departures += 1;
@@ -360,7 +377,8 @@ impl RetainedFiles {
 }
 
 impl Retained {
-    /// Creates the storage for one more file, unless `count` files already use half of the descriptors.
+    /// Creates the node's backing file for a private temporary file. Returns `None` if the `count` existing
+    /// ones already use half of the descriptor limit.
     fn new(count: usize, is_assembly: bool) -> Option<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
@@ -392,7 +410,8 @@ impl Retained {
         Ok(data)
     }
 
-    /// Executes a write as home would, and returns the offset at which it began.
+    /// Applies a FUSE write to the node's copy of a temporary file, honouring `O_APPEND` as home would.
+    /// Returns the offset at which the data was written.
     fn write(&self, record: &WriteRequest, data: &[u8]) -> io::Result<u64> {
         let space = rustix::fs::fstatfs(&self.data)?;
         if space.f_bavail < space.f_blocks / RESERVED_SHARE {
@@ -430,7 +449,8 @@ impl Retained {
     }
 }
 
-/// Returns the header of a request that the session makes with the file service's own credentials.
+/// Builds the header of a FUSE request that afield makes itself, rather than for a guest. Its uid and gid of
+/// -1 tell home's file server to use its own credentials.
 fn own_header(shared: &Shared, opcode: Opcode, node: u64) -> RequestHeader {
     RequestHeader {
         opcode: opcode as u32,

@@ -29,11 +29,13 @@ pub fn is_compiler(name: &[u8]) -> bool {
     ) && parts.all(|version| version.iter().all(u8::is_ascii_digit))
 }
 
-/// The header of the `OPEN` request of each file for which the kernel sends no `FLUSH`, by FUSE handle.
+/// The `OPEN` request headers of the files opened with `NO_FLUSH`, by FUSE file handle. Each identifies the
+/// guest whose record locks must be released on the last close.
 pub(super) type UnflushedFiles = Mutex<HashMap<u64, RequestHeader>>;
 
 impl Home {
-    /// Answers the two requests that a compiler makes for a cached header, without the general path's checks.
+    /// Fast path for a compiler's FUSE `OPEN` and `RELEASE` of a cached file, typically a C header. Returns
+    /// the reply, or `None` if the request needs the usual checks.
     pub(super) fn answer_unflushed(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader { unique, node, .. } = request.header;
         match request.opcode {
@@ -48,7 +50,8 @@ impl Home {
         }
     }
 
-    /// Answers a compiler's `OPEN` if home's handle for the file is cached.
+    /// Answers a FUSE `OPEN` without a round trip if the caller is a known compiler and home still has the
+    /// file open for this node. The reply tells the kernel to send no `FLUSH` on close.
     fn open_unflushed(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader {
             unique, node, pid, ..
@@ -68,7 +71,8 @@ impl Home {
         Some(data_reply(unique, &[reply.as_bytes()]))
     }
 
-    /// Releases the opener's record locks on a file that was closed without a `FLUSH`.
+    /// Releases the POSIX record locks of the guest that opened a file with `NO_FLUSH`, on that file's last
+    /// close. A FUSE `FLUSH` normally releases them, but the kernel sends none for such a file.
     pub(super) fn release_unflushed(&self, shared: &Shared, node: u64, release: &ReleaseRequest) {
         let opener = lock(&self.unflushed).remove(&release.handle);
         let Some(RequestHeader { pid, uid, gid, .. }) = opener.filter(|_| self.may_be_locked(node)) else {

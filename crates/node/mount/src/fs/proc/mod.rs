@@ -76,8 +76,8 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The code of the first of [`NODE_ENTRIES`]; the others follow consecutively. The upper half of a `/proc`
-/// symlink's inode ID holds such a code to identify the link.
+/// The number that identifies the first of [`NODE_ENTRIES`] in the upper half of a `/proc` symlink's inode
+/// ID. The other entries follow consecutively; 1 and 2 stand for `self` and `thread-self`.
 const FIRST_NAME: u64 = 3;
 
 /// Maximum size of a `/proc` file whose versions from home and the node are merged. Also the size of the read
@@ -244,7 +244,7 @@ impl Proc {
         }
     }
 
-    /// Drops the cached text of a file handle that has been released.
+    /// Drops the cached contents of a `/proc/PID/stat`, `status` or `limits` file after its last close.
     pub fn released(&self, handle: u64) {
         lock(&self.texts).remove(&handle);
     }
@@ -445,8 +445,8 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
     path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
 
-/// Replies to a lookup made by an `O_NOFOLLOW` open of a `/proc` entry that is a symbolic link only under
-/// afield. If that entry is the last path component, the tracer repeats the open without the flag.
+/// Sends the lookup `reply` for an `O_NOFOLLOW` open of a `/proc` file or directory that afield implements as
+/// a symbolic link. If that entry is the last path component, the tracer repeats the open without the flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -460,8 +460,9 @@ fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, pa
     }));
 }
 
-/// Looks up a name in a guest's `/proc` directory for a call that does not follow links. If the name is the
-/// last path component, the call sees home's entry, which has the right file type.
+/// Looks up a `/proc/PID` entry that afield implements as a symbolic link, for a call such as `lstat` that
+/// does not follow links. If it is the last path component, the call gets home's entry instead, which has the
+/// real file type.
 fn look_up_unfollowed(
     shared: &Arc<Shared>,
     (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),

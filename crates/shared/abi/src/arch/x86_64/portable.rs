@@ -45,8 +45,8 @@ const LEVEL_VARIABLES: [&str; 4] = [
     "ATEN_CPU_CAPABILITY",
 ];
 
-/// Pairs of a CPU feature and the values of [`LEVEL_VARIABLES`] that keep libraries from using it, oldest
-/// instruction set first.
+/// For each CPU feature, the values to give the environment variables in [`LEVEL_VARIABLES`] so that
+/// numerical libraries do not use it. The oldest instruction set comes first.
 const LEVELS: [(&str, [&str; 4]); 3] = [
     ("avx", ["Nehalem", "SSE4_2", "SSE41", "default"]),
     ("avx2", ["Sandybridge", "SSE4_2", "AVX", "default"]),

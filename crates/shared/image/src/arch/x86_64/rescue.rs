@@ -4,10 +4,12 @@
 
 use super::{RESTART, Registers};
 
-/// Space that [`rescue_code`] needs.
+/// Size in bytes of the machine code built by [`rescue_code`], which returns a thread to its program after an
+/// injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Offset of the `syscall` instruction for a thread that the tracer has created. The thread exits after it.
+/// Offset, within the injected machine code, of the `syscall` instruction for a temporary thread that the
+/// tracer has created. The instructions after it make that thread exit.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [
@@ -30,8 +32,8 @@ const ENTRIES: [u8; 59] = [
     0x0f, 0x05, // syscall
 ];
 
-/// Returns the offset in [`rescue_code`] of the `syscall` instruction for a call. The instructions after it
-/// dispose of the thread or descriptor that the call creates.
+/// Returns the offset in [`rescue_code`] of the `syscall` instruction to use for injecting call `number`. If
+/// the tracer dies, the instructions after it end the thread or close the descriptor that the call created.
 pub fn rescue_entry(number: i64) -> u64 {
     match number {
         libc::SYS_clone => 9,
@@ -40,7 +42,8 @@ pub fn rescue_entry(number: i64) -> u64 {
     }
 }
 
-/// Encodes the code for a thread that was stopped with `registers` and the signal mask `blocked`.
+/// Builds the machine code that makes an injected system call and then returns a thread to its program, even
+/// if the tracer has died. The code restores `registers` and the signal mask `blocked`.
 pub fn rescue_code(registers: &Registers, blocked: u64) -> Vec<u8> {
     // The kernel no longer knows about the interrupted call, so the code has to restart it.
     let resumed = match registers.system_call().map(|_| registers.result()) {

@@ -21,7 +21,8 @@ pub const STUB: [u8; 45] = [
     0xcc, // 44: int3
 ];
 
-/// Offset of the instruction pointer in the stub after its final breakpoint.
+/// Offset, within the injected code that runs a batch of system calls, at which the thread stops when the
+/// batch is done. It is just past the final breakpoint.
 pub const STUB_END: u64 = 45;
 
 /// Size of one entry in a batch of injected system calls: the call's number, arguments and result.

@@ -13,7 +13,8 @@ use afield_link::streams::{
 use super::IN;
 use crate::session::{MemoryTask, STAT_BYTES};
 
-/// Maximum number of read-ahead bytes buffered for all streams of a session.
+/// Maximum total size of the data that the node buffers ahead of guests' reads, for all of a sandbox's
+/// sockets and pipes.
 pub(super) const AHEAD_BYTES_MAX: usize = 256 << 20;
 
 pub(super) const BROKEN: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
@@ -22,43 +23,50 @@ const ENDED: u32 = (libc::POLLRDHUP | libc::POLLERR) as u32;
 
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// Held while a message about the stream is sent home, to keep the messages in order.
+    /// Held while a message about this socket or pipe is sent, so that home gets the messages in the order of
+    /// the guests' operations.
     pub(super) order: Mutex<()>,
     pub(super) state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// The cached state is valid: home has sent an update, and no request has been sent since.
+    /// True if the cached data, poll events and write limit of this socket or pipe are current: home has sent
+    /// them, and the node has sent no request on it since.
     pub(super) is_valid: bool,
-    /// The stream is one of the job's outputs, for which home reports write credit but not readiness.
+    /// True for an output pipe, terminal or file that the job inherited from home. Home then reports only how
+    /// much the node may write without waiting, and no poll events.
     pub(super) output: bool,
-    /// The `struct stat` of an output stream, or empty if home has not sent one.
+    /// The cached `struct stat` of an output pipe or terminal that the job inherited from home. Empty if home
+    /// has not sent one.
     pub(super) status: Vec<u8>,
-    /// The frame ID of the last request about the stream.
+    /// The ID of the last request sent to home for this socket or pipe. Data and state that home sent before
+    /// it saw that request are stale.
     pub(super) last: u64,
     pub(super) ahead: ReadaheadBuffer,
     /// The socket itself, if a home on the same machine has passed its descriptor to the node. It replaces
     /// the read-ahead buffer. Only bytes that home has reported as available may be read from it.
     pub(super) direct: Option<DirectSocket>,
-    /// The stream has more readable data at home than home has sent to the node.
+    /// True if the socket or pipe at home has more readable data than home has sent to the node so far.
     pub(super) more: bool,
     /// Home has more data for this stream, but will send it only on request.
     pub(super) held: bool,
-    /// The stream's readiness (`POLL*`).
+    /// The cached poll events (`POLL*`) of the socket or pipe at home.
     pub(super) ready: u32,
-    /// Data has been written through home since home last sent the stream's full state, and may not have
-    /// reached the socket yet.
+    /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
+    /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of consecutive writes that waited for home just to drain its queue, so that the node could then
-    /// write to the socket directly.
+    /// Number of consecutive writes that waited for home only to be sure that it had processed all earlier
+    /// messages. A node on home's machine needs this before it can write to the socket directly.
     pub(super) sync_writes: u32,
-    /// Total flow-control credit consumed by writes to this stream that did not wait for home.
+    /// Total buffer space at home, in bytes, charged so far for asynchronous writes to this socket, pipe or
+    /// file. A write that would raise it above `limit` must wait for home.
     pub(super) spent: u64,
     pub(super) limit: u64,
-    /// Reads waiting for data that is in flight.
+    /// Guests' reads that wait for data that home is already sending for this socket or pipe.
     pub(super) parked: Vec<Parked>,
-    /// An error that home reports only once, stored for the next call.
+    /// An errno that home's kernel reports only once, saved from a call that returned a short count instead.
+    /// The next read or write fails with it.
     pub(super) failed: Option<i32>,
 }
 
@@ -74,24 +82,25 @@ impl std::fmt::Debug for Parked {
     }
 }
 
-/// A socket that a home on the same machine has handed over to the session.
+/// A duplicate of a guest's socket that home has passed to a node on the same machine, so that the node can
+/// read and write it directly.
 #[derive(Debug)]
 pub(super) struct DirectSocket {
     pub(super) connection: Arc<Connection>,
-    /// Number of bytes that home has reported as readable since it last sent the stream's full state; `taken`
-    /// counts those consumed.
+    /// Number of bytes that home has reported as readable on the socket, of which `taken` have been read.
+    /// Both counts restart when home sends the socket's full state instead of an incremental update.
     pub(super) announced: u64,
     pub(super) taken: u64,
 }
 
-/// A stream's read-ahead buffer, as a queue of chunks.
+/// The data that home has sent ahead for one socket or pipe, and that guests have not read yet.
 #[derive(Debug, Default)]
 pub(super) struct ReadaheadBuffer {
     pub(super) pieces: VecDeque<Vec<u8>>,
-    /// Number of bytes already consumed from the first chunk.
+    /// Number of bytes at the start of the first buffer in `pieces` that guests have already read.
     pub(super) start: usize,
     pub(super) length: usize,
-    /// Total number of bytes buffered for all streams of the session.
+    /// A shared counter of the bytes in the read-ahead buffers of all the sandbox's sockets and pipes.
     pub(super) all: Arc<AtomicUsize>,
 }
 
@@ -108,7 +117,8 @@ impl ReadaheadBuffer {
         self.pieces = VecDeque::new();
     }
 
-    /// Returns whether `bytes` more bytes fit within the per-stream and per-session limits.
+    /// Returns whether `bytes` more bytes fit in this read-ahead buffer, within both its own limit and the
+    /// limit for all such buffers together.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.length + bytes <= WINDOW_BYTES && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX
     }
@@ -121,7 +131,8 @@ impl ReadaheadBuffer {
         }
     }
 
-    /// Returns the first `count` bytes, which must be available. Consumes them unless `peek` is set.
+    /// Returns the first `count` bytes of the read-ahead buffer, which must hold that many. Removes them
+    /// unless `peek` is true.
     pub(super) fn take(&mut self, count: usize, peek: bool) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(count);
         let (mut index, mut start) = (0, self.start);
@@ -144,13 +155,14 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait for data that home is still sending. Home sends up
-    /// to `LOW_WATER_BYTES` ahead without waiting for a guest to read them.
+    /// Returns whether a read of `size` bytes should wait because the node has fewer and home is already
+    /// sending more. Never true above `LOW_WATER_BYTES`, the amount that home sends without waiting for a
+    /// guest to read.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
 
-    /// Returns the number of bytes that can be read without a round trip.
+    /// Returns the number of bytes that guests can read from this socket or pipe without a request to home.
     pub(super) fn available(&self) -> usize {
         match &self.direct {
             Some(here) => usize::try_from(here.announced.saturating_sub(here.taken)).unwrap_or(usize::MAX),
@@ -177,7 +189,8 @@ impl State {
         self.ahead.clear();
     }
 
-    /// Clears `POLLIN` if all received data has been read.
+    /// Clears `POLLIN` in the cached poll events of a socket or pipe if guests have read all its data and
+    /// home has reported no more.
     pub(super) fn note_empty(&mut self) {
         // At end of file a socket stays readable, whereas a pipe reports only `POLLHUP`.
         if self.available() == 0 && !self.more && self.ready & ENDED == 0 {
@@ -185,8 +198,8 @@ impl State {
         }
     }
 
-    /// Records that request `id` about this stream is being sent to home, which invalidates the stream's
-    /// cached state.
+    /// Records that request `id` on this socket or pipe is being sent to home. Invalidates the read-ahead
+    /// data and cached poll events, because the reply may reflect newer state.
     pub(super) fn begin(&mut self, id: u64) {
         self.forget();
         self.last = id;
@@ -199,7 +212,8 @@ impl State {
             && self.spent.saturating_add(self.cost(bytes)) <= self.limit
     }
 
-    /// Returns the write credit that a write of `bytes` bytes consumes.
+    /// Returns how much a write of `bytes` bytes counts against home's flow-control limit. This includes
+    /// kernel buffer overhead, except for outputs that the job inherited.
     pub(super) fn cost(&self, bytes: usize) -> u64 {
         match self.output {
             true => bytes as u64,
@@ -207,12 +221,14 @@ impl State {
         }
     }
 
-    /// Returns whether the cached readiness and read-ahead data are valid.
+    /// Returns whether the node can answer reads and polls of this socket or pipe from its cached data and
+    /// poll events.
     pub(super) fn has_read_state(&self) -> bool {
         self.is_valid && !self.output
     }
 
-    /// Applies a stream update from home. Returns true if pollers must be woken.
+    /// Stores the new data, poll events and write flow-control limit that home has sent for this socket or
+    /// pipe. Returns true if the processes polling it must be woken.
     pub(super) fn apply_update(&mut self, news: &streams::StreamUpdate<'_>) -> bool {
         let flags = news.head.flags.get();
         // The update is current if home has seen the last request, whose reply directly follows the update.

@@ -1,4 +1,5 @@
-//! Tests of stream read-ahead and write credit, using synthetic updates from home.
+//! Tests the node's read-ahead buffering and write flow control for sockets and pipes at home, using
+//! simulated messages from home.
 
 use std::sync::atomic::Ordering;
 
