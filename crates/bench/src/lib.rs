@@ -81,7 +81,7 @@ pub trait Configuration {
                   the link alone link-ping link-bulk link-calls link-resume.\n\
                   Only if named: files (session python cold-python script compile long-compile cold-compile untar\n\
                   status grep cold-tree cold-walk print input read fill random storm), layers, rpc, messages, move,\n\
-                  checkpoint, drain, spread.\n\n\
+                  checkpoint, drain, spread.\n\
                   Prints medians and the median ratio of afield to floor: lower is better for times, not for rates."
 )]
 pub struct Bench {

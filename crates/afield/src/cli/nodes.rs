@@ -38,7 +38,7 @@ pub struct NodeAdd {
     /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
     #[arg(required_unless_present = "command", conflicts_with = "command")]
     pub address: Option<String>,
-    /// Give the node only the system's files, the toolchain and each job's working tree
+    /// Give the node only system files, the toolchain and the working tree
     #[arg(long)]
     pub restrict: bool,
     /// Number of nodes that COMMAND can provide [default: 1]
