@@ -21,7 +21,7 @@ use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 
 /// Operations that home calls on a node.
-#[interface(name = "afield.node", version = 14)]
+#[interface(name = "afield.node", version = 15)]
 pub trait Node {
     /// Starts a guest. Replies once `execve` has succeeded or the start has failed, before any request from
     /// the program.
@@ -224,7 +224,7 @@ pub trait Node {
 }
 
 /// Operations that a node calls on home.
-#[interface(name = "afield.home", version = 11)]
+#[interface(name = "afield.home", version = 12)]
 pub trait Home {
     /// Forks the deputy of `pid` because its guest is forking. Returns the child's pid or an errno.
     ///
