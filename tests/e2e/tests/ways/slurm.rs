@@ -116,11 +116,8 @@ fn drains(notice: impl FnOnce(&Arena)) {
         touch(arena, "end");
         let outcome = job.wait();
         outcome.expect_exit(4);
-        assert!(
-            outcome.output().ends_with("started\nfinished\n"),
-            "{}",
-            outcome.output()
-        );
+        let expected = "started\nafield: node cluster.1 is shutting down; moving this job off it\nfinished\n";
+        assert!(outcome.output().ends_with(expected), "{}", outcome.output());
         start(arena, "exit 5").wait().expect_exit(5);
         assert_eq!(events(arena), "queued\ngranted\n".repeat(2));
     });
