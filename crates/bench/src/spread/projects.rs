@@ -169,6 +169,7 @@ impl Tree {
                 if build.exists() {
                     fs::remove_dir_all(build)?;
                 }
+                fs::create_dir(build)?;
                 command
                     .current_dir(source)
                     .args(["build", "--frozen", "--target-dir"])
