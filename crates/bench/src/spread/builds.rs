@@ -227,7 +227,11 @@ impl Setup<'_> {
         let launcher = contender.programs().first().unwrap_or(&"");
         self.tree
             .prepare(&mut command, launcher, self.options.spread.trial)?;
-        command.arg(format!("-j{}", JOBS_PER_MACHINE * (testbed.nodes.len() + 1)));
+        let usual = JOBS_PER_MACHINE * (testbed.nodes.len() + 1);
+        command.arg(format!(
+            "-j{}",
+            self.options.spread.jobs.map_or(usual, usize::from)
+        ));
         // CMake's test programs are not part of the build, and not reproducible.
         let configured = self.tree.outputs()?;
         if contender == Contender::Icecc {

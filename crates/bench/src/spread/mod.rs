@@ -7,7 +7,7 @@ mod peers;
 mod projects;
 
 use std::io::{self, Write as _};
-use std::num::NonZeroU64;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -47,6 +47,9 @@ pub struct SpreadOptions {
     /// For `spread`: how to build [default: all that are installed]
     #[arg(long, hide_short_help = true, value_name = "LIST", value_delimiter = ',')]
     contenders: Vec<Contender>,
+    /// For `spread`: the number of concurrent compilations [default: two per machine]
+    #[arg(long, hide_short_help = true, value_name = "N")]
+    jobs: Option<NonZeroUsize>,
     /// For `spread`: build only a few files of each project, to download it and check the setup
     #[arg(long, hide_short_help = true)]
     trial: bool,
