@@ -283,6 +283,7 @@ impl ContainerEdits {
             .flat_map(|bind| [&bind.source, &bind.target])
             .chain(edits.links.iter().map(|(path, _)| path))
             .try_for_each(|path| check_path(path))?;
+        edits.drop_inaccessible_drm_files();
         Ok(edits)
     }
 }

@@ -77,6 +77,25 @@ impl Edits {
         self.obstacle = self.obstacle.take().or_else(|| other.obstacle.clone());
     }
 
+    /// Removes the inaccessible files in `/dev/dri` that a GPU can compute without, and the links to them. CUDA
+    /// needs none of them, and other drivers need only the render node.
+    pub fn drop_inaccessible_drm_files(&mut self) {
+        let has_prefix = |file: &Bind, prefix: &str| file.target.to_string_lossy().starts_with(prefix);
+        let has = |prefix| self.device_files.iter().any(|file| has_prefix(file, prefix));
+        let optional = if has("/dev/nvidia") {
+            "/dev/dri/"
+        } else if has("/dev/dri/renderD") {
+            "/dev/dri/card"
+        } else {
+            return;
+        };
+        let is_dropped = |file: &mut Bind| has_prefix(file, optional) && !may_open(&file.source);
+        for file in self.device_files.extract_if(.., is_dropped) {
+            self.links
+                .retain(|(_, target)| target.file_name() != file.target.file_name());
+        }
+    }
+
     /// Returns the canonical paths of the device files that stand for reservable hardware, such as one GPU.
     /// Control files shared by all of a driver's devices are left out.
     pub fn units(&self) -> Vec<String> {

@@ -6,7 +6,7 @@ use crate::catalog::{Catalog, Definition};
 use crate::edits::check_path;
 use crate::libraries::Library;
 use crate::linker_cache::{self, LinkerCache};
-use crate::{Grant, cdi};
+use crate::{Grant, cdi, name_of};
 
 /// A GPU with an alias, and another that is divided into two partitions.
 const SPEC: &str = "
@@ -50,6 +50,35 @@ fn aliases_share_a_grant_and_count_as_one_gpu() {
                 .map(|device| device.gpu.is_some())
                 .eq([false, true, false, true, true])
         );
+    }
+}
+
+#[test]
+fn inaccessible_drm_files_are_dropped_unless_needed() {
+    let (card, render) = ("path: /dev/dri/card999", "path: /dev/dri/renderD999");
+    let (nvidia, accessible) = (
+        "path: /dev/nvidia0",
+        "{path: /dev/dri/card999, hostPath: /dev/null}",
+    );
+    let hook = "{path: /h, args: [h, create-symlinks, '--link=../card999::/dev/dri/by-path/a']}";
+    for (nodes, kept) in [
+        (&[nvidia, card, render][..], &["nvidia0"][..]),
+        (&[nvidia, accessible], &["nvidia0", "card999"]),
+        (&[card, render], &["renderD999"]),
+        (&[card], &["card999"]),
+    ] {
+        let nodes = nodes.join(", ");
+        let text =
+            format!("{SPEC}- {{name: a, containerEdits: {{deviceNodes: [{nodes}], hooks: [{hook}]}}}}");
+        let edits = parse(&text).unwrap().pop().unwrap().edits;
+        let names: Vec<&str> = edits
+            .device_files
+            .iter()
+            .map(|file| name_of(&file.target))
+            .collect();
+        assert_eq!(names, kept);
+        let has_link = edits.links.iter().any(|(path, _)| path.starts_with("/dev/dri"));
+        assert_eq!(has_link, kept.contains(&"card999"));
     }
 }
 
