@@ -166,7 +166,16 @@ pub(crate) fn is_device(path: &Path) -> bool {
 
 /// Checks the permissions of a device without opening it, which could start the hardware.
 pub(crate) fn may_open(path: &Path) -> bool {
-    rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK).is_ok()
+    rustix::fs::access(path, required_access(path)).is_ok()
+}
+
+/// Returns the access needed to use one of the node's device files. NVIDIA's capability files, which select MIG
+/// partitions, have mode 0444 and are only opened for reading.
+pub(crate) fn required_access(path: &Path) -> Access {
+    match path.starts_with("/dev/nvidia-caps") {
+        true => Access::READ_OK,
+        false => Access::READ_OK | Access::WRITE_OK,
+    }
 }
 
 /// Fails unless `path` is absolute, is not the root directory, and has no `..`.

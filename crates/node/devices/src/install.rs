@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use afield_fuse::grafts::{Graft, GraftKind};
 use afield_guests::sys::inodes::fuse_inode_of;
 use afield_guests::sys::namespaces::{mount, unshare};
-use rustix::fs::{Access, CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
 use crate::Loan;
-use crate::edits::Bind;
+use crate::edits::{Bind, required_access};
 use crate::linker_cache::{self, LinkerCache};
 use crate::sys::restrict_tree;
 
@@ -179,8 +179,8 @@ impl<'a> Sources<'a> {
         for path in &overrides.hidden {
             tree.add(path, GraftKind::Absent).map_err(at(path))?;
         }
-        for Bind { target, .. } in &edits.device_files {
-            rustix::fs::access(target, Access::READ_OK | Access::WRITE_OK)
+        for Bind { target, source, .. } in &edits.device_files {
+            rustix::fs::access(target, required_access(source))
                 .map_err(io::Error::from)
                 .map_err(at(target))?;
         }
