@@ -165,6 +165,10 @@ impl Collector {
         self.overrides
             .hidden
             .extend((0..NVIDIA_GPUS_MAX).map(|minor| PathBuf::from(format!("/dev/nvidia{minor}"))));
+        // As root, the libraries create links and capability files in these directories, which must not be home's.
+        self.overrides
+            .directories
+            .extend(["/dev/char", "/dev/nvidia-caps"].map(PathBuf::from));
         // The libraries would otherwise create missing device files, in home's `/dev`.
         if let Ok(text) = fs::read_to_string(NVIDIA_PARAMETERS) {
             let text = text.replace("ModifyDeviceFiles: 1", "ModifyDeviceFiles: 0");
