@@ -56,6 +56,14 @@ impl Definition {
         if device_files.is_empty() {
             device_files.push(Bind::new(resolve(source), target));
         }
+        // The home chooses the targets, so they must not affect what is reserved.
+        let sources = Edits {
+            device_files: device_files
+                .iter()
+                .map(|file| Bind::in_place(&file.source))
+                .collect(),
+            ..Edits::default()
+        };
         let edits = Edits {
             device_files,
             obstacle: check_path(source).and(check_path(target)).err(),
@@ -65,7 +73,7 @@ impl Definition {
             name: name.to_owned(),
             description: String::new(),
             spec: None,
-            units: edits.units(),
+            units: sources.units(),
             edits,
         }
     }
