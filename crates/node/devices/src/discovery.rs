@@ -11,6 +11,8 @@ use crate::edits::{Bind, Edits, may_open};
 use crate::linker_cache::{self, LinkerCache};
 use crate::{entries, link_name, name_of};
 
+const AMD_VENDOR_ID: &str = "0x1002";
+
 /// Directories that are searched for NVIDIA's libraries, after those in the dynamic linker's cache.
 const LIBRARY_DIRECTORIES: [&str; 5] = [
     "/usr/lib/x86_64-linux-gnu",
@@ -43,9 +45,15 @@ pub(crate) fn gpus() -> Vec<Definition> {
         if !name_of(&node).starts_with("renderD") || driver == "nvidia" {
             continue;
         }
+        // amdgpu creates a platform device without a vendor for every partition that a GPU could have.
+        let vendor = match link_name(&device).starts_with("amdgpu_xcp") {
+            true if is_in_kfd_topology(name_of(&node)) => AMD_VENDOR_ID.to_owned(),
+            true => continue,
+            false => text_of(device.join("vendor")),
+        };
         let mut common = Edits::default();
-        let kind = match text_of(device.join("vendor")).as_str() {
-            "0x1002" => {
+        let kind = match vendor.as_str() {
+            AMD_VENDOR_ID => {
                 common
                     .device_files
                     .extend(Some(Bind::in_place("/dev/kfd")).filter(|kfd| kfd.source.exists()));
@@ -80,6 +88,16 @@ pub(crate) fn gpus() -> Vec<Definition> {
     }
     found.extend(groups);
     found
+}
+
+/// Returns whether AMD's compute driver has a GPU or partition behind a render node such as `renderD129`.
+fn is_in_kfd_topology(render_node: &str) -> bool {
+    let property = render_node.replace("renderD", "drm_render_minor ");
+    entries("/sys/class/kfd/kfd/topology/nodes").iter().any(|node| {
+        text_of(node.join("properties"))
+            .lines()
+            .any(|line| line == property)
+    })
 }
 
 fn text_of(path: impl AsRef<Path>) -> String {
