@@ -58,3 +58,8 @@ fn jobs_with_devices_stay_on_their_node() {
 fn ssh_and_embedded_nodes_need_no_grant() {
     scenario("own_nodes", NOBODY);
 }
+
+#[test]
+fn a_slow_gpu_node_is_preferred_to_integrated_graphics() {
+    scenario("slow_node", NOBODY);
+}

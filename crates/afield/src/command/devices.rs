@@ -1,10 +1,10 @@
 //! Chooses a node for a job that asks for devices, and lists devices for `afield nodes`.
 
 use std::ffi::OsString;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_link::control::Availability;
-use afield_link::devices::{Device, DeviceRequest, Inventory, Occupancy};
+use afield_link::devices::{Device, DeviceRequest, Inventory, Occupancy, Vendor};
 use afield_proto::client;
 use afield_proto::place::Place;
 use afield_proto::reports::NodeState;
@@ -16,8 +16,8 @@ use super::{nodes, queue, run};
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::Failure;
 
-/// The times for which nodes are awaited. The second applies if none that has answered has the devices; a first login
-/// over ssh copies afield.
+/// The times for which nodes are awaited. The second applies if none that has answered has the devices, or if a
+/// pending one may have a better GPU; a first login over ssh copies afield.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
 /// Returns the node for a job with devices, and the request to make there. With a queue `priority`, first waits until
@@ -76,7 +76,10 @@ fn suitable(
 ) -> Result<Vec<(Place, String)>, Failure> {
     let mut reasons = String::new();
     for time_max in ASK_TIMES {
+        let began = Instant::now();
         let states = client::nodes(runtime, nodes.to_vec(), time_max)?;
+        // The agent replies before the deadline unless a node is pending.
+        let may_improve = time_max == ASK_TIMES[0] && began.elapsed() >= time_max;
         let mut offers = Vec::new();
         reasons.clear();
         for (node, state) in nodes.iter().zip(states) {
@@ -104,6 +107,9 @@ fn suitable(
         }
         offers.sort_by_key(|(rank, _)| *rank);
         if let Some(&((best, ..), _)) = offers.first() {
+            if may_improve && best.is_some_and(|vendor| vendor != Vendor::Nvidia) {
+                continue;
+            }
             // Another vendor's GPU is no substitute for a busy one.
             return Ok(offers
                 .into_iter()
