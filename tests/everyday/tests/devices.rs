@@ -63,3 +63,8 @@ fn ssh_and_embedded_nodes_need_no_grant() {
 fn a_slow_gpu_node_is_preferred_to_integrated_graphics() {
     scenario("slow_node", NOBODY);
 }
+
+#[test]
+fn a_launcher_with_one_allocation_does_not_deadlock() {
+    scenario("launcher", NOBODY);
+}

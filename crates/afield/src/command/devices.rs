@@ -35,8 +35,11 @@ pub fn place(
     // Asking a node that a launch command provides would allocate it.
     let is_provided = |(place, _): &(Place, String)| matches!(place, Place::Shell(_));
     let mut candidates = target.clone().places(&name);
-    let mut is_fixed = matches!(settings.on.source, Source::Option(_) | Source::Environment(_))
-        || candidates.iter().any(is_provided);
+    if candidates.iter().any(is_provided) {
+        // The launcher does the queueing. A session for our queue's queries would hold the job's allocation.
+        return Ok((target, name, request));
+    }
+    let mut is_fixed = matches!(settings.on.source, Source::Option(_) | Source::Environment(_));
     if !is_fixed {
         let mut known = nodes::places(&mut settings, &[])?;
         known.retain(|node| !is_provided(node));
@@ -49,9 +52,7 @@ pub fn place(
     }
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
-    if !candidates.iter().any(is_provided) {
-        candidates = suitable(&runtime, &candidates, &request)?;
-    }
+    candidates = suitable(&runtime, &candidates, &request)?;
     let Some(priority) = priority else {
         let (place, name) = candidates.swap_remove(0);
         return Ok((Target::Node(place), name, request));

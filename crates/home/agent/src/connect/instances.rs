@@ -21,6 +21,9 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
+    /// The node of each starting job with devices. Such a job needs its own allocation, which the launcher may
+    /// withhold until another session has ended.
+    allocating: Mutex<Vec<Shell>>,
 }
 
 /// Keeps a node reserved for a job that is starting on it or may need it at any time.
@@ -28,10 +31,18 @@ pub struct Instances {
 pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
+    /// Whether the job has an entry in [`Instances::allocating`].
+    is_allocating: bool,
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
+        if self.is_allocating {
+            let mut allocating = lock(&self.instances.allocating);
+            if let Some(index) = allocating.iter().position(|shell| *shell == self.shell) {
+                allocating.swap_remove(index);
+            }
+        }
         let mut starting = lock(&self.instances.reservations);
         if let Some(count) = starting.get_mut(&self.shell) {
             *count -= 1;
@@ -62,7 +73,31 @@ impl Instances {
             shell.instance = (1..=request.instances).min_by_key(load).unwrap_or(1);
             request.place_name = format!("{}.{}", request.place_name, shell.instance);
         }
-        self.hold(&request.place)
+        let mut reservation = self.hold(&request.place)?;
+        if !request.view.devices.is_empty() {
+            reservation.is_allocating = true;
+            lock(&self.allocating).push(reservation.shell.clone());
+            self.release_allocations(slots);
+        }
+        Some(reservation)
+    }
+
+    /// Ends the unused sessions with the nodes on which a job with devices is starting.
+    fn release_allocations(&self, slots: &Slots) {
+        let allocating = lock(&self.allocating).clone();
+        let unused: Vec<_> = lock(slots)
+            .iter()
+            .filter(|((place, _), _)| matches!(place, Place::Shell(shell) if allocating.contains(shell)))
+            .filter_map(|(_, slot)| {
+                slot.try_lock().ok()?.take_if(|session| {
+                    !session.confinement.is_borrowed(session) && session.deputies.count() == 0
+                })
+            })
+            .collect();
+        for session in unused {
+            tracing::info!(node = session.name, "closing idle session for a job with devices");
+            session.end(&SessionError::Idle);
+        }
     }
 
     /// Keeps a node that was started by a configured command from being shut down as idle, until the result
@@ -75,12 +110,14 @@ impl Instances {
         Some(Reservation {
             instances: self,
             shell: shell.clone(),
+            is_allocating: false,
         })
     }
 
     /// Ends the sessions with nodes that were started by a launch command and have reached their idle
     /// timeout. Returns the time until the next check, or `None` if no launched nodes remain.
     pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
+        self.release_allocations(slots);
         let (starting, mut idle) = (lock(&self.reservations), lock(&self.idle));
         let now = Instant::now();
         let busy = processes(slots);
