@@ -68,3 +68,8 @@ fn a_slow_gpu_node_is_preferred_to_integrated_graphics() {
 fn a_launcher_with_one_allocation_does_not_deadlock() {
     scenario("launcher", NOBODY);
 }
+
+#[test]
+fn retried_jobs_are_placed_and_queued_again() {
+    scenario("retry", NOBODY);
+}

@@ -52,12 +52,23 @@ pub fn place(
     }
     let runtime = settings.runtime();
     afield_deputy::run::start_agent(&runtime, &run::agent_arguments(options)).map_err(Failure::internal)?;
-    candidates = suitable(&runtime, &candidates, &request)?;
+    choose(command, priority, &settings, &candidates, request)
+}
+
+/// Like [`place`], but chooses among `nodes`, none of which may come from a launch command. The agent must be running.
+pub fn choose(
+    command: &[OsString],
+    priority: Option<i32>,
+    settings: &Settings,
+    nodes: &[(Place, String)],
+    request: DeviceRequest,
+) -> Result<(Target, String, DeviceRequest), Failure> {
+    let mut candidates = suitable(&settings.runtime(), nodes, &request)?;
     let Some(priority) = priority else {
         let (place, name) = candidates.swap_remove(0);
         return Ok((Target::Node(place), name, request));
     };
-    let (target, name, names) = queue::wait(command, priority, &settings, (candidates, false), request)?;
+    let (target, name, names) = queue::wait(command, priority, settings, (candidates, false), request)?;
     Ok((
         target,
         name,

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use afield_deputy::rerun;
 use afield_deputy::run::{self, Job, Stopped};
 use afield_link::control::Availability;
+use afield_link::devices::{DeviceRequest, IN_USE};
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::{client, start};
 
-use crate::config::{Options, Settings};
+use crate::config::{Options, Settings, Target};
 use crate::failure::Failure;
 
 /// Maximum time to wait for the nodes' load reports.
@@ -50,29 +51,17 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
         parent: None,
         ..lost.clone()
     };
-    let name = job
-        .command
-        .first()
-        .map(|name| name.display().to_string())
-        .unwrap_or_default();
+    let name = name_of(&job);
     let retries = job.rerun.map_or(0, |policy| policy.retries);
     'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
-        let announce = |why: &str, place: &str| {
-            let _ =
-                io::stderr().write_all(format!("afield: {why}; running {name} again {place}\n").as_bytes());
-        };
         let home = (Place::Embedded, "embedded".to_owned());
         for node in usable(&job, candidates).into_iter().chain([home]) {
             (job.place, job.place_name) = node;
-            if job.place != Place::Embedded {
-                announce(&why, &format!("on {}", job.place_name));
-            } else {
-                announce(&why, "at home");
-                if rerun::may_run_natively() && !job.stay && job.view.is_plain() {
-                    return;
-                }
+            announce(&job, &why);
+            if job.place == Place::Embedded && rerun::may_run_natively() && !job.stay && job.view.is_plain() {
+                return;
             }
             match run::attempt(&job) {
                 Stopped::NotStarted(error) => why = error,
@@ -87,9 +76,85 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
+/// Runs a lost job with devices again until it exits, on a node that can satisfy the user's original `request`.
+/// With a queue `priority`, the job queues again. A job on the embedded node or a launched one stays there.
+pub fn run_again_with_devices(
+    mut job: Job,
+    candidates: &[(Place, String)],
+    request: &DeviceRequest,
+    priority: Option<i32>,
+    settings: &Settings,
+    mut why: String,
+) -> ! {
+    let is_provided = |place: &Place| matches!(place, Place::Shell(_));
+    let candidates: Vec<_> = match job.place {
+        Place::Embedded | Place::Shell(_) => vec![(job.place.clone(), job.place_name.clone())],
+        _ => candidates
+            .iter()
+            .filter(|(place, _)| !is_provided(place))
+            .cloned()
+            .collect(),
+    };
+    let (name, retries) = (name_of(&job), job.rerun.map_or(0, |policy| policy.retries));
+    'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
+        let mut nodes = candidates.clone();
+        while !nodes.is_empty() {
+            job.agent_arguments.take_if(|_| afield_deputy::is_confined());
+            await_agent(&job);
+            if !is_provided(&job.place) {
+                let chosen =
+                    super::devices::choose(&job.command, priority, settings, &nodes, request.clone());
+                (job.place, job.place_name, job.view.devices) = match chosen {
+                    Ok((Target::Node(place), name, devices)) => (place, name, devices),
+                    Ok(_) => break,
+                    Err(failure) => rerun::give_up(&why, &name, &failure.message),
+                };
+            }
+            announce(&job, &why);
+            match run::attempt(&job) {
+                // Another home's job has taken the assigned device.
+                Stopped::NotStarted(error) if job.view.devices.is_exclusive && error.contains(IN_USE) => {}
+                Stopped::NotStarted(error) => {
+                    why = error;
+                    nodes.retain(|(place, _)| *place != job.place);
+                }
+                Stopped::Lost(again) => {
+                    why = again;
+                    continue 'lost;
+                }
+            }
+        }
+        rerun::give_up(&why, &name, &format!("no node can lend {request}"));
+    }
+    rerun::give_up(&why, &name, "its nodes keep failing");
+}
+
+fn name_of(job: &Job) -> String {
+    job.command
+        .first()
+        .map(|name| name.display().to_string())
+        .unwrap_or_default()
+}
+
+/// Reports where `job` runs again, and why.
+fn announce(job: &Job, why: &str) {
+    let place = match job.place {
+        Place::Embedded => "at home".to_owned(),
+        _ => format!("on {}", job.place_name),
+    };
+    let line = format!("afield: {why}; running {} again {place}\n", name_of(job));
+    let _ = io::stderr().write_all(line.as_bytes());
+}
+
 /// Returns the nodes that accept jobs, the one with the most free CPUs first. That includes the job's last
 /// node if it has been restarted, or if a command can provide a new one.
 fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
+    await_agent(job);
+    rank(&job.runtime, Some(&job.place), candidates)
+}
+
+/// Waits until an agent answers, starting one if the job may.
+fn await_agent(job: &Job) {
     let deadline = Instant::now() + AGENT_TIME_MAX;
     // A killed agent's socket accepts connections for another moment, so wait for an answer.
     while Instant::now() < deadline
@@ -98,7 +163,6 @@ fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
     {
         std::thread::sleep(Duration::from_millis(100));
     }
-    rank(&job.runtime, Some(&job.place), candidates)
 }
 
 /// Returns the `candidates` that accept jobs, most free CPUs first. Home's daemon must be running.

@@ -92,6 +92,10 @@ pub fn run(
     loop {
         // If no supervisor can be started, for example below another supervisor, retry and start on the node.
         match afield_deputy::run::run(&job) {
+            AlternativeStart::Again(why) if !job.view.devices.is_empty() => {
+                let request = options.view.devices.request();
+                super::retry::run_again_with_devices(job, &candidates, &request, queue, &settings, why);
+            }
             AlternativeStart::Again(why) => {
                 super::retry::run_again(&job, &candidates, why);
                 return Err(natively(&job.command));
