@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::{Figure, Report, Workload};
+use crate::figure::median;
 use crate::testbed::{Capacity, Jobs, Testbed, run};
 use crate::{Bench, Failure, LinkProfile, Name, sys, workload_command};
 
@@ -57,17 +58,19 @@ pub(super) fn measure(
     let share = testbed.nodes[0].capacity.total();
     options.print_row(&format!("\ncurves: home has 1 CPU, each node {share:.2}\n{HEAD}"))?;
     let iterations = ITERATIONS * share * if options.spread.trial { 0.02 } else { 1.0 };
-    let compute = |mut shell: Command, programs: usize| {
+    let compute = |shells: &mut [Command], programs: usize| {
         let program = format!("BEGIN {{ while (i++ < {iterations:.0}) sum += i }}");
         // Programs would start at home until the job has heard from its nodes.
         let script = format!("sleep 0.5; echo; read line; seq {programs} | xargs -n 1 -P 0 awk '{program}'");
         let mut job = Jobs::new()?;
-        job.spawn(
-            shell
-                .args(["-c", &script])
-                .envs([("AFIELD_GO", "awk"), ("AFIELD_STAY", "sleep,seq,xargs")]),
-        )?;
-        job.await_ready(1)?;
+        for shell in &mut *shells {
+            job.spawn(
+                shell
+                    .args(["-c", &script])
+                    .envs([("AFIELD_GO", "awk"), ("AFIELD_STAY", "sleep,seq,xargs")]),
+            )?;
+        }
+        job.await_ready(shells.len())?;
         let start = Instant::now();
         testbed.account(|| job.finish().map(|_| start.elapsed().as_secs_f64()))
     };
@@ -78,16 +81,22 @@ pub(super) fn measure(
             None,
         )?;
     }
-    let (native, _) = compute(testbed.nodes[0].command("sh")?, 1)?;
     for nodes in 1..=most {
-        let (mut times, mut rates) = (Vec::new(), Vec::new());
+        let (mut natives, mut times, mut rates) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..options.runs {
-            times.push(compute(testbed.spread(nodes, "sh")?, nodes)?);
+            // A CPU that idles between a node's time slices is slower, so the baseline uses as many nodes.
+            let shells: Result<Vec<_>, _> = testbed.nodes[..nodes]
+                .iter()
+                .map(|node| node.command("sh"))
+                .collect();
+            natives.push(compute(&mut shells?, 1)?.0);
+            times.push(compute(&mut [testbed.spread(nodes, "sh")?], nodes)?);
             rates.push(calls(&testbed, nodes)?);
         }
         times.sort_by(|one, other| one.0.total_cmp(&other.0));
         rates.sort_by(|one, other| one.per_second.total_cmp(&other.per_second));
         let ((seconds, usage), calls) = (times[times.len() / 2], &rates[rates.len() / 2]);
+        let native = median(natives);
         let point = Point {
             speedup: nodes as f64 * native / seconds,
             computing_home_busy: usage.home_cpu / seconds,
