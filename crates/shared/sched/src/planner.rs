@@ -557,7 +557,7 @@ impl Planner {
         let home_memory = self.home.report.map_or(u64::MAX, |(load, _)| load.memory_free);
         // Sharing a CPU costs less than swapping.
         let must_leave = home_memory.saturating_sub(self.home.recent_memory) < estimate.memory;
-        let may_overcommit = self.is_home_full() && program.is_compiler && estimate.cpu >= LONG;
+        let may_overcommit = (is_sent || self.is_home_full()) && program.is_compiler && estimate.cpu >= LONG;
         let (held_bytes, input_bytes) = (
             self.holders.held_bytes(&program.files),
             program.files.input_bytes(),
