@@ -91,6 +91,33 @@ fetches_little '/usr/bin/python3 -S link.py'
     );
 }
 
+/// Object code has many zero bytes, which look unchanged in a new file.
+#[test]
+fn a_linkers_mapped_output_is_written_in_whole_pages() {
+    check(
+        r#"
+cat >out.c <<END
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+int main(int count, char **names) {
+    int file = open(names[1], O_RDWR | O_CREAT, 0644), size = 1 << 20;
+    if (ftruncate(file, size)) return 1;
+    char *out = mmap(0, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    for (int at = 0; at < size; at += 128) out[at] = at % 251 + 1;
+}
+END
+cc -o ld.test out.c
+frames() { $afield ps --links --json | grep -Po '"frames_in": \K\d+'; }
+before=$(frames)
+there ./ld.test remote
+(($(frames) - before < 1000))
+./ld.test native
+cmp native remote
+"#,
+    );
+}
+
 /// Each header costs an `OPEN` and a `RELEASE`. The FUSE server makes one write per reply.
 #[test]
 fn a_cached_header_takes_two_requests() {

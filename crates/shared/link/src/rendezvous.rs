@@ -19,16 +19,19 @@ const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 /// `None` if the mapping works on any machine.
 pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
-    // Linkers write their output through a mapping.
-    let is_linker =
-        program.starts_with("ld.") || ["ld", "lld", "rust-lld", "mold", "link"].contains(&program);
-    if is_linker || STATISTICS.into_iter().any(contains) {
+    if is_linker(program) || STATISTICS.into_iter().any(contains) {
         return None;
     }
     match path.starts_with(b"/dev/shm/") {
         true => Some(Mapped::IpcObject),
         false => is_writable.then_some(Mapped::File),
     }
+}
+
+/// Returns whether `program` is the command name of a linker. A linker maps its output, but shares it with no
+/// other process.
+pub fn is_linker(program: &str) -> bool {
+    program.starts_with("ld.") || ["ld", "lld", "rust-lld", "mold", "link"].contains(&program)
 }
 
 #[cfg(test)]
