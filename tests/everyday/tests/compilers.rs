@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Compiles natively, then under `--spread` until the driver has run on the node, and compares all output. The
-/// driver runs its steps through the script `step`, which calls `in_copy` in a second copy. Otherwise it pauses
-/// before the assembler until `go` exists. `at_home` gets the pid of the driver on the node.
+/// Compiles a file natively, then under `--spread` until gcc has run on the node, and compares all output.
+///
+/// gcc pauses before the assembler until the file `go` exists. A duplicate started to race it calls the hook
+/// `in_copy` before each step instead. The hook `at_home` gets the pid of the gcc on the node.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash

@@ -180,8 +180,8 @@ fn after_a_lost_race_a_rerun_gets_the_real_error() {
     lose_race("--retry 1", 2);
 }
 
-/// A process at home takes the first name that `tar` has not created there yet. The node has usually acknowledged
-/// that creation already; otherwise `tar` gets the error itself.
+/// Races `tar` on a node against a process at home, which creates one of the archive's files first. The node
+/// has usually told `tar` already that its own creation succeeded; otherwise `tar` gets the error itself.
 fn lose_race(options: &str, late_status: i32) {
     let Some(mut arena) = arena(true) else { return };
     arena.start_delay(Duration::from_millis(10));

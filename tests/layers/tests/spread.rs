@@ -2,8 +2,9 @@
 
 use crate::restricted::{LOCAL_IPC, check, check_as};
 
-/// Defines `spread SCRIPT`, which runs a script at home once programs named `remote` start on the node. Only the
-/// jail at home has a runtime directory.
+/// Defines the shell function `spread SCRIPT`, which runs a script at home in a `--spread` job. It first
+/// waits until `./remote` starts on the node, which it detects by the absence of afield's runtime directory
+/// there.
 const SPREAD: &str = r#"
 cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep
 spread() {

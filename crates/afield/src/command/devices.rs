@@ -20,8 +20,8 @@ use crate::failure::Failure;
 /// pending one may have a better GPU; a first login over ssh copies afield.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
-/// Returns the node for a job with devices, and the request to make there. With a queue `priority`, first waits until
-/// the job can have the devices alone.
+/// Chooses a node for a job that needs devices. Returns the node, its name and the devices to request from
+/// it. If `priority` is set, first waits in the job queue for exclusive use of the devices.
 pub fn place(
     command: &[OsString],
     priority: Option<i32>,
@@ -133,7 +133,8 @@ fn suitable(
     Err(Failure::internal(format!("no node can lend {request}:{reasons}")))
 }
 
-/// Asks the reachable nodes among `states` for their devices. `places` resolves the nodes' names.
+/// Returns the devices of each node in `states`, or an empty list for a node that cannot be asked. `places`
+/// maps node names to addresses.
 pub fn inventories(runtime: &RuntimeDir, places: &[(Place, String)], states: &[NodeState]) -> Vec<Inventory> {
     let ask = |state: &NodeState| {
         let node = places

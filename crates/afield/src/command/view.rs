@@ -148,7 +148,8 @@ pub fn share_temporary<'a>(
     Ok(())
 }
 
-/// Returns the jail for a job that is spread over `nodes`, if any of them is restricted.
+/// Returns the sandbox for a `--spread` job's processes at home. There is none unless one of `nodes` has only
+/// restricted access to home.
 pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jail>, Failure> {
     let grants: Vec<_> = nodes
         .iter()

@@ -73,7 +73,8 @@ impl Agent {
         }
     }
 
-    /// Serves a client in a new thread. `jailer` is the supervisor of the jailed job on whose socket it connected.
+    /// Serves a client in a new thread. If the client connected through the private socket of a job that is
+    /// sandboxed at home, `jailer` is that job's supervisor.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {

@@ -192,8 +192,9 @@ pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     end_everywhere(lost, job, why);
 }
 
-/// Tells the user if a file request that the node had already acknowledged has had another result. After a failure,
-/// the job ends as if its node had been lost just then, so that nothing which relied on success takes effect.
+/// Checks home's result for a file request that the node has already reported as successful, and tells the
+/// user if it differs. A failure ends the job as if its node had just been lost, so that nothing which relied
+/// on success takes effect.
 pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let pid = requester_pid(request);
     match session.files.check_prediction(request, reply) {
@@ -209,7 +210,8 @@ pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) 
     Ok(())
 }
 
-/// Fences a job's guests on all nodes, and tells their deputies `why` they are lost.
+/// Cuts off a job's guests on all nodes from home, then tells their deputies that the guests are lost for the
+/// reason `why`.
 fn end_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     let agent = lost.agent.get().and_then(Weak::upgrade);
     let all = agent.map(|agent| agent.sessions()).unwrap_or_default();

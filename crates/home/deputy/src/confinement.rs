@@ -38,7 +38,7 @@ static IS_CONFINED: AtomicBool = AtomicBool::new(false);
 #[derive(Default)]
 struct State {
     view: View,
-    /// The view that this process has last passed to Landlock.
+    /// The access rules that this deputy last passed to Landlock, kept so that they are not applied twice.
     enforced: View,
     has_landlock: bool,
     /// The inode number of each UNIX socket that the deputy bound through a substitute path in `/proc`, with
@@ -86,7 +86,8 @@ pub(crate) fn effective_view(requested: &View) -> View {
     }
 }
 
-/// Makes all later attempts to start this process's job use `view`, and none run it natively.
+/// Saves the access rules in `view` for all later attempts to start this process's job, and forbids running
+/// the job natively.
 pub(crate) fn remember(view: View) {
     lock(&STATE).get_or_insert_default().view = view;
     IS_CONFINED.store(true, Ordering::Relaxed);

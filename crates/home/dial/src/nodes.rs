@@ -63,7 +63,8 @@ pub enum NodeError {
         /// The error from the kernel or resolver.
         source: io::Error,
     },
-    /// The node was reached, but home could not set up its side of the session, such as the job's layers.
+    /// The node was reached, but setup failed at home, for example of the job's file access rules or
+    /// copy-on-write directories.
     #[error("{0}")]
     Home(io::Error),
     /// The embedded node, which runs on the home machine, could not be started.

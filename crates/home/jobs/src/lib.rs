@@ -34,7 +34,8 @@ pub struct Guest {
 pub trait Cluster: Send + Sync {
     /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
-    /// Lists the devices of a node whose load has just been queried, including the paths among `names`.
+    /// Lists the devices of a node whose load has just been queried. Each absolute path in `names` is listed
+    /// as a device too.
     fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
     /// Lists the guests that have executed their program.
     fn guests(&self) -> Vec<Guest>;

@@ -166,7 +166,8 @@ pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, S
     }
 }
 
-/// Lists the devices of a node that [`nodes`] has just reached, including the paths among `names`.
+/// Lists the devices of a node that [`nodes`] has just reached. Each absolute path in `names` is listed as a
+/// device too.
 pub fn devices(
     runtime: &RuntimeDir,
     node: &(Place, String),

@@ -81,8 +81,8 @@ pub enum Request {
         nodes: Vec<(Place, String)>,
         /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
-        /// For a job with restricted nodes: the view that confines it at home, and the directory in which the agent
-        /// creates a socket for the job's processes.
+        /// Set if the job is sandboxed at home because it uses untrusted nodes. Holds the sandbox's access
+        /// rules, and the directory in which the agent creates a socket for the job's processes.
         jail: Option<(Box<View>, std::path::PathBuf)>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
@@ -94,7 +94,8 @@ pub enum Request {
         /// Timeout after which a node is reported as unreachable.
         time_max: Duration,
     },
-    /// List the devices of a connected node, including the given paths. Answered by [`Answer::Devices`].
+    /// List the devices of a connected node. Each absolute path in the second field is listed as a device
+    /// too. Answered by [`Answer::Devices`].
     Devices((Place, String), Vec<String>),
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<QueueRequest>),
@@ -138,7 +139,7 @@ pub enum Request {
     /// Ends a program of the sender's spread job as if its node were lost, provided that all of its effects can be
     /// undone. There is no answer.
     Supersede {
-        /// The program whose second copy has finished first.
+        /// The pid of the slow program to end, whose duplicate on another machine has finished first.
         pid: u32,
     },
 }
@@ -297,7 +298,8 @@ pub struct RemoteUsage {
     pub descendants_cpu: Duration,
     /// Peak resident set size of the largest descendant.
     pub descendants_memory_bytes: u64,
-    /// Whether all effects of the program and its descendants could have been undone.
+    /// True if the program could have been restarted after losing its node, because all of its and its
+    /// descendants' effects could have been undone.
     pub can_rerun: bool,
 }
 
@@ -308,7 +310,8 @@ pub struct RemoteProgress {
     pub pid: u32,
     /// The CPU time of the program's own process.
     pub cpu: Duration,
-    /// The CPU time including descendants, if a second copy could still replace the program.
+    /// The CPU time of the program and its descendants, or `None` if the program can no longer be replaced by
+    /// a duplicate run on another machine.
     pub repeatable_cpu: Option<Duration>,
 }
 

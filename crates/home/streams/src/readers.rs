@@ -10,8 +10,9 @@ use std::sync::{Arc, LazyLock};
 /// The `wchan` of a process that is waiting for a child.
 const WAITS: &[u8] = b"do_wait";
 
-/// Maximum number of concurrent searches. Each visits all processes, so a thousand jobs that start together would
-/// otherwise keep home busy for minutes. Their pipes work without read-ahead instead.
+/// Maximum number of concurrent searches of `/proc` for a pipe's other readers. Each visits all processes, so
+/// a thousand jobs that start together would otherwise keep home busy for minutes. Pipes beyond the limit
+/// work without read-ahead.
 const SEARCHES_MAX: usize = 16;
 
 /// Each search in progress holds one reference.

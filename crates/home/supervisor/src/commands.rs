@@ -24,7 +24,8 @@ pub fn is_compilation(path: &Path, arguments: &[Vec<u8>]) -> bool {
         && path.canonicalize().is_ok_and(|real| has_compiler_name(&real))
 }
 
-/// Returns whether two runs of a compiler with these arguments can overlap, if one has a scratch layer.
+/// Returns whether a compiler with these arguments can safely run at the same time as a duplicate that writes
+/// to a copy-on-write overlay.
 pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
     arguments.iter().skip(1).all(|&word| {
         let path = directory.join(path_of(word.strip_prefix(b"@").unwrap_or(word)));

@@ -119,7 +119,7 @@ pub enum SpreadError {
     /// The job's first process could not install the seccomp filter.
     #[error("the kernel does not let programs be sent to nodes: {0} (see `afield doctor`)")]
     Filter(String),
-    /// The job has a restricted node, and cannot be confined at home.
+    /// The job uses an untrusted node, so its processes at home need a sandbox, which could not be set up.
     #[error("{0}")]
     Jail(String),
 }

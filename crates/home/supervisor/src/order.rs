@@ -39,12 +39,13 @@ pub struct Dispatch {
     /// A token to pass as the fourth argument of `execve` if the program cannot start on its node. It tells
     /// the supervisor that the program is being executed at home instead.
     pub fallback_token: u64,
-    /// Set if the program is the second copy of a slow one.
+    /// Set if the program is a duplicate of a slow compiler, started on another machine to race it.
     pub(crate) copy: Option<CopyOrder>,
 }
 
 impl Dispatch {
-    /// Creates the instructions with which the calling supervisor sends programs to a node.
+    /// Creates the settings that a process of a `--spread` job needs to start its program on the node
+    /// `place`. Must be called in the job's supervisor, whose pid it records.
     pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
         Self {
             place: place.clone(),

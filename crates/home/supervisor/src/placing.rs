@@ -167,7 +167,8 @@ impl Placer {
         self.nodes.len() > 1 && (program.is_compiler || is_long())
     }
 
-    /// Records the CPU time of a program on a node with its descendants, or `None` if it must not run twice.
+    /// Records the CPU time that a program and its descendants have used on a node, to decide whether to race
+    /// it against a duplicate. `cpu` is `None` if the program must not run twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
         self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
     }

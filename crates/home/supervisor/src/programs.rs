@@ -43,7 +43,8 @@ pub struct Running {
     pub used: Usage,
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
-    /// How to start a second copy, if the program is a compiler on a node and has not had one.
+    /// The command with which to start a duplicate if this program is slow. Set only for a compiler on a node
+    /// that has not been duplicated yet.
     pub invocation: Option<Invocation>,
     started: Instant,
     next_sample: Instant,

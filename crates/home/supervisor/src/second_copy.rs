@@ -29,7 +29,8 @@ use crate::event_loop::Supervisor;
 use crate::order::{Dispatch, SUBCOMMAND};
 use crate::{caller, commands};
 
-/// Maximum number of second copies at a time. Each needs a session of its own.
+/// Maximum number of duplicates of slow compilers that a job runs at a time. Each needs its own session with
+/// a node.
 const COPIES_MAX: usize = 4;
 
 /// Environment variables that name the descriptors of a job server, which a copy does not inherit.
@@ -57,34 +58,38 @@ impl Invocation {
     }
 }
 
-/// The settings of the process that runs a second copy.
+/// The settings passed to the deputy that runs the duplicate of a slow compiler.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CopyOrder {
-    /// The directory of the copy's scratch layer.
+    /// The directory of the copy-on-write overlay that holds the duplicate compiler's file changes.
     store: PathBuf,
     umask: u32,
 }
 
-/// A job's second copies.
+/// The duplicates that a job has started on idle machines to race its slow compilers.
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines on which afield could not run a copy.
+    /// The machines that get no further duplicates of slow compilers, because afield itself failed to run one
+    /// there.
     unusable: Vec<Site>,
 }
 
-/// A second copy. Dropping it kills the copy and deletes its output.
+/// A duplicate of a slow compiler, racing it on another machine. Dropping this value kills the duplicate and
+/// deletes its output.
 #[derive(Debug)]
 struct Race {
     plan: SecondCopy,
-    /// The pid of the original.
+    /// The pid of the slow compiler that was duplicated.
     process: u32,
     /// The copy's deputy, until it has been reaped.
     child: Option<Child>,
-    /// The directory for the copy's `layer`, `stdout` and `stderr`.
+    /// The directory for the duplicate compiler's output: its file changes in `layer`, and its messages in
+    /// `stdout` and `stderr`.
     directory: PathBuf,
     has_terminal: bool,
-    /// Whether the copy has a result that the original's deputy has yet to take.
+    /// True if the duplicate has succeeded and the original compiler's deputy has not collected its output
+    /// yet.
     has_result: bool,
 }
 
@@ -102,7 +107,8 @@ impl Drop for Race {
 }
 
 impl Supervisor {
-    /// Starts a second copy of a straggler if the planner recommends one.
+    /// Starts a duplicate of a slow compiler on an idle machine, if the duplicate is expected to finish
+    /// first.
     pub(crate) fn start_second_copy(&mut self) {
         let is_usable = |site: Site| {
             // A new session with a node that a command provides would allocate another machine.
@@ -218,7 +224,8 @@ impl Supervisor {
         self.discard_copy(original);
     }
 
-    /// Returns the directory with the result of the second copy of `process`, at most once.
+    /// Returns the output directory of the duplicate of the slow compiler `process`, if the duplicate has
+    /// succeeded. Later calls return `None`.
     pub(crate) fn take_copy_result(&mut self, process: u32) -> Option<OsString> {
         let mut races = self.copies.races.iter_mut();
         let race = races.find(|race| race.process == process && race.has_result)?;
@@ -258,7 +265,8 @@ fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     fs::create_dir(&directory).map(|()| directory)
 }
 
-/// Runs `job` as a second copy in the calling process, and exits with its status.
+/// Runs `job`, the duplicate of a slow compiler, with its file changes held in a copy-on-write overlay. The
+/// calling process becomes its deputy and exits with its status.
 pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     process::end_with_parent(libc::SIGKILL);
     process::new_session();
@@ -284,8 +292,8 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     Err("the second copy was not started".to_owned())
 }
 
-/// Applies the files and prints the messages of the second copy in `directory`, then exits with status 0. Runs in
-/// the original's deputy.
+/// Finishes a slow compiler with the result of its faster duplicate: applies the file changes and prints the
+/// messages saved in `directory`, then exits with status 0. Runs in the slow compiler's deputy.
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;

@@ -14,7 +14,8 @@ struct File {
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
     closed_at: Option<Instant>,
-    /// Home has executed all changes, so prefetched replies that arrive from now on reflect them.
+    /// True if home has executed all of the guests' changes to this file, so prefetched replies that arrive
+    /// from now on include them.
     is_confirmed: bool,
     /// The largest size that the file is known to have had.
     size_max: u64,

@@ -165,7 +165,8 @@ fn freeze(
     Ok(())
 }
 
-/// Refuses a thread that runs 32-bit code, or has yet to recover from the death of an earlier tracer.
+/// Fails if a thread is running 32-bit code, or is still in the recovery code that a tracer left in its vDSO
+/// before dying.
 fn check_position(registers: &Registers, vdso: Option<memory::Span>) -> Result<(), Refusal> {
     let rescue = vdso.map_or(0..0, |vdso| vdso.end - arch::RESCUE_BYTES as u64..vdso.end);
     if rescue.contains(&registers.instruction_pointer()) {

@@ -298,7 +298,8 @@ fn protection_of(permissions: &str) -> u32 {
 /// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
-    /// Mappings in ascending order. The `guards` of each are the whole mapping if it may contain any.
+    /// Mappings in ascending order of address. If a mapping may contain guard regions (`MADV_GUARD_INSTALL`),
+    /// its `guards` field covers the whole mapping.
     pub mappings: Vec<Mapping>,
     /// The files that back the mappings.
     pub files: Vec<MappedFile>,

@@ -55,8 +55,9 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Stores a chunk of the final round if all of it lies in the sorted ranges `present`, so that no page is
-    /// written into the process twice. Returns any other chunk, such as one of shared memory.
+    /// Merges a chunk of pages from the end of a migration into the pre-copied ones, so that no page is
+    /// written into the process twice. Returns the chunk instead if it is not entirely within the sorted
+    /// address ranges `present`, as with shared memory.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {

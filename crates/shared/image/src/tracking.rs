@@ -47,7 +47,8 @@ impl Tracking {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
-    /// Like [`begin`](Self::begin), but for a process that has not been captured, which shortens the pause.
+    /// Starts tracking dirty pages like [`begin`](Self::begin), but needs no image of the process's state, so
+    /// the process is stopped for less time.
     pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {
         let leader = process
             .threads

@@ -156,8 +156,8 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Minimum number of additional compilers per CPU that a full node takes while home is full too. Compilers that
-/// wait longer for home raise it up to 1.
+/// Minimum number of extra compilers per CPU that a node accepts when all CPUs there and at home are busy.
+/// The number rises, up to 1, with the time that a compiler spends waiting for home.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
 /// Fraction of a program's compute time by which a node that caches all of its inputs is favoured, besides the
@@ -222,7 +222,8 @@ struct TrackedProgram {
     family: trees::Family,
     /// The resource usage of the descendants that ran with the program on its node.
     remote_descendants: RunUsage,
-    /// If the program may get a second copy: its CPU time on the node with descendants, and its age at that time.
+    /// The latest progress sample: the CPU time of the program and its descendants on the node, and the time
+    /// since its start. Set only if the program may be raced against a duplicate.
     repeatable: Option<(Duration, Duration)>,
 }
 
@@ -663,8 +664,9 @@ impl Machine {
             - f64::from(self.taken) / 1000.0
     }
 
-    /// Returns the slowdown of an additional program on a node without a free CPU, or `None` if the node has enough
-    /// programs to cover their waiting. `waiting` is the ratio of the program's time waiting for home to its CPU time.
+    /// Returns the slowdown factor of one more program on a node without a free CPU, or `None` if the node
+    /// already has enough programs to stay busy while some wait for home. `waiting` is the program's time
+    /// waiting for home divided by its CPU time.
     fn overcommitted_slowdown(&self, idle_cpus: f64, waiting: f64) -> Option<f64> {
         let programs = f64::from(self.taken) / 1000.0;
         let cpus = idle_cpus + programs;

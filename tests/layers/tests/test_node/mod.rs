@@ -527,7 +527,8 @@ fn syncing_is_allowed_and_changes_nothing() {
     scene.finish(0);
 }
 
-/// A request from the pid of a running guest usually comes from a nested `afield run`, which executes its program.
+/// A deputy that retries a failed start must not execute the program at home. Its request could be mistaken
+/// for a nested `afield run`, which also comes from a guest's pid and does execute its program directly.
 #[test]
 fn a_deputy_that_starts_again_does_not_execute_the_program() {
     let mut scene = Scene::before_start(true, &["./script"]);
@@ -550,7 +551,8 @@ fn a_deputy_that_starts_again_does_not_execute_the_program() {
     scene.finish(7);
 }
 
-/// The node could have changed the program before it left.
+/// A retried job keeps its node's access restrictions even if it never started there, because the node could
+/// have modified the program's file before disconnecting.
 #[test]
 fn a_job_that_the_node_never_started_keeps_the_grant() {
     let mut scene = Scene::before_start(true, &["--retry=1", "cat", "link/file"]);

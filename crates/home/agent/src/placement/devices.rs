@@ -11,7 +11,7 @@ use crate::session::Session;
 /// Maximum number of devices, and of hardware units in each, that are accepted from a node.
 const DEVICES_MAX: usize = 1024;
 
-/// Lists the devices of a connected node, including the paths among `names`.
+/// Asks a connected node for its devices. Each absolute path in `names` is listed as a device too.
 pub(crate) fn inventory(
     agent: &Arc<Agent>,
     (place, name): &(Place, String),

@@ -1,7 +1,8 @@
-//! Serves a spread job that runs in a [`Jail`] at home because it uses a restricted node.
+//! Serves a `--spread` job whose processes at home are sandboxed in a [`Jail`] because the job uses an
+//! untrusted node.
 //!
-//! The job's processes may run that node's code. They reach the agent only through a socket of their own, on which they
-//! can do nothing but start a program on one of the job's nodes, with the job's view.
+//! These processes may run code that the node has written. They reach the agent only through a private
+//! socket, on which they can only start a program on one of the job's nodes, under the job's access rules.
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -18,7 +19,8 @@ use super::spread::Supervisor;
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 
-/// A jail, with the settings that its supervisor sent from outside it.
+/// A `--spread` job that runs in a sandbox at home. These settings come from its supervisor, which runs
+/// outside the sandbox.
 #[derive(Debug)]
 pub(crate) struct JailedJob {
     pub(crate) jail: Jail,
@@ -35,7 +37,8 @@ impl JailedJob {
         UnixListener::bind(path)
     }
 
-    /// Returns whether the jailed process `pid` may make a request, and overwrites the parts that it must not choose.
+    /// Returns whether the sandboxed process `pid` may make `request`: it may only run a program on one of
+    /// its job's nodes. Overwrites the fields that it must not choose, such as the access rules.
     pub(crate) fn admit(&self, pid: u32, request: &mut Request) -> bool {
         let Request::Run(run) = request else {
             return false;
@@ -51,7 +54,8 @@ impl JailedJob {
     }
 }
 
-/// Accepts the clients of a jailed job until its supervisor closes `connection`.
+/// Accepts connections from the processes of a job that is sandboxed at home, until the job's supervisor
+/// closes `connection`.
 pub(super) fn accept(
     agent: &Arc<Agent>,
     supervisor: &Arc<Supervisor>,

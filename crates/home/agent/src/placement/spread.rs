@@ -50,7 +50,8 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Returns the job's view on a node. Fails if the node has a restriction that does not confine the job at home.
+    /// Returns the access rules for the job's guests on the node `place`. Fails if the node's restrictions do
+    /// not also apply to the job's processes at home.
     pub(super) fn view_on(&self, place: &Place) -> Result<&View, String> {
         let at_home = self
             .jailed
@@ -196,8 +197,9 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Ends the program `pid` on its node, because the supervisor with the pid `requester` has the result of a
-    /// second copy. Does nothing if the program's effects cannot be undone, or if the user has frozen it.
+    /// Ends the slow program `pid` on its node because a duplicate has finished first. `requester` is the pid
+    /// of the job's supervisor. Does nothing if the program's effects cannot be undone, or if the user has
+    /// frozen it.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;

@@ -29,7 +29,8 @@ pub(super) struct Loader<'a> {
     /// ids change. In the same order as `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
-    /// Whether appended files have yet to be cut back, which must not happen if the node is unreachable.
+    /// True if files opened for appending must still be truncated to their size at the checkpoint. This waits
+    /// until the node is known to be reachable.
     pub rewinds_files: bool,
 }
 

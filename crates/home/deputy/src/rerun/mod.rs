@@ -88,7 +88,8 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Given all the messages of a complete run, writes those to standard error that the lost run has not delivered.
+/// Completes the standard error output of a guest that was ended early. Writes `messages`, the output of a
+/// complete run of the same command, except for what the guest has already written.
 pub fn finish_messages(messages: &[u8]) {
     let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
     for line in messages.split_inclusive(|&byte| byte == b'\n') {

@@ -102,7 +102,8 @@ operations! {
         next.access(&*self.lower(next, file, Intent::Inspect)?, access)
     }
 
-    /// Returns whether the layers allow ordinary files of any name to be created at any depth below a directory.
+    /// Returns whether this file system layer and those below it allow ordinary files of any name to be
+    /// created anywhere under `directory`.
     fn is_tree_writable(&self, next, directory: &File) -> Result<bool> {
         next.is_tree_writable(&*self.lower(next, directory, Intent::Inspect)?)
     }

@@ -24,20 +24,23 @@ use super::decode::Request;
 use super::inodes::Identity;
 use super::{FileService, Result, write_behind};
 
-/// Minimum number of free inodes for deferred creations. A session has at most 1,024 in flight.
+/// Minimum number of free inodes that a file system needs for nodes to acknowledge creations without waiting
+/// for home. A session has at most 1,024 such requests in flight.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
-/// A difference between a deferred request's result and the node's prediction, with a message for the user.
+/// An unexpected result of a file request that the node has already reported to the guest as successful.
+/// Holds a message for the user.
 #[derive(Debug)]
 pub enum Misprediction {
-    /// The files are as they would be if the guest had waited.
+    /// The job can continue: the files are as they would be if the guest had waited for home's reply.
     Harmless(String),
-    /// The request has failed, so the guest's job must not continue.
+    /// The request failed at home after the guest was told that it had succeeded, so the job must end.
     Fatal(String),
 }
 
 impl FileService {
-    /// Returns whether a directory's file system has far more free blocks and inodes than nodes can have in flight.
+    /// Returns whether a directory's file system has far more free blocks and inodes than the nodes'
+    /// outstanding write-behind requests could consume.
     pub(super) fn has_ample_space(&self, directory: u64) -> bool {
         self.is_prefetch_enabled()
             && self
@@ -49,7 +52,8 @@ impl FileService {
                 })
     }
 
-    /// Returns whether any guest can create any name in a new directory, with a predictable owner and mode.
+    /// Returns whether the node may acknowledge creations in a new directory without waiting for home. Every
+    /// guest must be able to create any name there, with a predictable owner and mode.
     pub(super) fn allows_deferral(&self, node: u64) -> Result<bool> {
         let (layers, descriptor) = (self.layers(), self.descriptor(node)?);
         let directory = &descriptor.file;
@@ -66,7 +70,8 @@ impl FileService {
             && write_behind::allows_write_behind(layers.open_directory(directory, OFlags::empty())?))
     }
 
-    /// If a request is deferred, enters the file that it has created under the node's ID for it.
+    /// Registers a new file under the inode ID that the node chose, if the node acknowledged the creation
+    /// without waiting for home.
     pub(super) fn assign_inode(&self, header: &RequestHeader, stat: impl FnOnce() -> Result<Statx>) {
         if header.padding == DEFERRED
             && let Ok(stat) = stat()
@@ -75,7 +80,8 @@ impl FileService {
         }
     }
 
-    /// If a `CREATE` is deferred, gives the open file in its reply the node's handle for it.
+    /// If the node has acknowledged a `CREATE` without waiting for home, switches the open file and `reply`
+    /// to the FUSE file handle that the node chose.
     pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
         if header.padding == DEFERRED
             && header.opcode == Opcode::Create as u32
@@ -88,8 +94,9 @@ impl FileService {
         }
     }
 
-    /// Completes a request that was executed [in order](Self::is_in_order). If the node has predicted another
-    /// result, invalidates what it has cached. Call before the reply is sent and the next frame is read.
+    /// Compares home's reply to a request executed [in order](Self::is_in_order) with the result that the
+    /// node has already given the guest. If they differ, invalidates the affected inodes on the node. Call
+    /// before the reply is sent and the next frame is read.
     pub fn check_prediction(&self, request: &[u8], reply: &[u8]) -> Option<Misprediction> {
         let mut request = Request::new(request).ok()?;
         let header = request.header;
@@ -182,7 +189,8 @@ impl FileService {
         }
     }
 
-    /// Lets a deferred `mkdir` use an existing directory, as unpacking programs do after `EEXIST`.
+    /// Recovers from `EEXIST` in a `mkdir` that the node has already acknowledged: uses the existing
+    /// directory, as archive extractors do.
     fn adopt(&self, header: &RequestHeader, name: &CStr) -> Result<()> {
         let layers = self.layers_for(header.pid);
         let file = layers.lookup(&self.descriptor(header.node)?.entry(name))?;

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Resource, getrlimit};
 
-/// The smallest share, which is enough for the directories of a typical path.
+/// Number of descriptors that a session's cache may keep open even when descriptors are scarce. It is enough
+/// for the directories of a typical path.
 const SHARE_MIN: usize = 16;
 
 static CACHES: AtomicUsize = AtomicUsize::new(0);

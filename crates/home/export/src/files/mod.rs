@@ -200,7 +200,8 @@ pub struct FileService {
     placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
-    /// Whether a guest has removed a file where space is scarce, so that its next write may need the file's blocks.
+    /// True once a guest has removed a file where disk space may be scarce. `RELEASE` and `FORGET` requests
+    /// then run in arrival order, because the next write may need the blocks that they free.
     frees_in_order: AtomicBool,
 }
 

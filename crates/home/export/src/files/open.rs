@@ -202,7 +202,8 @@ impl Handles {
         handle
     }
 
-    /// Moves an open file to the handle that the node has chosen for it.
+    /// Changes an open file's FUSE handle from `from` to `to`, the number that the node has already given to
+    /// its kernel.
     pub fn renumber(&self, from: u64, to: u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = table.remove(&from) {

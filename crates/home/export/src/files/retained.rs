@@ -25,8 +25,8 @@ fn modified_at(tv_sec: i64, tv_nsec: i64) -> Timestamps {
 }
 
 impl FileService {
-    /// Returns whether a new file is the one in which gcc passes assembly text from the compiler to the assembler.
-    /// Only the driver's children learn its random name, and they run on the same node.
+    /// Returns whether a new file is the temporary `ccXXXXXX.s` in which gcc passes assembly text to the
+    /// assembler. Only gcc's children learn its random name, and they run on the same node.
     pub(super) fn is_intermediate(&self, pid: u32, name: &CStr, flags: OFlags) -> bool {
         let session = || self.inodes.owner.get()?.upgrade();
         matches!(name.to_bytes(), [b'c', b'c', _, _, _, _, _, _, b'.', b's'])

@@ -165,7 +165,8 @@ impl Reporter {
         }
     }
 
-    /// Records that a program's result comes from its second copy on a node, or at home if `node` is `None`.
+    /// Records that the slow program `pid` was replaced by a duplicate that finished first. The duplicate ran
+    /// on `node`, or at home if that is `None`.
     pub fn superseded(&mut self, pid: u32, node: Option<usize>) {
         if let Some(command) = self.ledger.lost(pid) {
             self.placed(pid, command, node, Reason::SecondCopy);

@@ -1,6 +1,8 @@
-//! The exchange in which the sandbox's init has the FUSE server add entries for a job's devices.
+//! The protocol by which the sandbox's init process asks the FUSE server to add directory entries for a job's
+//! devices.
 //!
-//! Init sends [`TAG`] and a series of length-prefixed entries that ends with `None`. The session acknowledges each.
+//! Init sends [`TAG`], then length-prefixed entries, then `None`. The server's process acknowledges each
+//! message with one byte.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -45,7 +47,8 @@ pub(super) fn install(sources: Sources<'_>, mut channel: &UnixStream) -> Result<
     Ok(installed?)
 }
 
-/// Runs in the session after [`TAG`]: passes init's entries to the FUSE server.
+/// Receives the directory entries for a job's devices from the sandbox's init process, and adds them to the
+/// FUSE server. Call this after reading [`TAG`] from `channel`.
 pub(super) fn receive(channel: &mut UnixStream, files: &Files) -> io::Result<()> {
     files.grafts.begin();
     loop {

@@ -248,7 +248,8 @@ pub struct Files {
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
     pub mount_points: mount_points::MountPoints,
-    /// The entries for the node's devices and their drivers.
+    /// Directory entries that the FUSE server adds to home's tree, so that guests can reach the node's
+    /// devices and driver files.
     pub grafts: grafts::Grafts,
     /// Writes to home's tree that home has not confirmed.
     pub write_behind: write_behind::WriteBehind,

@@ -33,10 +33,11 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLES_MAX: usize = 64;
 
-/// Until there are this many samples, [`PROBE_INTERVAL`] does not apply.
+/// Number of initial bandwidth measurements that may be less than [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Timed frames make up at most one part in this many of the eligible bytes, and of the link's time.
+/// Limits the cost of measuring bandwidth with uncompressed frames. They take at most `1 / PROBED_PART` of
+/// the bytes that could be compressed, and of the link's time.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -58,7 +59,8 @@ pub(super) struct Policy {
     probe_id: u64,
     /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
-    /// Number of eligible bytes since the latest probe, before compression.
+    /// Number of bytes considered for compression since the last bandwidth measurement began, at their
+    /// uncompressed size.
     unprobed_bytes: usize,
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,

@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use super::{NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
 
-/// Assumed overhead of a second copy in seconds, for opening its session and applying its files.
+/// Assumed overhead, in seconds, of duplicating a slow program: opening a session with the other machine, and
+/// applying the duplicate's file changes at home.
 const COPY_SECONDS: f64 = 0.5;
 
-/// Assumed number of round trips of a second copy, whose session has not looked up any files yet.
+/// Assumed number of round trips to home that the duplicate of a slow program makes. It starts with no cached
+/// file lookups.
 const COPY_ROUND_TRIPS: f64 = 200.0;
 
-/// A copy is started if the original's remaining time is at least this many times the copy's whole time.
+/// A slow program is duplicated on another machine if its expected remaining time is at least this many times
+/// the duplicate's total time.
 const GAIN_FACTOR: f64 = 1.2;
 
 /// Minimum time over which a program's progress is measured.

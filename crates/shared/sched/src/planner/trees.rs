@@ -11,10 +11,12 @@ use std::time::Duration;
 use super::{LONG, Placement, PlacementReason, Planner, Site, Ticket, TrackedProgram};
 use crate::{CpuMatch, Program, RunUsage};
 
-/// Maximum number of descendants of a driver.
+/// Maximum number of descendants that a program may have and still be scheduled as one unit with them, as
+/// `cc` is.
 const DESCENDANTS_MAX: u32 = 8;
 
-/// Number of runs in which a program must behave like a driver before it is placed as one.
+/// Number of runs in which a program must execute only a few children in sequence, as `cc` does, before it is
+/// placed on one machine together with them.
 const RUNS_MIN: u32 = 2;
 
 /// Maximum number of entries in each table of [`Drivers`].
@@ -29,10 +31,12 @@ const BUILD_TOOLS: &str = "make gmake bmake ninja samu cmake ctest meson scons c
 /// Programs for which one run says nothing about the next, even with similar arguments.
 const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl python ruby find";
 
-/// The programs that have behaved like drivers in this job, and those that have not.
+/// Records which of a job's programs run only a few children in sequence, as `cc` does, and can thus be
+/// placed on one machine with them.
 #[derive(Debug, Default)]
 pub(super) struct Drivers {
-    /// The number of driver-like runs, by the key of the invocation's kind.
+    /// Number of runs in which a command executed only a few children in sequence, as `cc` does. The key is
+    /// `Program::kind`, which similar command lines share.
     runs: HashMap<u64, u32>,
     /// The names of programs whose descendants must be placed individually.
     rejected: HashSet<String>,
@@ -56,7 +60,8 @@ pub(super) struct Family {
     descendants: u32,
     /// The CPU time, at home's speed, and the peak memory of the descendants that have ended.
     usage: RunUsage,
-    /// Whether descendants ran in parallel or needed a placement of their own.
+    /// True if the program should not be scheduled as one unit with its descendants, because they ran in
+    /// parallel or needed to be placed individually.
     is_divided: bool,
 }
 
@@ -102,7 +107,8 @@ impl Planner {
         }
     }
 
-    /// Returns whether a program's estimate and placement cover its descendants.
+    /// Returns whether a program and its descendants are scheduled as one unit, with one machine and one cost
+    /// estimate, as for `cc`.
     pub(super) fn is_driver(&self, program: &Program) -> bool {
         if program.is_compiler {
             return self.is_pinned(program.name())
@@ -112,8 +118,9 @@ impl Planner {
             && !self.drivers.rejected.contains(program.name())
     }
 
-    /// Updates the profiles and the parent's record with a program that has ended. `own` excludes the
-    /// descendants that the planner has placed.
+    /// Adds an ended program's resource usage to its recorded averages and to its parent's totals, and learns
+    /// whether to schedule it together with its descendants. `own` excludes the descendants that were placed
+    /// individually.
     pub(super) fn learn_tree(&mut self, followed: TrackedProgram, own: &RunUsage) {
         let TrackedProgram {
             mut program, family, ..

@@ -43,7 +43,8 @@ pub(super) struct WrittenData {
 }
 
 impl ContentCache {
-    /// Records that home has executed all of the session's changes to a file.
+    /// Records that home has executed all changes that this session's guests have made to a file, so replies
+    /// prefetched from now on include them.
     pub fn confirm_written(&self, node: u64) {
         lock(&self.table).writers.confirm(node);
     }

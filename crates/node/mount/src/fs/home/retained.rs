@@ -90,7 +90,8 @@ struct State {
 #[derive(Debug, Default)]
 pub struct RetainedFiles {
     state: Mutex<State>,
-    /// The writes that home has yet to learn of, at most one for each open file. Held while they are sent.
+    /// Unsent notifications to home of writes whose data stays on the node, at most one per open file. The
+    /// lock is held while they are sent.
     deferred: Mutex<Vec<(RequestHeader, WriteRequest)>>,
 }
 
@@ -191,7 +192,8 @@ impl RetainedFiles {
         }
     }
 
-    /// Holds back the report of a write. Home needs only the one that ends at the highest offset.
+    /// Delays notifying home of a write whose data stays on the node. For each open file, home needs only the
+    /// write that ends at the highest offset.
     fn defer(&self, header: RequestHeader, record: WriteRequest) {
         let end = |record: &WriteRequest| record.offset.saturating_add(record.size.into());
         let mut deferred = lock(&self.deferred);

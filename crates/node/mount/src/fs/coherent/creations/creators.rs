@@ -9,10 +9,12 @@ use std::time::Instant;
 
 use super::tree::NEW_DURATION;
 
-/// Number of synchronous creations with which each process starts. They reveal competitors, and keep programs that
-/// would gain little from being exposed to late errors.
+/// Number of file creations for which each process waits for home before write-behind begins. They reveal
+/// other processes that compete for the same names, and spare programs that create few files the risk of late
+/// errors.
 const SYNCHRONOUS_CREATIONS: u32 = 8;
-/// The `Creator::score` from which a process counts as an unpacker.
+/// The `Creator::score` from which a process is treated as an archive extractor, whose `mkdir`, `symlink` and
+/// `O_EXCL` opens need not wait for home.
 const UNPACKER_SCORE: u32 = 8;
 /// Maximum number of tracked processes. The table is cleared on overflow.
 const CREATORS_MAX: usize = 1024;
@@ -20,15 +22,18 @@ const CREATORS_MAX: usize = 1024;
 /// A process's pid and the inode ID of its executable.
 pub type CreatorId = (u32, u64);
 
-/// Which of a process's requests may be deferred.
+/// Which of a process's FUSE requests the node may acknowledge without waiting for home. Each level includes
+/// the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Deferrable {
     Nothing,
     /// Write-only opens that succeed whether or not the file exists.
     Overwrites,
-    /// Also exclusive creations, attribute changes and copies.
+    /// Like `Overwrites`, plus what an archive extractor needs: `mkdir`, `symlink`, write-only `O_EXCL`
+    /// opens, attribute changes and `copy_file_range`.
     Unpacking,
-    /// Also read-write opens. A mapping made through one would show a placeholder as its inode number.
+    /// Like `Unpacking`, plus creations with `O_RDWR`. If the process maps such a file, `/proc/PID/maps`
+    /// shows a placeholder instead of home's inode number.
     Everything,
 }
 
@@ -37,7 +42,8 @@ struct Creator {
     /// The program is known to unpack or copy trees.
     is_known: bool,
     creations: u32,
-    /// Rises by two for each modification time set, and falls by one for each creation.
+    /// How much the process behaves like an archive extractor. Rises by two when it sets a modification time,
+    /// and falls by one when it creates a file.
     score: u32,
     last_creation: Instant,
 }
@@ -47,7 +53,8 @@ struct Creator {
 pub(super) struct Creators(HashMap<CreatorId, Creator>);
 
 impl Creators {
-    /// Counts a creation. `command` returns the process's command name.
+    /// Records that process `id` is creating a file, directory or symbolic link in a new directory. `command`
+    /// returns the process's command name.
     pub(super) fn created(&mut self, id: CreatorId, command: impl FnOnce() -> String, now: Instant) {
         if self.0.len() >= CREATORS_MAX {
             self.0.clear();

@@ -35,18 +35,19 @@ use crate::fs::{Files, Request, lock};
 /// The longest file name that every file system accepts.
 const NAME_BYTES_MAX: usize = 143;
 
-/// A deferred request to which home has not replied.
+/// A FUSE request that the node has reported to the guest as successful, but that home has not answered yet.
 #[derive(Debug)]
 struct Unconfirmed {
     /// The ID of the existing inode that the request changes.
     changed: u64,
     /// The ID of the inode that it creates, if any.
     created: Option<u64>,
-    /// The logical time at which it was sent.
+    /// The value of the cache's change counter when the request was sent. Used to detect whether the reply is
+    /// stale.
     changes: u64,
 }
 
-/// The state of a session's deferred creations.
+/// The state with which a node acknowledges file creations in new directories without waiting for home.
 #[derive(Debug, Default)]
 pub(super) struct Creations {
     tree: NewTree,
@@ -57,7 +58,8 @@ pub(super) struct Creations {
 }
 
 impl Creations {
-    /// Records a request that is sent to home without being deferred.
+    /// Updates the record of newly created inodes for a request whose reply the node does not predict.
+    /// `touched` lists the names and inodes that the request modifies.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
             self.tree = NewTree::default();
@@ -77,8 +79,9 @@ impl Creations {
         }
     }
 
-    /// Starts or renews the leases that home grants in its reply to a synchronous creation. `fresh` holds the
-    /// post-operation attributes that no other request has raced with.
+    /// Handles home's reply to a creation that the guest waited for. The reply may permit the node, for a
+    /// time, to acknowledge further creations in a directory itself. `fresh` holds those attributes in the
+    /// reply that no other request has raced with.
     pub(super) fn replied(&mut self, sent: &InFlightRequest, fresh: &[&PostOpAttributes]) {
         if !matches!(
             sent.opcode,
@@ -99,7 +102,8 @@ impl Creations {
         }
     }
 
-    /// Stops deferring requests on an inode that another process has changed.
+    /// Handles home's report that another process has changed an inode. Later requests on that inode wait for
+    /// home's reply.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         self.tree.changed(change);
     }
@@ -123,8 +127,9 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Accepts prefetched replies about an inode again, unless it was changed after logical time `changes`. Home must
-    /// have answered a request that was sent at that time, and thus have executed all earlier deferred ones.
+    /// Accepts prefetched replies about an inode again, unless it was modified after the cache's change
+    /// counter had the value `changes`. Home must have answered a request sent at that point, which proves
+    /// that it has executed all earlier write-behind requests.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -134,8 +139,11 @@ impl State {
         }
     }
 
-    /// Replaces placeholders with the attributes in home's reply, if it is for a deferred request. Home reports
-    /// failures and surprises by invalidations. `passing` means that the reply has overtaken one.
+    /// Handles home's reply to request `unique` if the node had already acknowledged that request: replaces
+    /// the predicted attributes with the real ones.
+    ///
+    /// Home reports failures and other unexpected results by cache invalidations. `passing` is true if this
+    /// reply has overtaken an invalidation.
     pub(super) fn confirm_deferred(
         &mut self,
         files: &Files,
@@ -171,8 +179,9 @@ impl State {
 }
 
 impl Coherence {
-    /// Answers a lookup in a directory that a guest has created, if possible. `accepts_placeholders` tells whether
-    /// the caller's system call can neither reveal the file's inode number nor open the file.
+    /// Answers a lookup in a directory that a guest has created, or returns `None` if home must be asked.
+    /// `accepts_placeholders` returns true if a provisional inode number will do, because the guest's system
+    /// call can neither reveal it nor open the file.
     pub fn look_up_new(
         &self,
         request: &Request<'_>,

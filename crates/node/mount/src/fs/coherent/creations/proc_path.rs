@@ -33,7 +33,8 @@ impl ProcPath {
         }
     }
 
-    /// Returns the remembered reply to a lookup by `pid`.
+    /// Returns home's last reply to a lookup of `/proc` or of process `pid`'s own `/proc/PID`, if `directory`
+    /// and `name` refer to one of them.
     pub(super) fn get(&self, pid: u32, directory: u64, name: &[u8]) -> Option<EntryReply> {
         let (_, process) = self.process.filter(|(owner, _)| *owner == pid)?;
         match (directory, name) {

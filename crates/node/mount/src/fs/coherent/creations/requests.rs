@@ -1,4 +1,5 @@
-//! Predicts home's replies to the requests that can be deferred, and updates the caches as those replies would.
+//! Predicts home's replies to creations, attribute changes and copies in new directories, so that guests need
+//! not wait. Updates the node's caches as the real replies would.
 
 use std::time::Instant;
 
@@ -36,12 +37,14 @@ struct Creation<'a> {
     /// The file type and permissions, after applying the umask.
     mode: u32,
     size: u64,
-    /// The least that the caller must be allowed to defer.
+    /// The lowest `Deferrable` level that a process needs for this request to be acknowledged without waiting
+    /// for home.
     needs: Deferrable,
 }
 
 impl<'a> Creation<'a> {
-    /// Parses a request. Returns `None` if its success depends on more than home has checked in advance.
+    /// Parses a `CREATE`, `MKDIR` or `SYMLINK` request. Returns `None` if the node cannot predict its
+    /// success, as with a lock file or a setuid mode.
     fn of(request: &'a Request<'_>) -> Option<Self> {
         let text = |offset: usize| request.body().get(offset..)?.split(|byte| *byte == 0).next();
         let (mut size, mut needs) = (0, Deferrable::Unpacking);
@@ -85,14 +88,15 @@ impl<'a> Creation<'a> {
     }
 }
 
-/// An attempt to defer one request, during which the caches are locked. Its methods return the body of the reply
-/// for the kernel, or `None` if the request must wait for home.
+/// An attempt to answer one FUSE request before home has executed it, made with the caches locked. Its
+/// methods return the body of the reply for the kernel, or `None` if the request must wait for home.
 struct Deferral<'a> {
     state: &'a mut State,
     /// The header with which the request goes to home.
     header: RequestHeader,
     now: Instant,
-    /// Lookups and open files of invalidated cache entries, to be released after unlocking.
+    /// References to inodes and open files at home that invalidated cache entries held. They are released
+    /// after the caches are unlocked.
     resources: Vec<HomeResource>,
     handles: Vec<HandleToClose>,
 }
@@ -246,8 +250,9 @@ impl Deferral<'_> {
 }
 
 impl Coherence {
-    /// Defers a creation, attribute change or copy if it is safe to. Then rewrites the request's bytes for home, and
-    /// returns the body of the reply for the kernel. `command` returns the caller's command name.
+    /// Returns the body of the predicted FUSE reply to a creation, attribute change or copy, and rewrites
+    /// `request` for sending to home. Returns `None` if the guest must wait for home's reply. `command`
+    /// returns the guest's command name.
     pub fn defer(
         &self,
         shared: &Shared,

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::Attributes;
 use afield_link::invalidation::Change;
 
-/// How long home's report of ample free space permits deferred creations.
+/// How long the node may acknowledge creations in a directory itself after home has reported ample free space
+/// there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long after its lease has expired an inode still counts as new.
+/// How long the node still uses its record of a newly created inode after home's permission for write-behind
+/// creations has expired.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum number of inodes and names recorded. The record is cleared on overflow.
 const RECORDS_MAX: usize = 1 << 17;
@@ -44,7 +46,8 @@ impl NewTree {
             .filter(|inode| now < inode.lease_until + NEW_DURATION)
     }
 
-    /// Returns the inode that a deferred request has created under this name, if it is still there.
+    /// Returns the inode ID of `name` in `directory`, if the node acknowledged its creation without waiting
+    /// for home and the entry still exists.
     pub(super) fn child(&self, directory: u64, name: &[u8]) -> Option<u64> {
         *self.inodes.get(&directory)?.names.get(name)?
     }
@@ -76,7 +79,8 @@ impl NewTree {
         }
     }
 
-    /// Applies home's report on the free space in a directory. A shortage ends all leases.
+    /// Extends the time during which creations in `directory` need not wait for home, if home reports ample
+    /// free space. Otherwise makes creations wait again in all directories.
     pub(super) fn renew(&mut self, directory: u64, is_ample: bool, now: Instant) {
         match self.recent(directory, now) {
             Some(inode) if is_ample => inode.lease_until = now + LEASE_DURATION,
