@@ -174,35 +174,19 @@ pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> 
     node
 }
 
-/// Formats the table of the nodes' devices. Device files appear only if they are granted.
-pub fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
-    let (mut rows, mut warnings) = (
-        vec![["NODE", "DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)],
-        String::new(),
-    );
-    for (NodeState { node, .. }, inventory) in states.iter().zip(inventories) {
-        for device in inventory
-            .devices
-            .iter()
-            .filter(|device| device.is_granted || !device.name.starts_with('/'))
-        {
-            let detail = device.problem.as_ref().unwrap_or(&device.description);
-            rows.push([
-                node.clone(),
-                device.name.clone(),
-                state_of(device).to_owned(),
-                detail.clone(),
-            ]);
-        }
-        warnings.extend(
-            inventory
-                .warnings
-                .iter()
-                .map(|warning| format!("\n{node}: {}\n", printable(warning))),
-        );
+/// Formats a node's devices as an indented table. Device files appear only if they are granted.
+pub fn table(inventory: &Inventory) -> String {
+    let mut rows = vec![["DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)];
+    let is_listed = |device: &&Device| device.is_granted || !device.name.starts_with('/');
+    for device in inventory.devices.iter().filter(is_listed) {
+        let detail = device.problem.as_ref().unwrap_or(&device.description);
+        rows.push([device.name.clone(), state_of(device).to_owned(), detail.clone()]);
     }
-    match rows.len() {
-        1 => warnings,
-        _ => format!("\n{}{warnings}", nodes::align(&rows, 3)),
-    }
+    let table = if rows.len() > 1 {
+        nodes::align(&rows, 2)
+    } else {
+        String::new()
+    };
+    let lines = table.lines().chain(inventory.warnings.iter().map(String::as_str));
+    lines.map(|line| format!("  {}\n", printable(line))).collect()
 }

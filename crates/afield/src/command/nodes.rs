@@ -5,6 +5,7 @@ use std::time::Duration;
 use afield_abi::arch::native::cpu::Hazard;
 use afield_dial::trust::TrustedNodes;
 use afield_link::control::{Availability, Load};
+use afield_link::devices::Inventory;
 use afield_link::machine;
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
@@ -54,7 +55,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
-        table(&states) + &devices::table(&states, &inventories())
+        table(&states, &inventories())
     };
     output(&text)?;
     Ok(0)
@@ -170,7 +171,7 @@ pub fn used_for(state: &NodeState) -> String {
     state.commands.iter().map(shown).collect::<Vec<_>>().join(", ")
 }
 
-fn table(states: &[NodeState]) -> String {
+fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
     const HEADINGS: [&str; 9] = [
         "NODE", "STATE", "CPUS", "FREE", "MEMORY", "SPEED", "RTT", "GUESTS", "USED FOR",
     ];
@@ -195,7 +196,11 @@ fn table(states: &[NodeState]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned)];
     rows.extend(states.iter().map(row));
     let aligned = align(&rows, 2);
-    let details = std::iter::once(String::new()).chain(states.iter().map(details));
+    let mut devices = inventories.iter().map(devices::table);
+    let details = states
+        .iter()
+        .map(|state| details(state) + &devices.next().unwrap_or_default());
+    let details = std::iter::once(String::new()).chain(details);
     aligned
         .lines()
         .zip(details)
@@ -299,7 +304,7 @@ mod tests {
             state("old", Ok(load(Availability::Draining))),
         ];
         assert_eq!(
-            table(&states),
+            table(&states, &[]),
             "NODE STATE       CPUS FREE   MEMORY SPEED    RTT GUESTS USED FOR\n\
              fast open          16 10.5 30.0 GiB  1.00 300 µs      4 cc1 ×3, make\n\
              gone unreachable                                        Connection refused\n\
