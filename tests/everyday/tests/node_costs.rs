@@ -118,6 +118,21 @@ cmp native remote
     );
 }
 
+/// The agent write-protects a guest's program by executing it under ptrace, which fails below `strace -f`.
+#[test]
+fn a_traced_agent_does_not_run_the_program_at_home() {
+    check(
+        r#"
+agent=$($afield agent status --json | grep -m1 -Po '"pid": \K\d+')
+strace -f -e trace=ptrace,execve -o trace -p $agent 2>said &
+until grep -qs attached said; do sleep 0.05; done
+until grep -q EPERM trace; do sleep 0.05; done | there cat
+kill $!; wait $! || true
+[ $(grep -c execve trace) = 0 ]
+"#,
+    );
+}
+
 /// Each header costs an `OPEN` and a `RELEASE`. The FUSE server makes one write per reply.
 #[test]
 fn a_cached_header_takes_two_requests() {

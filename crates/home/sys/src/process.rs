@@ -52,11 +52,18 @@ pub fn execute_stopped(program: RawFd) -> Option<u32> {
     extern "C" fn child(path: *mut libc::c_void) -> libc::c_int {
         let path = path.cast::<libc::c_char>();
         let arguments = [c"afield: a guest executes this".as_ptr(), ptr::null()];
+        // `SIGTRAP` stops the child after the exec.
+        signals::set_blocked(!only(libc::SIGTRAP));
         // SAFETY: only system calls are made. The strings stay valid because the parent is suspended until
         // the exec.
         unsafe {
-            libc::ptrace(libc::PTRACE_TRACEME, 0, 0usize, 0usize);
-            libc::execve(path, arguments.as_ptr(), arguments[1..].as_ptr());
+            // The program must never run: not if the parent dies before it has set `PTRACE_O_EXITKILL`, and
+            // not if Yama, seccomp or another tracer prevents tracing.
+            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) == 0
+                && libc::ptrace(libc::PTRACE_TRACEME, 0, 0usize, 0usize) == 0
+            {
+                libc::execve(path, arguments.as_ptr(), arguments[1..].as_ptr());
+            }
             libc::_exit(127)
         }
     }

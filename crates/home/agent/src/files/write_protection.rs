@@ -56,6 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_program_is_stopped_even_if_signals_are_blocked() {
+        let program = OwnedFd::from(File::open("/bin/true").unwrap());
+        let before = afield_home_sys::signals::set_blocked(!0);
+        let guard = ProtectedPrograms::default().protect(&program);
+        afield_home_sys::signals::set_blocked(before);
+        assert!(guard.is_some(), "the program has run to its end");
+    }
+
+    #[test]
     fn a_file_that_is_executed_cannot_be_written() {
         let path = std::env::temp_dir().join(format!("afield-executed-{}", std::process::id()));
         // Copy in a subprocess. Otherwise another test's child could inherit the writable descriptor and hold
