@@ -145,7 +145,7 @@ impl Coherence {
             .filter(|after| !passing && state.is_fresh(after.inode, sent.changes))
             .collect();
         state.creations.replied(&sent, &fresh);
-        if sent.opcode == Opcode::Release && sent.node & ASSIGNED != 0 {
+        if !passing && sent.opcode == Opcode::Release && sent.node & ASSIGNED != 0 {
             state.resume_prefetch(&shared.files, sent.node, sent.changes);
         }
         let back = state.touch(&sent.touched);

@@ -129,7 +129,8 @@ fn is_ordinary(name: &[u8]) -> bool {
 impl State {
     /// Accepts prefetched replies about an inode again, unless it was modified after the cache's change
     /// counter had the value `changes`. Home must have answered a request sent at that point, which proves
-    /// that it has executed all earlier write-behind requests.
+    /// that it has executed all earlier write-behind requests. That answer must not have overtaken an
+    /// invalidation, because older prefetched replies may be queued behind it.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -155,7 +156,9 @@ impl State {
             return;
         };
         let now = Instant::now();
-        self.resume_prefetch(files, request.changed, request.changes);
+        if !passing {
+            self.resume_prefetch(files, request.changed, request.changes);
+        }
         for after in all {
             let (node, inode) = (after.inode, after.attributes.inode);
             if request.created == Some(node) {
