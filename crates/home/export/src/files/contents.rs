@@ -57,6 +57,10 @@ const FILES_MAX: usize = 1 << 18;
 /// have written it or an identical predecessor.
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
+/// Maximum size of a file that is hashed during the open only because it is new. The program may read just a
+/// small part of it.
+const NEW_FILE_BYTES_MAX: u64 = 32 << 20;
+
 /// Signatures of large files that programs use on every run: ELF, `ar`, Rust metadata, GCC's and Clang's
 /// precompiled headers, and Java's runtime image.
 const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
@@ -430,7 +434,7 @@ fn content_info(stamp: &Stamp, file: BorrowedFd<'_>) -> OwnedContentInfo {
         return OwnedContentInfo::Whole(data);
     }
     let is_worthwhile = stamp.size <= SYNC_HASH_BYTES_MAX
-        || !stamp.is_older_than(NEW_FILE_AGE_MAX)
+        || stamp.size <= NEW_FILE_BYTES_MAX && !stamp.is_older_than(NEW_FILE_AGE_MAX)
         || is_toolchain_file(file);
     if !is_worthwhile || !DIGESTS.table().admit(stamp, Instant::now()) {
         if is_cacheable {
