@@ -37,6 +37,11 @@ fn nodes_share_the_descriptors_of_the_agent() {
 }
 
 #[test]
+fn a_slow_helper_loses_no_signal() {
+    check("a_slow_helper_loses_no_signal");
+}
+
+#[test]
 #[ignore = "long run"]
 fn many_spread_jobs_leave_the_agent_responsive() {
     check("many_spread_jobs_leave_the_agent_responsive");

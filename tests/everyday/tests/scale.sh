@@ -77,6 +77,16 @@ many_spread_jobs_leave_the_agent_responsive() {
     afield agent status
 }
 
+# On a busy machine, the supervisor's helper process may not run for a long time.
+a_slow_helper_loses_no_signal() {
+    start_node n1
+    afield run --spread sh -c 'trap "mkdir ended; exit" TERM; while :; do sleep 0.05; : > ready; done' & job=$!
+    await test -e ready
+    kill -STOP $(pgrep -P $job -x afield-signals)
+    kill $job
+    await test -e ended
+}
+
 the_queue_holds() {
     local count=$1 waiting=()
     start_node n1

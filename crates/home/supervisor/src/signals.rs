@@ -1,8 +1,8 @@
 //! Signal handling for the supervisor, which other processes regard as the job.
 //!
 //! Signals sent to the whole process group, such as those from terminal keys, already reach the job. All
-//! others are forwarded to its first process. The kernel does not distinguish the two, so the supervisor asks
-//! a *witness*, a helper process in the same group, whether it also received the signal.
+//! others are forwarded to its first process. The kernel does not distinguish the two, so the supervisor checks
+//! whether the signal is also pending for a *witness*, a helper process in the same group that blocks them all.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use afield_abi::siginfo::INFO_BYTES;
+use afield_home_sys::proc;
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals::{self, Set};
 
@@ -45,6 +46,7 @@ impl Signals {
     pub fn take() -> io::Result<Self> {
         let (question, answer) = UnixStream::pair()?;
         question.set_read_timeout(Some(ANSWER_TIME_MAX))?;
+        question.set_write_timeout(Some(ANSWER_TIME_MAX))?;
         match process::fork().map_err(io::Error::from_raw_os_error)? {
             Forked::Child => {
                 process::end_with_parent(libc::SIGKILL);
@@ -61,7 +63,7 @@ impl Signals {
                     number: 0,
                 };
                 // The first reply proves that the witness has closed the job's descriptors.
-                let _ = taken.query_witness();
+                let _ = taken.clear_pending(libc::SIGCHLD);
                 Ok(taken)
             }
         }
@@ -97,25 +99,31 @@ impl Signals {
         // The kernel holds a lock until a group signal has reached every member. This no-op call waits for
         // that lock.
         let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
-        match self.query_witness() {
-            Ok(seen) if seen & signals::only(signal) == 0 => Some(Signal::ForJob(signal)),
-            _ => Some(Signal::GroupDirected),
+        if self.witness_pending().unwrap_or(0) & signals::only(signal) == 0 {
+            return Some(Signal::ForJob(signal));
         }
+        // A witness that is slow or stopped catches up later.
+        let _ = self.clear_pending(signal);
+        Some(Signal::GroupDirected)
     }
 
-    /// Asks a helper process in the same process group which signals it has received, including those in late
-    /// replies to earlier queries. These signals were sent to the whole group.
-    fn query_witness(&mut self) -> io::Result<Set> {
+    /// Returns the signals that are pending for the helper process. This does not need the helper to run, which
+    /// may take long on a busy machine.
+    fn witness_pending(&self) -> Option<Set> {
+        let status = proc::read(&format!("{}/status", self.witness)).ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
+        Set::from_str_radix(mask.trim(), 16).ok()
+    }
+
+    /// Makes the helper process discard one pending instance of `signal`, and waits for its reply.
+    fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
-        self.witness_socket.write_all(&[self.number])?;
-        let mut seen = 0;
+        self.witness_socket.write_all(&[self.number, signal as u8])?;
         loop {
-            let mut answer = [0; 9];
+            let mut answer = [0];
             self.witness_socket.read_exact(&mut answer)?;
-            let [number, set @ ..] = answer;
-            seen |= Set::from_ne_bytes(set);
-            if number == self.number {
-                return Ok(seen);
+            if answer == [self.number] {
+                return Ok(());
             }
         }
     }
@@ -128,13 +136,11 @@ impl Signals {
 
 fn witness(mut answer: UnixStream) -> io::Result<()> {
     loop {
-        let mut number = [0];
-        answer.read_exact(&mut number)?;
-        let mut seen: Set = 0;
-        while let Some(info) = signals::take_pending(signals::ALL) {
-            seen |= signals::only(i32::from_ne_bytes([info[0], info[1], info[2], info[3]]));
-        }
-        answer.write_all(&[&number[..], &seen.to_ne_bytes()].concat())?;
+        let mut request = [0; 2];
+        answer.read_exact(&mut request)?;
+        let [number, signal] = request;
+        signals::take_pending(signals::only(signal.into()));
+        answer.write_all(&[number])?;
     }
 }
 
@@ -152,15 +158,10 @@ mod tests {
             witness_socket: question,
             number: 0,
         };
-        let mut answer = |number: u8, set: Set| {
-            let answer = [&[number][..], &set.to_ne_bytes()].concat();
-            witness.write_all(&answer).unwrap();
-        };
-        assert!(signals.query_witness().is_err());
-        answer(1, 0b01);
-        answer(2, 0b10);
-        assert_eq!(signals.query_witness().unwrap(), 0b11);
-        answer(3, 0);
-        assert_eq!(signals.query_witness().unwrap(), 0);
+        assert!(signals.clear_pending(libc::SIGINT).is_err());
+        witness.write_all(&[1]).unwrap();
+        assert!(signals.clear_pending(libc::SIGINT).is_err());
+        witness.write_all(&[2, 3]).unwrap();
+        signals.clear_pending(libc::SIGINT).unwrap();
     }
 }
